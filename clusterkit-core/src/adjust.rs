@@ -86,6 +86,11 @@ pub enum Adjustment {
     /// Unstable: only for the crates of ClusterKit.
     #[doc(hidden)]
     RaiseEpochs { above: Epoch },
+    /// Records that a backup is complete.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    RecordBackup,
 }
 
 impl Adjustment {
@@ -101,6 +106,7 @@ impl Adjustment {
             | Self::Pause { .. }
             | Self::Resume { .. }
             | Self::RaiseEpochs { .. }
+            | Self::RecordBackup
             | Self::ResetTime
             | Self::Acknowledge => None,
         }
@@ -168,6 +174,7 @@ impl Adjustment {
             },
             Self::Acknowledge => Command::Acknowledge { at, by: None },
             Self::ResetTime => Command::ResetTime { at, by: None },
+            Self::RecordBackup => Command::RecordBackup { at },
             &Self::RaiseEpochs { above } => Command::RaiseEpochs { above, at },
             Self::Resume { work } => Command::Pause {
                 work: *work,

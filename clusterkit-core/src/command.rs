@@ -561,6 +561,11 @@ pub enum Command {
         /// Wall-clock time.
         at: UnixMillis,
     },
+    /// Records that a backup is complete.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    RecordBackup { at: UnixMillis },
 }
 
 /// The longest operator name in [`Command::by`], in bytes.
@@ -621,6 +626,7 @@ impl Command {
             | Self::ReportApplication { .. }
             | Self::SetLeaseTerms { .. }
             | Self::RaiseEpochs { .. }
+            | Self::RecordBackup { .. }
             | Self::Lead { .. } => None,
         }
     }
@@ -682,6 +688,7 @@ impl Command {
         match self {
             Self::ResetTime { .. }
             | Self::RaiseEpochs { .. }
+            | Self::RecordBackup { .. }
             | Self::SetAlarms { .. }
             | Self::ReportApplication { .. }
             | Self::Acknowledge { .. }

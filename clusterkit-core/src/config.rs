@@ -155,6 +155,17 @@ macro_rules! changeable {
             }
         }
 
+        impl ConfigChange {
+            /// Returns the part of this change that would alter `config`.
+            ///
+            /// Unstable: only for the crates of ClusterKit.
+            #[doc(hidden)]
+            #[must_use]
+            pub fn differing_from(self, config: &ClusterConfig) -> Self {
+                Self { $($field: self.$field.filter(|value| *value != config.$field),)+ }
+            }
+        }
+
         /// The changed settings with their new values.
         impl fmt::Display for ConfigChange {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

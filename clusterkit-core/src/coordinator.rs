@@ -13,10 +13,12 @@ mod decision;
 mod failover;
 mod fitness;
 mod full_disks;
+mod home_primaries;
 mod kept_primaries;
 mod members;
 mod node_index;
 mod paused_balance;
+mod replacement;
 mod report;
 mod request;
 mod rescue;
@@ -55,6 +57,12 @@ pub use decision::LeaderDecision;
 pub use failover::promotions_without;
 pub(crate) use request::compute;
 pub use request::{PlanRequest, fair_shares, plan_request};
+
+/// How long a member without data may be down before it is removed, by default.
+///
+/// Unstable: only for the crates of ClusterKit.
+#[doc(hidden)]
+pub const FORGET_DELAY: Duration = Duration::from_hours(1);
 
 /// How long the set of nodes must stay unchanged before a plan is computed, so that nodes that join
 /// together are placed together.
@@ -126,6 +134,10 @@ pub struct Coordinator {
     successors: Option<Vec<RaftId>>,
     /// The process that this coordinator runs in, if the caller set it.
     process: Option<Incarnation>,
+    /// How long a member without data may be down before it is removed.
+    forget_delay: Duration,
+    /// Whether the members vote, as they do on Raft.
+    pub(crate) has_voters: bool,
 }
 
 impl Coordinator {
@@ -160,6 +172,8 @@ impl Coordinator {
             tokens_due: None,
             successors: None,
             process: None,
+            forget_delay: FORGET_DELAY,
+            has_voters: true,
         })
     }
 
@@ -178,6 +192,14 @@ impl Coordinator {
     #[must_use]
     pub const fn with_process(mut self, process: Incarnation) -> Self {
         self.process = Some(process);
+        self
+    }
+
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn with_forget_delay(mut self, delay: Duration) -> Self {
+        self.forget_delay = delay;
         self
     }
 
@@ -378,6 +400,7 @@ impl Coordinator {
         self.activate_joined(state, wall, &mut decision);
         self.remove_drained(state, now, wall, &mut decision);
         self.remove_never_active(state, now, wall, &mut decision);
+        self.forget_dead(state, now, wall, &mut decision);
         revert(state, wall, &mut decision);
         self.deadlines.decide(state, now, wall, &mut decision);
         self.windows.observe(state, now);
@@ -569,7 +592,14 @@ fn is_steady(state: &ClusterState) -> bool {
     if state.handovers().len() > 0 {
         return false;
     }
-    let stays = |node: &Node| node.status != NodeStatus::Down && !state.is_stopping(node.raft_id);
+    let stays = |node: &Node| {
+        let restarts = state.is_stopping(node.raft_id)
+            || state
+                .stop_request(node.raft_id)
+                .and(state.expected_until(node.raft_id))
+                .is_some();
+        node.status != NodeStatus::Down && !restarts
+    };
     let up = |node: &Arc<Node>| stays(node) || node.evicted;
     state.nodes().all(up)
         && state

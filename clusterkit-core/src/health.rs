@@ -128,4 +128,10 @@ pub struct ApplicationReport {
     /// Whether this node keeps the versions of the cluster from rising.
     pub holds_version: bool,
     pub halted: BTreeSet<PartitionId>,
+    /// Whether the node does not return after its process has ended.
+    #[serde(skip_serializing_if = "core::ops::Not::not")]
+    pub is_ephemeral: bool,
+    /// If the process was asked to stop, until when that is valid: see `platform/prestop.rs`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stop_request: Option<UnixMillis>,
 }

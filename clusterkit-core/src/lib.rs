@@ -57,6 +57,9 @@ pub mod pause;
 pub mod placement;
 #[doc(hidden)]
 pub mod planted;
+/// Unstable: only for the crates of ClusterKit.
+#[doc(hidden)]
+pub mod platform;
 mod row;
 #[cfg(feature = "schema")]
 mod schema;

@@ -304,6 +304,7 @@ fn warnings(state: &ClusterState, takers: usize) -> Vec<String> {
             "nearly full: {names}; add space or nodes, or lower the weight"
         ));
     }
+    warnings.extend(replaced_names(state));
     let partitions = state.partitions().len();
     if partitions < takers * PARTITIONS_PER_NODE_MIN {
         warnings.push(format!(
@@ -314,6 +315,27 @@ fn warnings(state: &ClusterState, takers: usize) -> Vec<String> {
         ));
     }
     warnings
+}
+
+/// Returns a warning if a platform seems to replace nodes under new names, while the cluster waits for the old ones.
+fn replaced_names(state: &ClusterState) -> Option<String> {
+    let down = state.nodes().filter(|node| {
+        node.status == NodeStatus::Down
+            && !state.is_ephemeral(node.raft_id)
+            && !state.was_never_active(node.raft_id)
+    });
+    let down = Vec::from_iter(down);
+    let since = down.iter().map(|node| node.status_since).min()?;
+    let has_successor = state
+        .nodes()
+        .any(|node| node.joined_at > since && state.has_new_name(node));
+    (down.len() > 1 && has_successor).then(|| {
+        format!(
+            "{}, and nodes with new names have joined: if stopped nodes never return, as in a Deployment, set \
+             CLUSTERKIT_EPHEMERAL=true, so that they hand their data over",
+            are_down(&down)
+        )
+    })
 }
 
 /// Returns a clause that counts the partitions below `min_in_sync`. `copies` has the ISR size of each partition.
@@ -337,7 +359,15 @@ fn grows(state: &ClusterState) -> bool {
         let copies = partition.in_sync().filter(|&node| state.is_live(node));
         copies.count() < home.count()
     });
-    if has_lost_one {
+    // The home forgets a member that an empty disk has replaced.
+    let mut replacements = state.nodes().filter(|node| !state.has_new_name(node));
+    let is_refilling = replacements.any(|node| {
+        state.partitions().iter().any(|partition| {
+            !partition.is_member(node.raft_id)
+                && partition.members().count() < state.config().replication_factor as usize
+        })
+    });
+    if has_lost_one || is_refilling {
         return false;
     }
     match state.shared_plan() {

@@ -7,6 +7,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::time::Duration;
 
+use super::replacement::replaced_by_new_nodes;
 use super::{Coordinator, LeaderDecision};
 use crate::command::Command;
 use crate::detector::Liveness;
@@ -152,7 +153,7 @@ impl Coordinator {
         };
         let down = state.nodes().filter(|node| {
             let is_down = node.status == NodeStatus::Down || will_be_down(node.raft_id);
-            is_down && !node.evicted
+            is_down && state.is_expected_back(node)
         });
         let down = down.count();
         if state.exceeds_max_down(down) {
@@ -173,7 +174,7 @@ impl Coordinator {
     }
 
     /// Evicts nodes that stayed down longer than the repair delay, or earlier when too few replicas
-    /// remain.
+    /// remain or a new node can take theirs. Protected mode spares those that are expected back and have no such successor.
     pub(super) fn evict(
         &self,
         state: &ClusterState,
@@ -181,11 +182,14 @@ impl Coordinator {
         wall: UnixMillis,
         decision: &mut LeaderDecision,
     ) {
-        if self.protected || state.is_paused(Work::Repair) {
+        if state.is_paused(Work::Repair) {
             return;
         }
-        let (mut nodes, mut urgent) = (Vec::new(), None);
+        let (mut nodes, mut urgent) = (replaced_by_new_nodes(state), None);
         for node in state.nodes().filter(|node| !node.evicted) {
+            if nodes.contains(&node.raft_id) || (self.protected && state.is_expected_back(node)) {
+                continue;
+            }
             let Some(due) = self.repair_due(state, node, wall) else {
                 continue;
             };
@@ -212,7 +216,9 @@ impl Coordinator {
         wall: UnixMillis,
     ) -> Option<Instant> {
         let &(since, _) = self.down_since.get(&node.raft_id)?;
-        let expected = state.expected_until(node.raft_id);
+        let expected = state
+            .expected_until(node.raft_id)
+            .filter(|_| node.drain != Drain::Leave);
         let is_overdue = expected.is_none_or(|until| until <= wall);
         is_overdue.then(|| since + state.repair_delay(node))
     }

@@ -7,6 +7,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use super::full_disks::spare_full_nodes;
+use super::home_primaries::restore_primaries;
 use super::kept_primaries::keep_primaries;
 use super::node_index::NodeIndex;
 use super::paused_balance::keep_members;
@@ -234,8 +235,11 @@ pub(crate) fn compute(
     if input.nodes.iter().any(|node| node.is_nearly_full) {
         placement = spare_full_nodes(input, placement);
     }
-    if !input.preferred.is_empty() && !input.policy.keep_members {
-        placement = keep_primaries(input, placement);
+    if !input.policy.keep_members {
+        placement = match input.preferred.is_empty() {
+            true => restore_primaries(input, placement),
+            false => keep_primaries(input, placement),
+        };
     }
     Ok((placement, refuted))
 }

@@ -1,7 +1,8 @@
-//! The only repair in protected mode: new replicas for the partitions that are below `min_in_sync`.
+//! The only repairs in protected mode: of the partitions that are below `min_in_sync`, and of replicas that no returning
+//! node would bring back.
 //!
-//! Such a partition accepts no writes, and may be one failure away from data loss. Once the repair delay of its missing
-//! members has expired, a plan replaces them in these partitions alone. The nodes are not evicted, so all other
+//! A partition below `min_in_sync` accepts no writes, and may be one failure away from data loss. Once the repair delay of its
+//! missing members has expired, a plan replaces them in these partitions alone. The nodes are not evicted, so all other
 //! partitions wait for them.
 
 use alloc::vec::Vec;
@@ -10,6 +11,7 @@ use core::time::Duration;
 use super::{Coordinator, LeaderDecision, PlanRequest, plan_request};
 use crate::event::PlanTrigger;
 use crate::id::{PartitionId, RaftId};
+use crate::node::Drain;
 use crate::partition::Partition;
 use crate::pause::Work;
 use crate::placement::Availability;
@@ -91,12 +93,17 @@ impl Coordinator {
         }
         let is_due = |partition: &Partition| {
             let mut takers = state.nodes().filter(|node| node.takes_data());
+            let is_scarce = partition.members().any(|node| overdue.contains(&node))
+                && state.usable_replicas(partition) < state.replicas_needed(partition);
+            let kept = partition.members().filter_map(|node| state.node(node));
+            let kept = kept.filter(|node| {
+                !node.evicted && (node.drain != Drain::Leave || state.is_paused(Work::Drain))
+            });
             partition.primary.is_some()
-                && partition.members().any(|node| overdue.contains(&node))
-                && state.usable_replicas(partition) < state.replicas_needed(partition)
+                && (is_scarce || kept.count() < state.config().replication_factor as usize)
                 && takers.any(|it| it.status.is_live() && !partition.is_member(it.raft_id))
         };
-        let due = state.partitions().unsettled().filter(|(_, it)| is_due(it));
+        let due = state.partitions_by_id().filter(|(_, it)| is_due(it));
         let partitions = due.map(|(id, _)| id).collect();
         Rescue {
             overdue,

@@ -344,8 +344,7 @@ impl Member {
 
     /// Returns the answer to `node`, which is not a member any more.
     fn dismiss(&self, node: RaftId, unknown: &Rejected) -> JoinReply {
-        let may_return = self.state.failed_while_joining(node) || self.state.was_replaced(node);
-        match may_return {
+        match self.state.may_join_again(node) {
             true => refused(Refusal::Dismissed, unknown),
             false => refused(Refusal::Removed, unknown),
         }

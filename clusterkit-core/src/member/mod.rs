@@ -139,6 +139,7 @@ impl Member {
     #[must_use]
     pub const fn with_external_log(mut self, is_external: bool) -> Self {
         self.has_external_log = is_external;
+        self.coordinator.has_voters = !is_external;
         self
     }
 

@@ -36,6 +36,9 @@ pub(super) struct Alarms {
     set_aside: Option<Loss>,
     /// When an operator last asked partitions to return to the present.
     time_reset_at: Option<UnixMillis>,
+    /// When the last backup was complete.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    backup_at: Option<UnixMillis>,
 }
 
 /// The moment from which a partition has continued without some of its writes.
@@ -191,6 +194,17 @@ impl ClusterState {
 
     pub(super) fn reset_time(&mut self, at: UnixMillis) {
         Arc::make_mut(&mut self.alarms).time_reset_at = Some(at);
+    }
+
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn last_backup_at(&self) -> Option<UnixMillis> {
+        self.alarms.backup_at
+    }
+
+    pub(super) fn record_backup(&mut self, at: UnixMillis) {
+        Arc::make_mut(&mut self.alarms).backup_at = Some(at);
     }
 
     pub(super) fn acknowledge_alarms(&mut self) {

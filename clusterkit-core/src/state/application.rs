@@ -86,7 +86,7 @@ impl ClusterState {
         newest
     }
 
-    fn version_on(&self, node: RaftId, name: &str) -> u32 {
+    pub(crate) fn version_on(&self, node: RaftId, name: &str) -> u32 {
         self.application_report(node)
             .and_then(|report| report.versions.get(name).copied())
             .unwrap_or(0)

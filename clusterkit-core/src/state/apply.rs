@@ -232,6 +232,7 @@ impl ClusterState {
             Command::Acknowledge { .. } => self.acknowledge_alarms(),
             Command::SetLeaseTerms { terms, .. } => self.set_lease_terms(*terms, index),
             Command::ResetTime { at, .. } => self.reset_time(*at),
+            Command::RecordBackup { at } => self.record_backup(*at),
             Command::RaiseEpochs { above, .. } => self.raise_epochs(*above, &mut change),
             Command::EnforceMinInSync { .. } => self.enforces_min_in_sync = true,
             Command::ExpireLinks { until, .. } => self.expire_links(*until),
@@ -468,6 +469,7 @@ fn command_time(command: &Command) -> UnixMillis {
         | Command::SetLeaseTerms { at, .. }
         | Command::ResetTime { at, .. }
         | Command::RaiseEpochs { at, .. }
+        | Command::RecordBackup { at }
         | Command::ExpireIntents { at } => *at,
         Command::SetData { .. } | Command::DeleteData { .. } => UnixMillis(0),
     }

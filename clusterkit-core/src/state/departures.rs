@@ -8,8 +8,8 @@ use super::change::Change;
 use super::{ClusterState, DEPARTED_KEPT};
 use crate::event::{ChangeReason, EventKind, LeaveReason, NodeLeft, PartitionLost};
 use crate::id::{Epoch, PartitionId, RaftId};
-use crate::level::ELIGIBLE_REPLICAS;
-use crate::node::{Node, NodeStatus};
+use crate::level::{ALARMS, ELIGIBLE_REPLICAS};
+use crate::node::{Drain, Node, NodeStatus};
 use crate::partition::{Behind, Joining, Partition, Stage};
 use crate::planted;
 
@@ -49,6 +49,10 @@ impl ClusterState {
             false => NodeStatus::Left,
         };
         record.status_since = change.at;
+        if self.feature_level >= ALARMS && reason == LeaveReason::Removed {
+            // It has not completed its leave, so its directory may have data that the cluster lacks.
+            record.drain = Drain::No;
+        }
         if self.departed.len() == DEPARTED_KEPT {
             self.departed.pop_front();
         }

@@ -16,7 +16,7 @@ use crate::event::{ChangeReason, EventKind, NodeUnhealthy};
 use crate::health::{Health, HealthReport, UnhealthyReport};
 use crate::id::{Incarnation, PartitionId, RaftId};
 use crate::level::{LINKS_RECORDED, UNHEALTHY_EVENTS};
-use crate::node::Node;
+use crate::node::{Drain, Node};
 use crate::placement::RELUCTANCE_MAX;
 use crate::time::UnixMillis;
 
@@ -51,9 +51,13 @@ impl ClusterState {
     }
 
     /// Returns how long `node` may stay down before its replicas are rebuilt on other nodes: the configured
-    /// delay, doubled for each remembered outage after the first, up to 8 times the delay.
+    /// delay, doubled for each remembered outage after the first, up to 8 times the delay. Zero for a node that is
+    /// ephemeral or leaving.
     #[must_use]
     pub fn repair_delay(&self, node: &Node) -> Duration {
+        if node.drain == Drain::Leave || self.is_ephemeral(node.raft_id) {
+            return Duration::ZERO;
+        }
         let delay = Duration::from_millis(self.config.repair_delay_ms);
         let outages = self
             .outages(node.raft_id)

@@ -37,6 +37,15 @@ impl Home {
         *self = Self::of(partitions);
     }
 
+    /// Returns whether `partitions` differ from this home at most in their primaries.
+    pub(super) fn has_members_of(&self, partitions: &Partitions) -> bool {
+        let is_same = |(home, now): (&Partition, &Partition)| {
+            home.members().count() == now.members().count()
+                && home.members().all(|node| now.is_member(node))
+        };
+        self.0.len() == partitions.len() && self.0.iter().zip(partitions).all(is_same)
+    }
+
     /// Returns the members of each partition, the primary first.
     pub(super) fn rows(&self) -> impl ExactSizeIterator<Item = impl Iterator<Item = RaftId>> {
         self.0.iter().map(Partition::members)

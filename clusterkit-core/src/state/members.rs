@@ -17,6 +17,7 @@ use crate::event::{
     LeaveReason, NodeChanged, NodeJoined, NodeRejoined, Role,
 };
 use crate::id::{Epoch, Incarnation, PartitionId, RaftId};
+use crate::level::ALARMS;
 use crate::node::{Drain, NODE_TEXT_MAX_BYTES, Node, NodeSpec, NodeStatus};
 use crate::partition::{Behind, Partition, Stage};
 use crate::planted;
@@ -366,7 +367,12 @@ impl ClusterState {
                 });
             }
         }
+        let was_empty = !self.holds_anything(raft_id);
         self.expel(&node, reason, change);
+        if self.feature_level >= ALARMS && was_empty && self.plan.is_none() {
+            // The repair ended while the node was down.
+            self.remember_home();
+        }
         Ok(())
     }
 

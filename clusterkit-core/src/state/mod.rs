@@ -49,7 +49,7 @@ use crate::health::UnhealthyReport;
 use crate::id::{ClusterId, Epoch, EventSeq, LogIndex, NodeId, PartitionId, PlanId, RaftId};
 use crate::intent::DeclaredIntent;
 use crate::lease::LeaseTerms;
-use crate::node::{Node, NodeStatus};
+use crate::node::{Drain, Node, NodeStatus};
 use crate::partition::{Partition, Stage};
 use crate::pause::Pause;
 use crate::planted;
@@ -295,6 +295,28 @@ impl ClusterState {
             last = next.raft_id;
         }
         last != raft_id
+    }
+
+    /// Tells whether the data directory of the former member `raft_id` may join as a new node. That of a member which an
+    /// operator has removed may not.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn may_join_again(&self, raft_id: RaftId) -> bool {
+        let has_left = self.node(raft_id).is_none()
+            && self
+                .node_record(raft_id)
+                .is_some_and(|node| node.drain == Drain::Leave);
+        has_left || self.failed_while_joining(raft_id) || self.was_replaced(raft_id)
+    }
+
+    /// Tells whether `node` has joined under a name of its own, and not in place of a member that has lost its disk.
+    pub(crate) fn has_new_name(&self, node: &Node) -> bool {
+        !self
+            .departed
+            .iter()
+            .any(|former| former.id == node.id && former.status_since == node.joined_at)
     }
 
     /// Tells whether `raft_id` is a member that is not marked down.

@@ -20,6 +20,7 @@ use crate::event::{
     ChangeReason, ChangeStage, EventKind, PlanTrigger, RebalanceCompleted, RebalanceStarted, Role,
 };
 use crate::id::{Epoch, LogIndex, PartitionId, PlanId, RaftId, StageId};
+use crate::level::ALARMS;
 use crate::node::Node;
 use crate::partition::{Behind, Joining, Migration, Partition, Stage, has_duplicates};
 use crate::planted;
@@ -706,9 +707,12 @@ impl ClusterState {
     }
 
     /// Saves the current placement as the home of all nodes, if all nodes are up. A placement that a repair
-    /// made while a node was down is not saved.
-    fn remember_home(&mut self) {
-        if self.nodes.values().all(|node| node.status.is_live()) {
+    /// made while a node was down is not saved, nor are the primaries that stand in for a restarting node.
+    pub(super) fn remember_home(&mut self) {
+        let has_stand_ins = self.feature_level >= ALARMS
+            && (self.primaries_outdated || !self.stops.is_empty() || !self.intents.is_empty())
+            && self.home.has_members_of(&self.partitions);
+        if !has_stand_ins && self.nodes.values().all(|node| node.status.is_live()) {
             self.home = Home::of(&self.partitions);
         }
     }

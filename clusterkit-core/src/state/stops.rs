@@ -4,12 +4,16 @@
 //! node starts. Restarts announced by an operator are in `intents.rs`; [`crate::member::departure`] has the
 //! order of the steps.
 
+use alloc::sync::Arc;
+
 use super::ClusterState;
 use super::change::Change;
 use crate::command::Rejected;
 use crate::event::ChangeReason;
 use crate::id::{Incarnation, PartitionId, RaftId};
+use crate::node::{Drain, Node, NodeStatus};
 use crate::planted;
+use crate::time::UnixMillis;
 
 impl ClusterState {
     /// Tells whether the last process of `node` has announced its stop. The node is expected back and gets no
@@ -31,6 +35,32 @@ impl ClusterState {
     #[must_use]
     pub fn hands_over_primaries(&self, node: RaftId) -> bool {
         self.stops.contains_key(&node) || self.intents.contains_key(&node)
+    }
+
+    /// Returns until when the request to stop of the last process of `node` is valid, if it has made one.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn stop_request(&self, node: RaftId) -> Option<UnixMillis> {
+        self.application_report(node)?.stop_request
+    }
+
+    /// Tells whether `node` has declared that it does not return after its process has ended.
+    pub(crate) fn is_ephemeral(&self, node: RaftId) -> bool {
+        self.application_report(node)
+            .is_some_and(|report| report.is_ephemeral)
+    }
+
+    /// Tells whether the cluster waits for `node` when it is down.
+    pub(crate) fn is_expected_back(&self, node: &Node) -> bool {
+        !node.evicted && node.drain != Drain::Leave && !self.is_ephemeral(node.raft_id)
+    }
+
+    /// Returns the down nodes that the cluster waits for.
+    pub(crate) fn awaited_nodes(&self) -> impl Iterator<Item = &Arc<Node>> {
+        self.nodes()
+            .filter(|node| node.status == NodeStatus::Down && self.is_expected_back(node))
     }
 
     pub(super) fn begin_stop(

@@ -24,12 +24,17 @@ pub(super) fn repair(state: &ClusterState, down: &[&Arc<Node>], now: UnixMillis)
         );
     }
     let waited_for = down.iter().filter(|node| !node.evicted);
-    let is_protected = state.exceeds_max_down(waited_for.clone().count());
+    let is_protected = state.exceeds_max_down(
+        waited_for
+            .clone()
+            .filter(|node| state.is_expected_back(node))
+            .count(),
+    );
     let mut all = state.partitions().iter();
     let is_urgent = all.any(|it| it.primary.is_some() && state.is_below_min_in_sync(it));
     if is_protected && !is_urgent {
         return String::from(
-            "no replicas are replaced while so many nodes are down (max_down_permille): start them again, or remove them",
+            "no replicas are replaced while so many nodes are down (max_down_permille): start them again, add nodes, or remove them",
         );
     }
     let replaced = match is_protected {

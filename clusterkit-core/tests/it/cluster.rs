@@ -13,7 +13,7 @@ use clusterkit_core::control::{Leadership, ProposeError};
 use clusterkit_core::coordinator::{Coordinator, PlanRequest, plan_request};
 use clusterkit_core::detector::DetectorConfig;
 use clusterkit_core::event::{ChangeStage, PartitionChanged};
-use clusterkit_core::health::HealthReport;
+use clusterkit_core::health::{ApplicationReport, HealthReport};
 use clusterkit_core::id::{ClusterId, DiskId, LogIndex, NodeId, PartitionId, RaftId, StageId};
 use clusterkit_core::lease::{LeadershipProof, LeaseTiming};
 use clusterkit_core::member::message::Wanted;
@@ -608,6 +608,37 @@ impl Cluster {
     /// Returns the id of the node called `name`.
     pub(crate) fn id(&self, name: &str) -> RaftId {
         self.state.node_by_id(name).unwrap().raft_id
+    }
+
+    /// Returns the id of the node called `node-{number}`, which may have left.
+    pub(crate) fn nth(&self, number: u32) -> RaftId {
+        let name = format!("node-{number}");
+        let mut processes = self.processes.iter();
+        *processes
+            .find(|(_, process)| process.spec.id == *name)
+            .unwrap()
+            .0
+    }
+
+    /// Commits a change of what the process of `node` reports about its application.
+    pub(crate) fn report(&mut self, node: RaftId, change: impl FnOnce(&mut ApplicationReport)) {
+        let mut report = self
+            .state
+            .application_report(node)
+            .cloned()
+            .unwrap_or_default();
+        change(&mut report);
+        let command = Command::ReportApplication {
+            node,
+            incarnation: self.state.node(node).unwrap().incarnation,
+            report,
+            at: self.wall(),
+        };
+        self.apply(&command).unwrap();
+    }
+
+    pub(crate) fn kill(&mut self, node: RaftId) {
+        self.processes.get_mut(&node).unwrap().up = false;
     }
 
     /// Runs until no node gets fewer primaries because of past failures.

@@ -3,8 +3,6 @@
 use std::time::Duration;
 
 use clusterkit_core::adjust::may_stop;
-use clusterkit_core::command::Command;
-use clusterkit_core::health::ApplicationReport;
 
 use crate::cluster::Cluster;
 use crate::world::remove;
@@ -14,16 +12,9 @@ use crate::world::remove;
 fn a_new_node_gets_its_replicas_beside_a_halted_one() {
     let mut world = Cluster::settled(3, 3);
     let (lost, halted) = (world.id("node-2"), world.id("node-3"));
-    let mut report = ApplicationReport::default();
-    report.halted = world.state.partitions_by_id().map(|(id, _)| id).collect();
+    let all = world.state.partitions_by_id().map(|(id, _)| id).collect();
+    world.report(halted, |report| report.halted = all);
     let node = world.state.node(halted).unwrap().clone();
-    let halt = Command::ReportApplication {
-        node: halted,
-        incarnation: node.incarnation,
-        report,
-        at: world.wall(),
-    };
-    world.apply(&halt).unwrap();
     world.apply(&remove(lost.0, true)).unwrap();
     world.join("node-4");
 

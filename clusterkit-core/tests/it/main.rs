@@ -22,6 +22,8 @@ mod oracle;
 mod pauses;
 mod placement;
 mod plan_history;
+mod platform;
+mod replacement;
 mod replan;
 mod scenarios;
 mod security;

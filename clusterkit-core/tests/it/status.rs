@@ -10,7 +10,7 @@ use clusterkit_core::pause::Work;
 use clusterkit_core::status::{Status, Verdict, Votes};
 use clusterkit_core::time::UnixMillis;
 
-use crate::world::{AT, World};
+use crate::world::{AT, World, activate, disk, join, spec};
 
 fn judge(world: &World, have_majority: bool, after: Duration) -> Status {
     let votes = Votes {
@@ -227,4 +227,18 @@ fn without_voters_only_the_replicas_limit_the_failures() {
     world.down(&[3]);
     let degraded = status(&world, true, &[]);
     assert_eq!(limits(&degraded), (Verdict::Degraded, 1, false));
+}
+
+#[test]
+fn a_cluster_is_degraded_until_a_node_with_an_empty_disk_has_its_replicas_again() {
+    let mut world = World::placed(3, 4, &[1, 2, 3]);
+    world.down(&[3]);
+    let mut emptied = spec(3);
+    emptied.disk = disk(33);
+    let node = world.ok(join(emptied, Some(3))).node.unwrap();
+    world.ok(activate(node.0));
+    assert_eq!(
+        judge(&world, true, Duration::ZERO).verdict,
+        Verdict::Degraded
+    );
 }

@@ -341,6 +341,7 @@ fn safety_commands() -> Vec<Command> {
     let mut report = clusterkit_core::health::ApplicationReport::default();
     report.versions.insert("default".into(), 2);
     report.halted.insert(PartitionId(0));
+    (report.is_ephemeral, report.stop_request) = (true, Some(AT));
     vec![
         Command::Acknowledge { at, by: by.clone() },
         Command::ReportApplication {
@@ -364,6 +365,7 @@ fn safety_commands() -> Vec<Command> {
             above: Epoch(7),
             at,
         },
+        Command::RecordBackup { at },
     ]
 }
 

@@ -21,6 +21,7 @@ use clusterkit_core::level::ELIGIBLE_REPLICAS;
 use clusterkit_core::partition::{Partition, Stage};
 use clusterkit_core::state::ClusterState;
 
+use super::decisions::needs_no_delay;
 use super::facts::{Step, about};
 use super::violation::{Broken, Check, ensure};
 use crate::core_level::world::World;
@@ -107,6 +108,7 @@ impl World {
                 let early = nodes.iter().find(|node| {
                     let stopped = self.oracle.stopped.get(node);
                     stopped.is_some_and(|&at| self.now < at + delay)
+                        && !needs_no_delay(step.before, **node)
                 });
                 ensure(early.is_none(), "stopped-nodes-are-waited-for", || {
                     format!("{early:?} is evicted within {delay:?} after its goodbye")

@@ -1,12 +1,14 @@
 //! Checks the decisions of each leader against the heartbeats that it has received.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use clusterkit_core::command::Command;
 use clusterkit_core::id::{PartitionId, RaftId};
 use clusterkit_core::member::message::Report;
-use clusterkit_core::node::NodeStatus;
-use clusterkit_core::partition::{Joining, Stage};
+use clusterkit_core::node::{Drain, Node, NodeStatus};
+use clusterkit_core::partition::{Joining, Partition, Stage};
+use clusterkit_core::state::ClusterState;
 use clusterkit_core::time::Instant;
 
 use super::violation::{Broken, Check, ensure};
@@ -62,9 +64,16 @@ impl World {
         self.check_named(slot, command)?;
         match command {
             Command::MarkDown { nodes, .. } => return self.check_marked_down(slot, nodes),
-            Command::Evict { .. } => {
-                let all = self.log.state.partitions_by_id().map(|(id, _)| id);
-                self.check_protected(slot, "an eviction", all)?;
+            Command::Evict { nodes, .. } => {
+                let view = self
+                    .process(slot)
+                    .member
+                    .as_ref()
+                    .map(|member| member.decided_on());
+                if !view.is_some_and(|view| nodes.iter().all(|node| needs_no_delay(view, *node))) {
+                    let all = self.log.state.partitions_by_id().map(|(id, _)| id);
+                    self.check_protected(slot, "an eviction", all)?;
+                }
             }
             Command::StartMoves { moves, .. } => {
                 let copying = moves.iter().filter(|start| !start.sources.is_empty());
@@ -179,7 +188,8 @@ impl World {
         })
     }
 
-    /// Checks that, while too many nodes are down, the leader copies `partitions` only if they lack `min_in_sync`.
+    /// Checks that, while too many nodes are down, the leader copies `partitions` only if they lack `min_in_sync`, or a
+    /// replica that no node would bring back.
     pub(crate) fn check_protected(
         &self,
         slot: Slot,
@@ -191,12 +201,20 @@ impl World {
         };
         let view = member.decided_on();
         let mut partitions = partitions.filter_map(|id| view.partition(id));
-        if partitions.all(|it| view.usable_replicas(it) < view.replicas_needed(it)) {
+        let stays = |node: &Arc<Node>| !node.evicted && node.drain != Drain::Leave;
+        let is_due = |partition: &Partition| {
+            let staying = partition
+                .members()
+                .filter(|node| view.node(*node).is_some_and(stays));
+            view.usable_replicas(partition) < view.replicas_needed(partition)
+                || staying.count() < view.config().replication_factor as usize
+        };
+        if partitions.all(is_due) {
             return Ok(());
         }
         let down = view
             .nodes()
-            .filter(|node| node.status == NodeStatus::Down && !node.evicted);
+            .filter(|node| node.status == NodeStatus::Down && stays(node));
         let (down, total) = (down.count(), view.nodes().len());
         let is_fine = down * 1_000 <= view.config().max_down_permille as usize * total;
         ensure(is_fine, "protected-copies-nothing", || {
@@ -235,4 +253,19 @@ impl World {
         }
         Ok(())
     }
+}
+
+/// Returns whether the down `node` may be evicted at once: it was told to leave, or an empty node can take its place.
+pub(super) fn needs_no_delay(state: &ClusterState, node: RaftId) -> bool {
+    let is_empty = |other: &Arc<Node>| {
+        let mut served = state
+            .partitions()
+            .iter()
+            .filter(|partition| partition.primary.is_some());
+        other.status.is_live() && !served.any(|partition| partition.is_member(other.raft_id))
+    };
+    state
+        .node(node)
+        .is_some_and(|node| node.drain == Drain::Leave)
+        || state.nodes().any(is_empty)
 }

@@ -1,0 +1,166 @@
+//! The end of a dead member without an operator: a new node takes its replicas, and the cluster forgets it.
+//!
+//! The leader forgets a member by making it leave. Its data directory can then join again, as that of any node that has left.
+
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use core::time::Duration;
+
+use super::{Coordinator, LeaderDecision};
+use crate::command::Command;
+use crate::event::LeaveReason;
+use crate::id::RaftId;
+use crate::node::{Drain, Node};
+use crate::security::Grant;
+use crate::state::ClusterState;
+use crate::time::{Instant, UnixMillis};
+
+/// How long an ephemeral node without data may be down. If its process is restarted in place, it stays the same member.
+const EPHEMERAL_FORGET_DELAY: Duration = Duration::from_secs(10);
+
+/// Returns the down nodes whose replicas go to new, empty nodes at once: one for each, the longest absent first.
+pub(super) fn replaced_by_new_nodes(state: &ClusterState) -> Vec<RaftId> {
+    let mut down = Vec::from_iter(state.awaited_nodes());
+    down.sort_by_key(|node| node.status_since);
+    let Some(since) = down.first().map(|node| node.status_since) else {
+        return Vec::new();
+    };
+    let has_replica = |node: &Node| {
+        let mut partitions = state.partitions().iter();
+        partitions.any(|partition| partition.primary.is_some() && partition.is_member(node.raft_id))
+    };
+    // A node that has been idle for long, because there are too few partitions, is not new.
+    let is_new = |node: &&Arc<Node>| {
+        node.takes_data()
+            && node.status.is_live()
+            && !has_replica(node)
+            && (node.joined_at >= since || state.holds_anything(node.raft_id))
+            && state.has_new_name(node)
+    };
+    let new = state.nodes().filter(is_new).count();
+    if new == 0 {
+        return Vec::new();
+    }
+    let under_repair = state
+        .nodes()
+        .filter(|node| node.evicted && has_replica(node));
+    let replaced = down
+        .into_iter()
+        .filter(|node| has_replica(node))
+        .take(new.saturating_sub(under_repair.count()));
+    replaced.map(|node| node.raft_id).collect()
+}
+
+impl Coordinator {
+    /// Makes one evicted member leave whose time has come. [`Self::remove_drained`] then removes it.
+    pub(super) fn forget_dead(
+        &self,
+        state: &ClusterState,
+        now: Instant,
+        wall: UnixMillis,
+        decision: &mut LeaderDecision,
+    ) {
+        let is_dead = |node: &&Arc<Node>| node.evicted && !state.was_never_active(node.raft_id);
+        // Of three voters, two would become one. An earlier command may bring the node back.
+        let is_leaving = |node: &&Arc<Node>| node.evicted && node.drain == Drain::Leave;
+        let members = state.nodes().len() - state.nodes().filter(is_leaving).count();
+        let keeps_voter = self.has_voters && members == 3;
+        if self.protected || !decision.commands.is_empty() {
+            return;
+        }
+        for node in state.nodes().filter(is_dead) {
+            let is_holder = state.holds_anything(node.raft_id);
+            if !is_holder && (keeps_voter || node.drain == Drain::Leave) {
+                continue;
+            }
+            let Some(delay) = self.delay_for(state, node, is_holder, wall) else {
+                continue;
+            };
+            let due = node.status_since + delay;
+            if wall < due {
+                decision.next = decision.next.min(now + due.saturating_since(wall));
+                continue;
+            }
+            let (node, at, by) = (node.raft_id, wall, None);
+            decision.commands.push(Command::Drain {
+                node,
+                on: true,
+                leave: true,
+                at,
+                by,
+            });
+            if is_holder {
+                let (reason, force, by) = (LeaveReason::Drained, true, None);
+                decision.commands.push(Command::Remove {
+                    node,
+                    reason,
+                    force,
+                    at,
+                    by,
+                });
+            }
+            return;
+        }
+    }
+
+    /// Returns how long the evicted `node` may be down before it is forgotten, `None` if it must stay.
+    fn delay_for(
+        &self,
+        state: &ClusterState,
+        node: &Node,
+        is_holder: bool,
+        wall: UnixMillis,
+    ) -> Option<Duration> {
+        let is_ephemeral = state.is_ephemeral(node.raft_id);
+        if is_holder {
+            // Only an operator gives up data that may be on a disk.
+            let is_lost =
+                is_ephemeral && !node.has_durable_store() && blocks_partition(state, node.raft_id);
+            return is_lost.then(|| {
+                Duration::from_millis(state.config().repair_delay_ms).max(EPHEMERAL_FORGET_DELAY)
+            });
+        }
+        if is_ephemeral {
+            return Some(EPHEMERAL_FORGET_DELAY.min(self.forget_delay));
+        }
+        if holds_back_upgrade(state, node) {
+            return Some(Duration::ZERO);
+        }
+        can_join_again(state, wall).then_some(self.forget_delay)
+    }
+}
+
+/// Returns whether a partition has no primary because it waits for `node`.
+fn blocks_partition(state: &ClusterState, node: RaftId) -> bool {
+    let mut unsettled = state.partitions().unsettled();
+    unsettled.any(|(_, partition)| partition.primary.is_none() && partition.is_in_sync(node))
+}
+
+/// Returns whether all members that are not evicted have a newer build of ClusterKit or of the application than `node`.
+fn holds_back_upgrade(state: &ClusterState, node: &Node) -> bool {
+    let is_oldest = |version: &dyn Fn(&Node) -> u32| {
+        let mut others = state.nodes().filter(|other| !other.evicted);
+        others.all(|other| version(other) > version(node))
+    };
+    let mut states = state.newest_versions().into_keys();
+    is_oldest(&|node| node.feature_level)
+        || states.any(|name| {
+            let used = state
+                .application_versions()
+                .get(&name)
+                .copied()
+                .unwrap_or(0);
+            is_oldest(&|node| state.version_on(node.raft_id, &name).max(used))
+        })
+}
+
+/// Returns whether a forgotten node could join again by itself: in a secured cluster, that needs a token which lasts.
+fn can_join_again(state: &ClusterState, wall: UnixMillis) -> bool {
+    !state.is_secured()
+        || state.security().tokens.iter().any(|token| {
+            token.grant == Grant::Join
+                && token.expires_at.is_none()
+                && token.uses_left.is_none()
+                && token.flaw(wall).is_none()
+        })
+}

@@ -1,0 +1,49 @@
+//! [`unsynced`]: the replicas that a starting node still waits for.
+
+use alloc::format;
+use alloc::string::String;
+
+use crate::alarm::AlarmKind;
+use crate::id::{PartitionId, RaftId};
+use crate::partition::Partition;
+use crate::state::ClusterState;
+use crate::text::counted;
+
+/// Returns why the replicas of `me` are not in sync yet, or `None` if they are.
+///
+/// A replica that cannot make progress does not count: its source may be a node that the platform starts only after this
+/// one is ready.
+#[must_use]
+pub fn unsynced(state: &ClusterState, me: RaftId) -> Option<String> {
+    let is_protected = state.exceeds_max_down(state.awaited_nodes().count());
+    let paused = state.paused_partitions();
+    let is_planned = |id: PartitionId, partition: &Partition| {
+        state.target(id).is_some_and(|row| row.contains(&me))
+            && !partition.is_member(me)
+            && !is_protected
+            && !state.is_move_halted(id)
+            && paused.binary_search_by_key(&id, |&(id, _)| id).is_err()
+    };
+    let is_missing = |&(id, partition): &(PartitionId, &Partition)| {
+        let is_copying = partition.joining().iter().any(|joining| joining.node == me);
+        (partition.is_behind(me) || is_copying || is_planned(id, partition))
+            && has_source(state, id, partition)
+            && !state.is_halted(me, id)
+    };
+    let missing = state.partitions_by_id().filter(is_missing).count();
+    if missing > 0 {
+        let replicas = counted(missing, "replica");
+        return Some(format!("this node is still copying {replicas}"));
+    }
+    let is_plan_due =
+        state.plan_basis() != state.planned_basis() && state.wants_plan() && !is_protected;
+    (is_plan_due && state.node(me)?.takes_data())
+        .then(|| String::from("the cluster has not planned the replicas of this node yet"))
+}
+
+fn has_source(state: &ClusterState, id: PartitionId, partition: &Partition) -> bool {
+    partition.primary.is_some_and(|primary| {
+        let mut alarms = state.current_alarms(primary).iter();
+        !state.is_halted(primary, id) && !alarms.any(|alarm| alarm.kind == AlarmKind::AwaitsReplica)
+    })
+}

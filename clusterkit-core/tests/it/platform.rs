@@ -1,0 +1,186 @@
+//! What a node tells its platform: whether it has its data, and when it may stop.
+
+use std::time::Duration;
+
+use clusterkit_core::command::Command;
+use clusterkit_core::id::RaftId;
+use clusterkit_core::intent::Intent;
+use clusterkit_core::platform::{Prestop, STOP_REQUEST_TTL, prestop, unsynced};
+
+use crate::cluster::{Cluster, drain};
+
+fn voters(world: &Cluster) -> [RaftId; 3] {
+    [1, 2, 3].map(|number| world.nth(number))
+}
+
+fn request_stop(world: &mut Cluster, node: u32) {
+    let until = world.wall() + STOP_REQUEST_TTL;
+    world.report(world.nth(node), |report| report.stop_request = Some(until));
+}
+
+fn step(world: &Cluster, node: u32) -> Prestop {
+    prestop(
+        &world.state,
+        world.nth(node),
+        false,
+        &voters(world),
+        world.wall(),
+    )
+}
+
+/// Takes `node` through the steps of an ordinary restart, until its process has ended.
+fn stop(world: &mut Cluster, node: u32) {
+    request_stop(world, node);
+    let Prestop::Reserve { ttl_ms, force } = step(world, node) else {
+        panic!("{:?}", step(world, node));
+    };
+    assert!(!force);
+    let command = Command::SetIntent {
+        node: world.nth(node),
+        intent: Some(Intent::Restart { ttl_ms }),
+        force,
+        promotions: Vec::new(),
+        at: world.wall(),
+        by: None,
+    };
+    world.apply(&command).unwrap();
+    assert_eq!(step(world, node), Prestop::Stop);
+    world.kill(world.nth(node));
+    world.run(Duration::from_secs(2));
+}
+
+#[test]
+fn one_stop_copies_nothing_and_the_next_waits_until_that_node_is_in_sync() {
+    let mut world = Cluster::settled(3, 3);
+    let copies = world.copies;
+    stop(&mut world, 3);
+    assert_eq!(world.copies, copies);
+
+    request_stop(&mut world, 2);
+    assert!(matches!(step(&world, 2), Prestop::Wait(_)));
+    world.restart(world.nth(3));
+    world.run(Duration::from_secs(1));
+    assert!(matches!(
+        step(&world, 2),
+        Prestop::Reserve { force: false, .. }
+    ));
+}
+
+#[test]
+fn nodes_that_the_cluster_cannot_spare_together_leave() {
+    let mut world = Cluster::settled(7, 3);
+    (4..=7).for_each(|node| request_stop(&mut world, node));
+    for node in 4..=7 {
+        assert_eq!(step(&world, node), Prestop::Leave(vec![world.nth(node)]));
+        drain(&mut world, &format!("node-{node}"), true);
+        assert!(matches!(step(&world, node), Prestop::Wait(_)));
+    }
+    world.run(Duration::from_secs(2));
+    (4..=7).for_each(|node| assert_eq!(step(&world, node), Prestop::Stop));
+    assert_eq!(world.state.nodes().len(), 3);
+    world.check_settled();
+}
+
+#[test]
+fn a_scale_in_of_one_node_at_a_time_also_ends_the_node_that_stopped_first() {
+    let mut world = Cluster::settled(5, 3);
+    stop(&mut world, 5);
+    request_stop(&mut world, 4);
+    assert_eq!(step(&world, 4), Prestop::Leave(vec![world.nth(4)]));
+    drain(&mut world, "node-4", true);
+    assert_eq!(step(&world, 4), Prestop::Leave(vec![world.nth(5)]));
+    drain(&mut world, "node-5", true);
+    world.run(Duration::from_secs(2));
+    assert_eq!(world.state.nodes().len(), 3);
+    world.check_settled();
+    assert!(world.state.may_join_again(world.nth(5)));
+}
+
+#[test]
+fn no_node_waits_when_all_stop() {
+    let mut world = Cluster::settled(3, 3);
+    (1..=3).for_each(|node| request_stop(&mut world, node));
+    for node in voters(&world) {
+        for is_ephemeral in [false, true] {
+            let step = prestop(
+                &world.state,
+                node,
+                is_ephemeral,
+                &voters(&world),
+                world.wall(),
+            );
+            assert_eq!(step, Prestop::Stop);
+        }
+    }
+    // The requests of the others have expired, so these nodes were left running.
+    world.run(STOP_REQUEST_TTL + Duration::from_secs(1));
+    assert!(matches!(step(&world, 1), Prestop::Reserve { .. }));
+}
+
+#[test]
+fn the_last_node_of_a_rollback_does_not_wait_for_halted_replicas() {
+    let mut world = Cluster::settled(3, 3);
+    for node in [world.nth(2), world.nth(3)] {
+        let all = world.state.partitions_by_id().map(|(id, _)| id).collect();
+        world.report(node, |report| report.halted = all);
+    }
+    request_stop(&mut world, 1);
+    assert!(matches!(
+        step(&world, 1),
+        Prestop::Reserve { force: true, .. }
+    ));
+}
+
+#[test]
+fn a_new_node_is_in_sync_when_it_has_all_its_replicas() {
+    let mut world = Cluster::settled(3, 3);
+    world.slow = true;
+    let new = world.join("node-4");
+    for _ in 0..20 {
+        world.run(Duration::from_millis(50));
+        assert!(unsynced(&world.state, new).is_some());
+    }
+    assert_eq!(unsynced(&world.state, world.nth(1)), None);
+    world.hurry();
+    world.run(Duration::from_secs(1));
+    assert_eq!(unsynced(&world.state, new), None);
+}
+
+#[test]
+fn a_restarted_node_waits_for_its_replicas_but_not_for_a_dead_member() {
+    let mut world = Cluster::settled(5, 3);
+    let (dead, restarted) = (world.nth(5), world.nth(4));
+    world.kill(dead);
+    world.kill(restarted);
+    world.run(Duration::from_secs(2));
+    world.slow = true;
+    world.restart(restarted);
+    assert!(unsynced(&world.state, restarted).is_some());
+    world.hurry();
+    world.run(Duration::from_millis(500));
+    assert!(!world.state.is_live(dead));
+    assert_eq!(unsynced(&world.state, restarted), None);
+}
+
+#[test]
+fn a_restart_changes_only_the_primaries_of_the_restarted_node() {
+    let primaries = |world: &Cluster| {
+        Vec::from_iter(
+            world
+                .state
+                .partitions()
+                .iter()
+                .map(|partition| partition.primary),
+        )
+    };
+    for count in [3, 4, 5] {
+        let mut world = Cluster::settled(count, 3);
+        let before = primaries(&world);
+        for node in 2..=count {
+            stop(&mut world, node);
+            world.restart(world.nth(node));
+            world.run(Duration::from_secs(2));
+            assert_eq!(primaries(&world), before, "node {node} of {count}");
+        }
+    }
+}
