@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use clusterkit_core::control::{ProposeError, View};
 use clusterkit_core::id::RaftId;
+use clusterkit_core::node::{Drain, Node};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::impls::BasicNode;
 use openraft::{ChangeMembers, Precondition, RaftMetrics};
@@ -21,7 +22,7 @@ use tokio::time::Instant;
 
 use crate::member::shared::Local;
 use crate::membership::standbys::{StandbyCandidate, choose_standbys};
-use crate::membership::voters::{VoterCandidate, choose_voters};
+use crate::membership::voters::{VoterCandidate, choose_voters, without_retiring};
 use crate::rt::clock;
 use crate::types::{LogId, TypeConfig};
 
@@ -167,6 +168,11 @@ fn next_change(local: &Local, view: &View, metrics: &Metrics, tenure: &Tenure) -
         .collect();
     let current: BTreeSet<u64> = membership.voter_ids().collect();
     let voters = candidates(local, view, metrics, &current, tenure.leading_since);
+    let voters = without_retiring(
+        voters,
+        |id| view.state.node(id).is_some_and(|node| is_retiring(node)),
+        |id| id == local.options.raft_id || lag(metrics, id) == Some(0),
+    );
     if let Some(chosen) = choose_voters(&voters, local.options.max_voters) {
         let chosen: BTreeSet<u64> = chosen.into_iter().map(|id| id.0).collect();
         if chosen != current {
@@ -207,6 +213,17 @@ fn next_change(local: &Local, view: &View, metrics: &Metrics, tenure: &Tenure) -
     (!moved.is_empty()).then_some(ChangeMembers::SetNodes(moved))
 }
 
+/// Returns how many entries the member `id` has not acknowledged, `None` if it has acknowledged none.
+fn lag(metrics: &Metrics, id: RaftId) -> Option<u64> {
+    let matched = metrics.replication.as_ref()?.get(&id.0)?.as_ref()?;
+    Some(metrics.last_log_index?.saturating_sub(matched.index()))
+}
+
+/// Returns whether `node` is likely to be gone for good soon.
+fn is_retiring(node: &Node) -> bool {
+    node.evicted || node.drain != Drain::No
+}
+
 /// Returns the nodes that should be learners.
 fn standbys(
     local: &Local,
@@ -226,7 +243,9 @@ fn standbys(
         let answers = !known || !settled || heard(metrics, id.0, local.options.member_timeout);
         StandbyCandidate {
             id,
-            alive: id == local.options.raft_id || (node.status.is_live() && answers),
+            // A retiring standby makes room for an observer that stays.
+            alive: !is_retiring(node)
+                && (id == local.options.raft_id || (node.status.is_live() && answers)),
             voter: voters.contains(&id.0),
             learner: known && !voters.contains(&id.0),
             zone: Arc::clone(&node.zone),
@@ -264,7 +283,6 @@ fn candidates(
     let timeout = local.options.member_timeout + local.grace.get();
     // A new leader has no responses yet. Until the members have had time to respond, voters count as alive.
     let settled = clock::now().saturating_duration_since(leading_since) >= timeout;
-    let last = metrics.last_log_index.unwrap_or(0);
     let membership = metrics.membership_config.membership();
     let members = view
         .state
@@ -278,17 +296,12 @@ fn candidates(
                 Some(ago) => ago < timeout,
                 None => voter && !settled,
             };
-            let matched = metrics
-                .replication
-                .as_ref()
-                .and_then(|matched| matched.get(&id.0).cloned().flatten());
-            let lag = matched.map(|matched: LogId| last.saturating_sub(matched.index()));
             VoterCandidate {
                 id,
                 alive: id == this || (node.status.is_live() && answers),
                 voter,
                 leader: id == this,
-                caught_up: id == this || lag.is_some_and(|lag| lag <= CAUGHT_UP_LAG),
+                caught_up: id == this || lag(metrics, id).is_some_and(|lag| lag <= CAUGHT_UP_LAG),
                 zone: Arc::clone(&node.zone),
             }
         })

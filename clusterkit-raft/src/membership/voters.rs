@@ -90,6 +90,33 @@ pub fn choose_voters(members: &[VoterCandidate], max_voters: u32) -> Option<BTre
     Some(chosen.iter().map(|member| member.id).collect())
 }
 
+/// Returns the `members` that may vote. Those that are `retiring`, because they are drained or evicted, are left out, except
+/// for as many as keep three voters. A single member that stays takes over alone, because it could not outvote the others' stop,
+/// but only if it `has_whole_log`: a member that has just died still counts as alive, and would take the quorum with it.
+pub(crate) fn without_retiring(
+    members: Vec<VoterCandidate>,
+    is_retiring: impl Fn(RaftId) -> bool,
+    has_whole_log: impl Fn(RaftId) -> bool,
+) -> Vec<VoterCandidate> {
+    let (mut retiring, mut staying): (Vec<_>, Vec<_>) = members
+        .into_iter()
+        .partition(|member| is_retiring(member.id));
+    let sound = staying
+        .iter()
+        .filter(|member| member.alive && member.is_eligible())
+        .count();
+    let has_taken_over = retiring.iter().all(|member| !member.voter);
+    let votes_alone =
+        matches!(&staying[..], [only] if sound == 1 && (has_taken_over || has_whole_log(only.id)));
+    if !votes_alone {
+        retiring.retain(VoterCandidate::is_eligible);
+        retiring.sort_by_key(|member| Reverse((member.alive, member.voter, member.leader)));
+        retiring.truncate(3_usize.saturating_sub(sound));
+        staying.append(&mut retiring);
+    }
+    staying
+}
+
 fn largest_odd(count: usize) -> Option<usize> {
     count.checked_sub(1).map(|below| below - below % 2 + 1)
 }
@@ -191,6 +218,31 @@ mod tests {
         check("1VL@a 2c@a 3c@b", &[1, 2, 3]);
         // A third zone whose only member is dead does not count.
         check("1VL@a 2V@a 3V@b 4cd@c", &[]);
+    }
+
+    #[test]
+    fn drained_and_evicted_members_vote_only_to_keep_three_voters() {
+        for (text, retiring, expected) in [
+            ("1VL 2V 3V 4Vd 5Vd", &[4, 5][..], &[1, 2, 3][..]),
+            ("1VL 2V 3V 4V 5Vd", &[5], &[1, 2, 3]),
+            ("1VL 2V 3V 4c", &[1], &[2, 3, 4]),
+            ("1VL 2V 3Vd", &[3], &[1, 2, 3]),
+            ("1VL 2V 3V 4", &[3], &[1, 2, 3]),
+            ("1VL 2V 3Vd 4c", &[4], &[1, 2, 4]),
+            ("1VL 2V 3V", &[1, 2], &[3]),
+            ("1VL 2V 3Vd", &[1, 2], &[1, 2, 3]),
+            ("1VL 9c", &[1], &[1]),
+            ("1cL 2c 9V", &[1, 2], &[9]),
+        ] {
+            let members =
+                without_retiring(members(text), |id| retiring.contains(&id.0), |id| id.0 != 9);
+            let expected = expected.iter().copied().map(RaftId).collect();
+            assert_eq!(
+                choose_voters(&members, 5),
+                Some(expected),
+                "{text} {retiring:?}"
+            );
+        }
     }
 
     #[test]
