@@ -140,6 +140,14 @@ impl LocalPartition {
         assignment.is_shrinking = self.members > view.state.config().replication_factor;
         self.min_in_sync = view.state.config().min_in_sync;
         self.replica.set_assignment(assignment);
+        let has_log = |node| {
+            view.state
+                .node(node)
+                .is_some_and(|node| node.has_durable_store() && !node.evicted)
+        };
+        let mut behind = record.iter().flat_map(|(record, _)| &record.behind);
+        self.replica
+            .set_awaits_member(behind.any(|behind| !behind.empty && has_log(behind.node)));
     }
 
     /// Appends `op` as the primary, and holds `permit` until it is complete. Also returns the receiver of its answer.

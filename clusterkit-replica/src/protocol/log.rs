@@ -14,6 +14,10 @@ const TAIL_BYTES: usize = 64 * 1024;
 /// The limit for the tails of all replicas on a node, in bytes.
 const TAILS_BYTES: usize = 64 << 20;
 
+/// The limits of one tail, and of all on a node, while a member is away that may return with its data.
+const LONG_TAIL_BYTES: usize = 16 << 20;
+const LONG_TAILS_BYTES: usize = 256 << 20;
+
 /// For how many trimmed epochs a log remembers where they ended.
 const EPOCH_ENDS_MAX: usize = 8;
 
@@ -57,6 +61,8 @@ pub(crate) struct Log {
     time: UnixMillis,
     /// [`Self::trim`] drops no entry after this one.
     pub(super) retained_after: Option<u64>,
+    /// Whether [`Self::trim`] keeps a long tail.
+    pub(super) awaits_member: bool,
 }
 
 impl Log {
@@ -167,7 +173,11 @@ impl Log {
 
     /// Drops the entries up to `seq`, except for a tail. The node has `replicas` such logs.
     pub(crate) fn trim(&mut self, seq: u64, replicas: usize) {
-        let tail = TAIL_BYTES.min(TAILS_BYTES / replicas.max(1));
+        let (one, all) = match self.awaits_member {
+            true => (LONG_TAIL_BYTES, LONG_TAILS_BYTES),
+            false => (TAIL_BYTES, TAILS_BYTES),
+        };
+        let tail = one.min(all / replicas.max(1));
         let seq = self.retained_after.map_or(seq, |it| it.min(seq));
         while self.bytes > tail && self.base.seq < seq {
             let Some(entry) = self.entries.pop_front() else {
@@ -228,6 +238,21 @@ mod tests {
             log.trim(1_000, replicas);
             assert_eq!(log.entries.len(), tail / entry.size());
         }
+    }
+
+    #[test]
+    fn a_log_keeps_a_long_tail_only_while_it_awaits_a_member() {
+        let entry = Entry(Epoch(1), UnixMillis(1), Some(vec![0; 100_000].into()));
+        let mut log = Log::default();
+        (0..100).for_each(|_| log.push(entry.clone()));
+        log.awaits_member = true;
+        log.trim(100, 1);
+        assert_eq!(log.entries.len(), 100);
+        log.trim(100, 256);
+        assert_eq!(log.entries.len(), (1 << 20) / entry.size());
+        log.awaits_member = false;
+        log.trim(100, 256);
+        assert!(log.entries.is_empty());
     }
 
     #[test]

@@ -216,6 +216,11 @@ impl ReplicaState {
         self.log.retained_after = seq.map(|seq| known.map_or(seq, |it| it.min(seq)));
     }
 
+    /// Sets whether a member is behind that could catch up from the log, if its tail is long enough.
+    pub(crate) const fn set_awaits_member(&mut self, awaits: bool) {
+        self.log.awaits_member = awaits;
+    }
+
     /// Drops the completed entries except for a tail, unless this is the primary: see [`Self::trim`].
     pub(crate) fn trim_as_follower(&mut self) {
         // After a lost response, the primary sends committed entries again to a replica that catches up.
