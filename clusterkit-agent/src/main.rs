@@ -33,7 +33,7 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use clap::Parser;
-use clusterkit::{ClusterKit, Hooks, Options, Settings, StopCause, Volatile};
+use clusterkit::{ClusterKit, Health, Hooks, Options, Settings, StopCause, Volatile};
 use futures_util::{FutureExt, TryFutureExt};
 use tokio::runtime::Handle;
 use tokio::signal::unix::{SignalKind, signal};
@@ -100,6 +100,8 @@ async fn run(args: Args) -> anyhow::Result<ExitCode> {
         stopped = tokio::select! {
             stopped = node.run_until_signal() => stopped.context("the node has failed"),
             Err(error) = agreeing => {
+                // An ephemeral node would otherwise wait for hooks that never run.
+                node.set_health(Health::Down, "the flags of the agent differ from those of the cluster")?;
                 node.shutdown().await;
                 Err(error)
             }

@@ -256,6 +256,25 @@ pub trait Backend: Send + Sync + 'static {
     /// nodes and their partitions are ignored.
     fn unready_because(&self) -> Option<String>;
 
+    /// Returns which replicas this ready node still waits for since its start; none by default.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    fn unsynced_because(&self) -> Option<String> {
+        None
+    }
+
+    /// Takes the next step towards the stop of this node. Returns what it waits for, `None` when it may stop.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    async fn prestop(&self) -> Result<Option<String>, Problem> {
+        Err(Problem::new(
+            ProblemCode::NotFound,
+            "this node cannot prepare its stop",
+        ))
+    }
+
     /// Returns the reason why this node is not healthy, or `None` if it is ready and in contact with a quorum.
     fn unhealthy_because(&self) -> Option<String>;
 

@@ -109,6 +109,27 @@ pub fn certified_key(certificate: &[u8]) -> Option<KeyId> {
     authority(&CertificateDer::from(certificate)).map(|it| it.key)
 }
 
+/// Returns when `certificate` expires, `None` if it cannot be parsed or never does.
+pub(crate) fn expiry(certificate: &CertificateDer<'_>) -> Option<UnixMillis> {
+    // webpki tells the end of the validity period only in its error, which it finds before it looks for an issuer.
+    let never = UnixTime::since_unix_epoch(Duration::from_secs(u64::MAX));
+    let parsed = EndEntityCert::try_from(certificate).ok()?;
+    match parsed.verify_for_usage(
+        ALGORITHMS,
+        &[],
+        &[],
+        never,
+        KeyUsage::server_auth(),
+        None,
+        None,
+    ) {
+        Err(webpki::Error::CertExpired { not_after, .. }) => {
+            Some(UnixMillis(not_after.as_secs().saturating_mul(1_000)))
+        }
+        _ => None,
+    }
+}
+
 /// Returns whether clients would reject a member's unexpired `certificate`: it is not yet valid at `now`, or it lacks
 /// the authority key identifier that RFC 5280 requires.
 #[must_use]

@@ -121,6 +121,21 @@ impl Keyring {
         self.external.store(Some(certificate.0));
     }
 
+    /// Returns when the first certificate in the chain of [`Self::show_to_clients`] expires.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn external_expiry(&self) -> Option<UnixMillis> {
+        self.external
+            .load()
+            .as_ref()?
+            .cert
+            .iter()
+            .filter_map(chain::expiry)
+            .min()
+    }
+
     /// Replaces the certificates that the node presents. Open connections are unaffected.
     pub fn show(&self, shown: &Shown) {
         self.chains.store(Arc::new(Chains::new(&self.key, shown)));

@@ -40,6 +40,12 @@ pub(super) async fn create(
         tracker.add_partition();
     }
     files::seal(directory, &checksums).await?;
+    // The backup is complete without it, and an older cluster cannot record it. A failure shows as an overdue backup.
+    drop(
+        nodes
+            .send(HttpRequest::post("/v1/backup/done"), |_, _| Ok(()))
+            .await,
+    );
     Ok(BackupSummary {
         created_at: manifest.created_at,
         data_keys: data.len(),

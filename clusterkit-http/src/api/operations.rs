@@ -198,6 +198,18 @@ impl RecoveryDocument {
     }
 }
 
+/// `POST /v1/prestop`: whether the responding node may stop now.
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct PrestopDocument {
+    /// Whether the node may stop. Otherwise, repeat the request.
+    pub may_stop: bool,
+    /// What the node waits for; absent if it may stop.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub waits_for: Option<String>,
+}
+
 /// `GET /v1/settled`: whether the cluster is settled.
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

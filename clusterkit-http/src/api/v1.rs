@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 pub use super::events::{EventDocument, EventsDocument, event_kinds};
 pub use super::operations::{
     BlockerDocument, HeldDocument, IntentDocument, MayStopDocument, OperationDocument,
-    OperationsDocument, PauseDocument, PauseRequest, PausesDocument, RecoveryDocument,
-    RecoveryRequest, SettledDocument, StopRiskDocument, UnhealthyDocument,
+    OperationsDocument, PauseDocument, PauseRequest, PausesDocument, PrestopDocument,
+    RecoveryDocument, RecoveryRequest, SettledDocument, StopRiskDocument, UnhealthyDocument,
 };
 pub use super::placement::{
     ConfigChangeDocument, ConfigDocument, ExplainDocument, ExplanationDocument, LimitDocument,

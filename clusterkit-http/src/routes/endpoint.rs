@@ -51,6 +51,8 @@ pub(super) enum Endpoint {
     Acknowledge,
     ResetTime,
     RestoreEpochs,
+    BackupDone,
+    Prestop,
     Settled,
     Status,
     MayStop,
@@ -110,6 +112,8 @@ pub(super) static FIXED: &[(&str, Endpoint)] = &[
     ("/v1/may-stop", Endpoint::MayStop),
     ("/v1/pauses", Endpoint::Pauses),
     ("/v1/backup/epochs", Endpoint::RestoreEpochs),
+    ("/v1/backup/done", Endpoint::BackupDone),
+    ("/v1/prestop", Endpoint::Prestop),
     ("/v1/reset-time", Endpoint::ResetTime),
     ("/v1/acknowledge", Endpoint::Acknowledge),
     ("/v1/authority", Endpoint::Authority),
@@ -304,6 +308,8 @@ impl Endpoint {
             | Self::Move
             | Self::Acknowledge
             | Self::ResetTime
+            | Self::BackupDone
+            | Self::Prestop
             | Self::RestoreEpochs
             | Self::RotateAuthority
             | Self::CheckSnapshot(_)
@@ -357,6 +363,8 @@ impl Endpoint {
             | Self::Balancing
             | Self::Pauses
             | Self::ResetTime
+            | Self::BackupDone
+            | Self::Prestop
             | Self::Acknowledge
             | Self::Settled
             | Self::Status
@@ -383,6 +391,14 @@ impl Endpoint {
             #[cfg(feature = "grpc")]
             Self::Grpc(_) => return None,
         })
+    }
+
+    /// Returns the parameters that an endpoint of the Go releases accepts under its alias below `/v1`.
+    pub(super) const fn alias_parameters(&self) -> &'static [&'static str] {
+        match self {
+            Self::Ready => &["synced"],
+            _ => &[],
+        }
     }
 }
 

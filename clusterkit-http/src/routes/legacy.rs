@@ -33,9 +33,11 @@ pub(super) fn health() -> Response {
 }
 
 impl ClusterApi {
-    pub(super) fn ready(&self) -> Response {
+    pub(super) fn ready(&self, request: &Request) -> RouteResult {
+        let synced = params::flag(request, "synced")?;
         let view = self.backend.control().map(|control| control.view());
-        let message = self.backend.unready_because();
+        let unsynced = || synced.then(|| self.backend.unsynced_because()).flatten();
+        let message = self.backend.unready_because().or_else(unsynced);
         let state = view.as_ref().map(|view| &view.state);
         let document = ReadyDocument {
             ready: message.is_none(),
@@ -47,7 +49,10 @@ impl ClusterApi {
                 with_primary.count()
             }),
         };
-        Response::json(if document.ready { 200 } else { 503 }, &document)
+        Ok(Response::json(
+            if document.ready { 200 } else { 503 },
+            &document,
+        ))
     }
 
     pub(super) fn health_detailed(&self) -> Response {

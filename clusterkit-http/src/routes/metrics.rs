@@ -97,6 +97,13 @@ impl ClusterApi {
             let view = control.view();
             cluster_metrics(&mut registry, &view, self.leadership(&view));
             status_metrics(&mut registry, &self.backend.status(&view));
+            if let Some(at) = view.state.last_backup_at() {
+                let (help, at) = (
+                    "Time at which the last backup was complete, since 1970",
+                    Duration::from_millis(at.value()),
+                );
+                seconds(&mut registry, "last_backup_timestamp", help, at);
+            }
             let this = self.backend.identity().raft_id;
             if let Some(share) = this.and_then(|this| self.shares(&view).get(&this).copied()) {
                 let bounds = [("floor", share.floor), ("ceiling", share.ceil)];

@@ -259,12 +259,12 @@ impl ClusterApi {
         }
         let is_new = request.path().starts_with("/v1/");
         let known = endpoint.parameters(request.method());
-        if let Some(known) = known.or_else(|| is_new.then_some(&[])) {
+        if let Some(known) = known.or_else(|| is_new.then(|| endpoint.alias_parameters())) {
             params::check(request, known)?;
         }
         match endpoint {
             Endpoint::Health => Ok(legacy::health()),
-            Endpoint::Ready => Ok(self.ready()),
+            Endpoint::Ready => self.ready(request),
             Endpoint::HealthDetailed => Ok(self.health_detailed()),
             Endpoint::Metrics => Ok(self.metrics(request)),
             Endpoint::Cluster => self.cluster(request),
@@ -307,6 +307,11 @@ impl ClusterApi {
             Endpoint::Acknowledge => self.adjust_cluster(request, &Adjustment::Acknowledge).await,
             Endpoint::ResetTime => self.adjust_cluster(request, &Adjustment::ResetTime).await,
             Endpoint::RestoreEpochs => self.raise_epochs(request).await,
+            Endpoint::BackupDone => {
+                self.adjust_cluster(request, &Adjustment::RecordBackup)
+                    .await
+            }
+            Endpoint::Prestop => self.prestop().await,
             Endpoint::Pauses => self.pauses().await,
             Endpoint::Pause(work) => self.pause(request, work).await,
             Endpoint::DataList => self.data_list(request),

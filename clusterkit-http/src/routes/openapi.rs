@@ -21,8 +21,9 @@ use crate::api::v1::{
     ChangedDocument, ConfigChangeDocument, ConfigDocument, DataListDocument, EventsDocument,
     ExplainDocument, LocateDocument, MayStopDocument, NodeChangeDocument, NodeDetailDocument,
     NodeListDocument, OperationDocument, OperationsDocument, PauseRequest, PausesDocument,
-    PlansDocument, RebalanceDocument, RecoveryDocument, RecoveryRequest, RotationDocument,
-    RotationRequest, SettledDocument, StatusDocument, TokenMade, TokenRequest, TokensDocument,
+    PlansDocument, PrestopDocument, RebalanceDocument, RecoveryDocument, RecoveryRequest,
+    RotationDocument, RotationRequest, SettledDocument, StatusDocument, TokenMade, TokenRequest,
+    TokensDocument,
 };
 use crate::api::verify::VerifyDocument;
 use crate::api::{Problem, TopologyDocument};
@@ -124,7 +125,7 @@ fn operation(endpoint: &Endpoint, method: Method, schemas: &mut SchemaGenerator)
         // The endpoints of the Go releases ignore other parameters.
         Endpoint::PartitionKey => &["key"],
         Endpoint::Nodes => &["limit", "offset"],
-        _ => &[],
+        _ => endpoint.alias_parameters(),
     });
     let mut parameters: Vec<Value> = known.iter().map(|name| parameter(name)).collect();
     if matches!(endpoint, Endpoint::PartitionKey) {
@@ -218,6 +219,10 @@ fn parameter(name: &str) -> Value {
         "run" => (
             "integer",
             "The number of the restore's run, as in its marker.",
+        ),
+        "synced" => (
+            "boolean",
+            "Also require that a starting node has its own replicas in sync.",
         ),
         "to" => ("string", "The node that takes the partition."),
         "transfer" => ("integer", "A number that all chunks of one transfer share."),
@@ -330,6 +335,11 @@ fn describe(endpoint: &Endpoint, method: Method, schemas: &mut SchemaGenerator) 
             done,
         ),
         Endpoint::RestoreEpochs => ("Raise the epochs above those of a backup", done),
+        Endpoint::BackupDone => ("Record that a backup is complete", done),
+        Endpoint::Prestop => (
+            "Prepare the stop of this node",
+            schema::<PrestopDocument>(s),
+        ),
         Endpoint::Pauses => ("The paused work", schema::<PausesDocument>(s)),
         Endpoint::Pause(_) if deletes => ("Resume work", done),
         Endpoint::Pause(_) => ("Pause work", done),

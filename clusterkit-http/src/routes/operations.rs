@@ -12,7 +12,7 @@ use super::{ClusterApi, RouteResult, params};
 use crate::Method;
 use crate::api::v1::{
     HeldDocument, MayStopDocument, OperationDocument, OperationsDocument, PauseRequest,
-    PausesDocument, SettledDocument,
+    PausesDocument, PrestopDocument, SettledDocument,
 };
 use crate::api::{Problem, ProblemCode};
 use crate::input;
@@ -73,6 +73,19 @@ impl ClusterApi {
         self.formed()?;
         let result = self.backend.may_stop(&nodes).await?;
         Ok(Response::json(200, &MayStopDocument::new(nodes, result)))
+    }
+
+    /// `POST /v1/prestop`.
+    pub(super) async fn prestop(&self) -> RouteResult {
+        let waits_for = self.backend.prestop().await?;
+        let may_stop = waits_for.is_none();
+        Ok(Response::json(
+            200,
+            &PrestopDocument {
+                may_stop,
+                waits_for,
+            },
+        ))
     }
 
     /// `GET /v1/settled`.

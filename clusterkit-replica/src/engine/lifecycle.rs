@@ -50,7 +50,7 @@ impl Engine {
             .set_other_cluster_aside(&node, &disk, &mut replicas)
             .await
         {
-            node.shutdown().await;
+            node.stop_without_leaving().await;
             disk.close();
             return Err(storage_error(error).into());
         }
@@ -105,6 +105,7 @@ impl Engine {
                 .tasks
                 .spawn(Arc::clone(&self).write_wal(Arc::clone(disk)));
             if let Err(source) = self.set_lost_history_aside(disk).await {
+                self.host.node().stop_without_leaving().await;
                 self.shutdown().await;
                 let path = disk.directory().path();
                 return Err(StartError::Storage { path, source }.into());
@@ -152,7 +153,7 @@ impl Engine {
         disk.write_changes(host, calls, on_durable).await;
         // Fail the writes that wait for an fsync which will never complete.
         self.partitions.update_all();
-        self.host.node().shutdown().await;
+        self.host.node().stop_without_leaving().await;
     }
 
     async fn stop_when_failed(self: Arc<Self>) {
@@ -161,7 +162,7 @@ impl Engine {
         tracing::error!(error, "the store has failed; stopping this node");
         // Fail the writes that would never be applied.
         self.partitions.update_all();
-        self.host.node().shutdown().await;
+        self.host.node().stop_without_leaving().await;
     }
 
     /// Returns the failure of the store or the WAL that has stopped the node, if there is one.

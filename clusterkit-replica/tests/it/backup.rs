@@ -52,7 +52,10 @@ async fn small_backup(partitions: u32) -> TempDir {
     }
     let node = nodes[0].cluster();
     node.set_data("motd", &b"hello"[..]).await.unwrap();
+    let metric = "\nclusterkit_last_backup_timestamp_seconds ";
+    assert!(!get(&nodes[0], "/metrics").await.contains(metric));
     backups(&nodes[0]).backup(&directory).await.unwrap();
+    assert!(get(&nodes[0], "/metrics").await.contains(metric));
     shutdown(nodes).await;
     directory
 }

@@ -4,6 +4,8 @@ pub(crate) mod custom_data;
 pub(crate) mod load;
 pub(crate) mod operations;
 pub(crate) mod placement;
+pub(crate) mod prestop;
+pub(crate) mod settings;
 
 use crate::admin::placement::{Explained, RebalanceReport};
 use crate::error::NodeError;

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clusterkit_core::config::{ClusterConfig, ConfigError};
+use clusterkit_core::coordinator::FORGET_DELAY;
 use clusterkit_core::hash::{CustomHash, HashAlgorithm};
 use clusterkit_core::health::ApplicationReport;
 use clusterkit_core::id::{Epoch, PartitionId};
@@ -33,6 +34,7 @@ mod etcd;
 mod flags;
 mod key_hasher;
 mod load;
+mod platform;
 mod protection;
 mod settings;
 #[cfg(test)]
@@ -45,7 +47,7 @@ mod versions;
 pub use flags::NodeArgs;
 pub(crate) use protection::{KEYS, has_keys, read_file};
 pub use settings::Settings;
-use settings::{Fixed, Reception};
+use settings::{Fixed, Reception, Requested};
 pub(crate) use settings::{Protection, RAFT};
 
 /// The options of one node.
@@ -75,12 +77,11 @@ pub struct Options {
     data_dir: PathBuf,
     directory: Option<Arc<dyn Directory>>,
     config: ClusterConfig,
-    is_min_in_sync_set: bool,
+    requested: Requested,
     fixed: Fixed,
     key_hasher: Option<Result<CustomHash, ConfigError>>,
     services: BTreeMap<String, String>,
     zone: String,
-    weight: u32,
     feature_level: u32,
     engine: Option<Arc<dyn ControlEngine>>,
     etcd: etcd::EtcdVariables,
@@ -89,7 +90,8 @@ pub struct Options {
     profile: Profile,
     lease: Option<Duration>,
     join_timeout: Duration,
-    leave_timeout: Duration,
+    leave_timeout: Option<Duration>,
+    forget_delay: Duration,
     pub(crate) leave_on_shutdown: bool,
     pub(crate) hook_grace: Option<Duration>,
     catch_signals: bool,
@@ -146,12 +148,11 @@ impl Options {
             data_dir: PathBuf::from("./clusterkit-data"),
             directory: None,
             config: ClusterConfig::default(),
-            is_min_in_sync_set: false,
+            requested: Requested::default(),
             fixed: Fixed::default(),
             key_hasher: None,
             services: BTreeMap::new(),
             zone: String::new(),
-            weight: 1,
             feature_level: FEATURE_LEVEL,
             engine: None,
             etcd: etcd::EtcdVariables::default(),
@@ -160,7 +161,8 @@ impl Options {
             profile: Profile::default(),
             lease: None,
             join_timeout: Duration::from_secs(30),
-            leave_timeout: Duration::from_secs(30),
+            leave_timeout: None,
+            forget_delay: FORGET_DELAY,
             leave_on_shutdown: false,
             hook_grace: None,
             catch_signals: false,
@@ -300,7 +302,7 @@ impl Options {
     /// [`Admin::set_replication_factor`](crate::Admin::set_replication_factor) changes it
     /// later.
     pub fn replication_factor(mut self, factor: u32) -> Self {
-        self.config.replication_factor = factor;
+        self.requested.config.replication_factor = Some(factor);
         self
     }
 
@@ -324,7 +326,8 @@ impl Options {
     /// Default 5 min. Applies when the cluster is formed;
     /// [`Admin::configure`](crate::Admin::configure) changes it later.
     pub fn repair_delay(mut self, delay: Duration) -> Self {
-        self.config.repair_delay_ms = u64::try_from(delay.as_millis()).unwrap_or(u64::MAX);
+        self.requested.config.repair_delay_ms =
+            Some(u64::try_from(delay.as_millis()).unwrap_or(u64::MAX));
         self
     }
 
@@ -332,7 +335,7 @@ impl Options {
     /// take long, the leader moves fewer at once. Default 4,096; 1 to 65,536. Applies when the
     /// cluster is formed; [`Admin::configure`](crate::Admin::configure) changes it later.
     pub fn moves_in_flight(mut self, partitions: u32) -> Self {
-        self.config.moves_in_flight = partitions;
+        self.requested.config.moves_in_flight = Some(partitions);
         self
     }
 
@@ -340,7 +343,7 @@ impl Options {
     /// the copies for which it is the source. Default 2,048; 1 to 65,536. Applies when the cluster
     /// is formed; [`Admin::configure`](crate::Admin::configure) changes it later.
     pub fn moves_per_node(mut self, copies: u32) -> Self {
-        self.config.moves_per_node = copies;
+        self.requested.config.moves_per_node = Some(copies);
         self
     }
 
@@ -349,7 +352,8 @@ impl Options {
     /// deadline applies to the time without progress. Default 1 h; 1 s or more. Applies when the
     /// cluster is formed; [`Admin::configure`](crate::Admin::configure) changes it later.
     pub fn copy_deadline(mut self, limit: Duration) -> Self {
-        self.config.copy_deadline_ms = u64::try_from(limit.as_millis()).unwrap_or(u64::MAX);
+        self.requested.config.copy_deadline_ms =
+            Some(u64::try_from(limit.as_millis()).unwrap_or(u64::MAX));
         self
     }
 
@@ -357,7 +361,8 @@ impl Options {
     /// Default 10 min; 1 s or more. Applies when the cluster is formed;
     /// [`Admin::configure`](crate::Admin::configure) changes it later.
     pub fn cleanup_deadline(mut self, limit: Duration) -> Self {
-        self.config.cleanup_deadline_ms = u64::try_from(limit.as_millis()).unwrap_or(u64::MAX);
+        self.requested.config.cleanup_deadline_ms =
+            Some(u64::try_from(limit.as_millis()).unwrap_or(u64::MAX));
         self
     }
 
@@ -366,7 +371,8 @@ impl Options {
     /// Applies when the cluster is formed; [`Admin::configure`](crate::Admin::configure) changes it
     /// later.
     pub fn handover_deadline(mut self, limit: Duration) -> Self {
-        self.config.handover_deadline_ms = u64::try_from(limit.as_millis()).unwrap_or(u64::MAX);
+        self.requested.config.handover_deadline_ms =
+            Some(u64::try_from(limit.as_millis()).unwrap_or(u64::MAX));
         self
     }
 
@@ -378,17 +384,15 @@ impl Options {
     /// 1 to the replication factor. Applies when the cluster is formed; [`Admin::configure`](crate::Admin::configure)
     /// changes it later.
     pub fn min_in_sync(mut self, copies: u32) -> Self {
-        self.config.min_in_sync = copies;
-        self.is_min_in_sync_set = true;
+        self.requested.config.min_in_sync = Some(copies);
         self
     }
 
     /// Replaces the default of [`min_in_sync`](Self::min_in_sync), for a library that starts an application's node.
     /// `default` gets the replication factor. A value that the application has set stays.
     pub fn default_min_in_sync(mut self, default: impl FnOnce(u32) -> u32) -> Self {
-        if !self.is_min_in_sync_set {
-            self.config.min_in_sync = default(self.config.replication_factor);
-        }
+        let factor = self.requested.config.replication_factor;
+        self.config.min_in_sync = default(factor.unwrap_or(self.config.replication_factor));
         self
     }
 
@@ -402,6 +406,7 @@ impl Options {
     /// with the lease in both cases. Applies when the cluster is formed.
     pub fn strict_lease(mut self, strict: bool) -> Self {
         self.config.strict_lease = strict;
+        self.requested.strict_lease = Some(strict);
         self
     }
 
@@ -411,6 +416,7 @@ impl Options {
     /// a gap. Every node keeps all these events in memory. Applies when the cluster is formed.
     pub fn events_kept(mut self, events: u32) -> Self {
         self.config.events_kept = events;
+        self.requested.events_kept = Some(events);
         self
     }
 
@@ -425,7 +431,8 @@ impl Options {
         self
     }
 
-    /// Sets the failure domain of this node, for example a rack. Default none.
+    /// Sets the failure domain of this node, for example a rack. Default none. A member that has a zone keeps it:
+    /// [`Admin::set_zone`](crate::Admin::set_zone) changes it.
     pub fn zone(mut self, zone: impl Into<String>) -> Self {
         self.zone = zone.into();
         self
@@ -433,7 +440,7 @@ impl Options {
 
     /// Sets the share of the data that this node holds relative to other nodes. Default 1.
     pub fn weight(mut self, weight: u32) -> Self {
-        self.weight = weight;
+        self.requested.weight = Some(weight);
         self
     }
 
@@ -486,9 +493,10 @@ impl Options {
     }
 
     /// Sets how long [`ClusterKit::leave`](crate::ClusterKit::leave) may take to move the data of
-    /// this node to other nodes. Default 30 s.
+    /// this node to other nodes. Default 30 s. If it is set, it also limits the shutdown of an
+    /// [ephemeral](Self::ephemeral) node.
     pub fn leave_timeout(mut self, limit: Duration) -> Self {
-        self.leave_timeout = limit;
+        self.leave_timeout = Some(limit);
         self
     }
 

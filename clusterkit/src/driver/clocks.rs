@@ -189,6 +189,8 @@ impl Inner {
             .record(node.raft_id, reply.periods, &self.view().state);
         // The process may have been paused, which no timeout prevents.
         let took = self.clock.now().saturating_since(sent);
+        // Probes time out on a very slow network.
+        self.round_trips.record(node.raft_id, took, sent + took);
         let offset = |wall| Offset::of(wall, sent + took / 2);
         let reading = Reading {
             system: offset(reply.system),

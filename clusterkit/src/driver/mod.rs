@@ -76,6 +76,7 @@ pub(crate) async fn run(inner: Arc<Inner>, member: Member, inbox: mpsc::Receiver
         () = Box::pin(inner.compare_clocks()) => {}
         () = Box::pin(inner.alarms.publish(&inner.raft, inner.local.spec.incarnation, inner.settings.application.clone(), &*inner.clock)) => {}
         () = Box::pin(inner.balance_load()) => {}
+        () = Box::pin(inner.apply_options()) => {}
         () = inner.abdicate_on_disk_fault() => {}
         () = inner.local.stop.cancelled() => {}
     }
@@ -574,8 +575,14 @@ impl Inner {
                 Ok(PeerReply::Report(reply))
             }
             PeerRequest::Probe(probe) => {
-                let sent = self.send(to, RpcKind::Probe, &probe, limit);
-                sent.await.map(PeerReply::Probe)
+                let begun_at = self.clock.now();
+                let reply = self.send(to, RpcKind::Probe, &probe, limit).await?;
+                let now = self.clock.now();
+                if let Some(node) = to.raft_id {
+                    self.round_trips
+                        .record(node, now.saturating_since(begun_at), now);
+                }
+                Ok(PeerReply::Probe(reply))
             }
             PeerRequest::Join(request) => {
                 let request = VersionedJoin {

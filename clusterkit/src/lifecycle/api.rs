@@ -67,6 +67,7 @@ impl ClusterKit {
             let stop = move || {
                 if let Some(life) = life.upgrade() {
                     tracing::warn!("the application's async runtime has ended: stopping this node");
+                    life.inner.local.cannot_leave.cancel();
                     drop(life.begin_stop());
                 }
             };
@@ -108,7 +109,8 @@ impl ClusterKit {
     }
 
     /// Shuts the node down gracefully. The cluster expects it back: restarted on its data directory, it is the same
-    /// member as before. To remove it permanently, call [`leave`](Self::leave) first.
+    /// member as before. To remove it permanently, call [`leave`](Self::leave) first. An
+    /// [ephemeral](Options::ephemeral) node does that by itself, before the limit below begins.
     ///
     /// The node hands over its primaries and the Raft leadership, and lets writes under
     /// [`guard`](Self::guard), hooks and requests to this node finish. Then it issues no more
@@ -129,10 +131,15 @@ impl ClusterKit {
         {
             tracing::warn!(%error, "could not leave the cluster before the shutdown");
         }
-        self.stop_without_leaving().await;
+        self.life.begin_stop().await;
     }
 
-    pub(crate) async fn stop_without_leaving(&self) {
+    /// Shuts down a node that can no longer hand its data over.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    pub async fn stop_without_leaving(&self) {
+        self.inner.local.cannot_leave.cancel();
         self.life.begin_stop().await;
     }
 }

@@ -1,5 +1,5 @@
 //! Graceful shutdown, after which the cluster expects the node back, and [`ClusterKit::leave`], after which it does
-//! not.
+//! not. An ephemeral node leaves in its shutdown.
 //!
 //! `clusterkit_core::member::departure` decides which commands announce a shutdown, and in which order. This file
 //! proposes them under one deadline, waits for hooks and requests in progress, and stops waiting when no other member
@@ -12,10 +12,15 @@ use std::time::Duration;
 use clusterkit_core::command::Command;
 use clusterkit_core::control::{ProposeError, View};
 use clusterkit_core::coordinator::promotions_without;
+use clusterkit_core::health::Health;
 use clusterkit_core::id::RaftId;
 use clusterkit_core::member::departure::{Step, next_step};
-use clusterkit_core::node::Node;
+use clusterkit_core::member::message::{JoinReply, JoinRequest, Refusal};
+use clusterkit_core::member::{PeerReply, PeerRequest};
+use clusterkit_core::node::{Drain, Node};
 use clusterkit_core::time::Instant;
+use clusterkit_raft::transport::PeerAddress;
+use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 
 use crate::config::profile::{CLOSING, grace};
@@ -28,6 +33,12 @@ use crate::rt::tasks::Ended;
 
 /// How long a removed node keeps running while Raft still needs its vote.
 const VOTE_REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long [`ClusterKit::leave`] may take by default.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How often an ephemeral node logs the progress of its leave.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The delay before a failed proposal is retried.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
@@ -45,7 +56,7 @@ const POLLED_MAX: usize = 16;
     reason = "an application chooses its exit by it"
 )]
 pub enum StopCause {
-    /// The process received SIGTERM or Ctrl-C. The node has stopped and is expected back.
+    /// The process received SIGTERM or Ctrl-C. The node has stopped and is expected back, unless it is ephemeral.
     Signal,
     /// The process received a second signal before the node had stopped. The application should exit at
     /// once.
@@ -72,8 +83,8 @@ impl ClusterKit {
     /// ```
     ///
     /// # Errors
-    /// - The node has failed and has stopped, for example because it cannot write its Raft log. The process should exit
-    ///   with an error, so that its supervisor starts it again.
+    /// - The node has failed and has stopped, for example because it cannot write its Raft log, or was unreachable until
+    ///   the cluster [forgot](crate::Options::forget_delay) it. The process should exit with an error, so that its supervisor starts it again.
     /// - The process cannot listen for signals. The node continues to run.
     ///
     /// # Cancel safety
@@ -94,9 +105,16 @@ impl ClusterKit {
                 }
                 () = node.left() => StopCause::NotAMember,
             };
+            let second_signal = async {
+                // A platform sends its signal just when `clusterkit prestop` has made the node leave.
+                if cause == StopCause::NotAMember {
+                    signals.next().await;
+                }
+                signals.next().await
+            };
             tokio::select! {
                 () = node.shutdown() => cause,
-                signal = signals.next() => {
+                signal = second_signal => {
                     tracing::warn!(
                         signal,
                         "received a second signal: not waiting for the node to stop"
@@ -117,7 +135,7 @@ impl ClusterKit {
 impl Inner {
     /// Drains this node, and waits until the cluster has removed it.
     pub(crate) async fn leave(&self) -> Result<(), NodeError> {
-        let limit = self.settings.leave_timeout;
+        let limit = self.settings.leave_timeout.unwrap_or(LEAVE_TIMEOUT);
         let leaving = async {
             let view = self.view();
             let others = view
@@ -151,9 +169,54 @@ impl Inner {
         }
     }
 
+    /// Moves the data of this ephemeral node away and ends its membership, unless the node has failed or the other
+    /// members stop too.
+    async fn leave_before_stop(&self) {
+        let leaving = async {
+            let mut log_at = self.clock.now();
+            while let Some(progress) = self.prestop().await {
+                if self.clock.now() >= log_at {
+                    tracing::info!("stopping: {progress}");
+                    log_at = self.clock.now() + PROGRESS_INTERVAL;
+                }
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        let deserted = async {
+            while self.ownership.has_lease()
+                || tokio::time::timeout(PROGRESS_INTERVAL, self.until_others_stop())
+                    .await
+                    .is_err()
+            {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        let mut health = self.health.subscribe();
+        let is_down = health
+            .wait_for(|health| health.reported.health == Health::Down)
+            .map(drop);
+        let limit = self.settings.leave_timeout.unwrap_or(Duration::MAX);
+        let obstacle = tokio::select! {
+            biased;
+            () = self.local.cannot_leave.cancelled() => Some("this node has failed"),
+            () = is_down => Some("this node reports itself as down"),
+            () = leaving => None,
+            () = deserted => Some("too few other members run"),
+            () = tokio::time::sleep(limit) => Some("leave_timeout has expired"),
+        };
+        if self.local.was_removed(&self.view()) {
+            self.local.set_phase(Phase::Left);
+        } else if let Some(reason) = obstacle {
+            tracing::warn!(reason, "stopping without leaving the cluster");
+        }
+    }
+
     /// Stops the node: hands over its roles, waits for hooks and requests in progress, says
     /// goodbye, and closes its files.
     pub(crate) async fn stop(self: Arc<Self>, Running { server, loops }: Running) {
+        if self.settings.application.is_ephemeral {
+            self.leave_before_stop().await;
+        }
         let limit = self.settings.stop_limit;
         let begun = self.clock.now();
         let grace_ends = begun + grace(limit);
@@ -161,7 +224,8 @@ impl Inner {
         // From here on this node is not ready.
         self.local.stopping.cancel();
         if phase == Phase::Member {
-            tracing::info!(?limit, "stopping: this node is expected back");
+            let is_expected_back = !self.settings.application.is_ephemeral;
+            tracing::info!(?limit, is_expected_back, "stopping");
             self.depart(grace_ends).await;
         }
         self.local.handed_over.cancel();
@@ -176,6 +240,11 @@ impl Inner {
             {
                 tracing::warn!("stopping although the cluster still needs the vote of this node");
             }
+        }
+        if phase == Phase::Left && self.was_forgotten().await {
+            // A supervisor does not restart a process that has left on purpose.
+            let error = "the cluster has forgotten this node while it was unreachable: start it again, and it joins as a new member";
+            let _ = self.local.fatal.set(error.into());
         }
         self.ownership.end_lease().await;
         if let Err(error) = self.ownership.save_farewell() {
@@ -226,6 +295,38 @@ impl Inner {
         self.local.set_phase(Phase::Stopped);
         let took = self.clock.now().saturating_since(begun);
         tracing::info!(?took, "stopped");
+    }
+
+    /// Returns whether the membership of this node has ended without its own leave, and without an operator.
+    async fn was_forgotten(&self) -> bool {
+        let (view, member) = (self.view(), self.local.raft_id());
+        let Some(me) = member.and_then(|me| view.state.node_record(me)) else {
+            return false;
+        };
+        if self.local.was_removed(&view) || me.drain == Drain::Leave {
+            return me.evicted && me.drain == Drain::Leave;
+        }
+        // Only the leader knows, and this node may not know the leader.
+        let others = view.state.nodes().filter(|node| node.raft_id != me.raft_id);
+        let replies = others.take(POLLED_MAX).map(async |node| {
+            let mut request = JoinRequest::new(self.local.spec.clone());
+            request.member = member;
+            let (to, request) = (
+                PeerAddress::member(node.raft_id, node.peer_address()),
+                PeerRequest::Join(Box::new(request)),
+            );
+            self.request(&to, request, self.settings.stop_limit / CLOSING)
+                .await
+        });
+        join_all(replies).await.iter().any(|reply| {
+            matches!(
+                reply,
+                Ok(PeerReply::Join(JoinReply::Refused {
+                    refusal: Refusal::Dismissed,
+                    ..
+                }))
+            )
+        })
     }
 
     fn left_until(&self, end: Instant) -> Duration {

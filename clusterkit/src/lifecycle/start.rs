@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clusterkit_core::hooks::HookKind;
-use clusterkit_core::id::{DiskId, Incarnation};
+use clusterkit_core::id::{DiskId, Incarnation, NodeId};
 use clusterkit_core::member::joining::{ClusterSearch, Peer, Rules};
 use clusterkit_core::node::NodeSpec;
 use clusterkit_core::text::clean;
@@ -103,6 +103,18 @@ async fn open(
         source: Box::new(source),
     };
     let mut identity = Identity::load(&*storage).map_err(at_storage)?;
+    if settings.generates_id {
+        let generated = || {
+            NodeId::new(format!(
+                "node-{:08x}",
+                settings.environment.entropy.number() & 0xffff_ffff
+            ))
+        };
+        let known = identity.as_ref().map(|identity| Ok(identity.node.clone()));
+        settings.id = known
+            .unwrap_or_else(generated)
+            .map_err(StartError::Config)?;
+    }
     if let Some(identity) = &mut identity {
         if identity.cluster.is_none() {
             // An earlier start with another id failed before it reached a cluster.
@@ -286,14 +298,14 @@ fn spec(settings: &Settings, identity: &Identity, port: u16) -> Result<NodeSpec,
     };
     let mut spec = NodeSpec::new(settings.id.clone(), identity.disk, &advertise.to_string());
     spec.incarnation = identity.incarnation;
-    spec.name = Arc::from(settings.name.as_str());
+    spec.name = Arc::from(settings.name());
     let told = |address: &HostPort| address.clone().on(&advertise.host).to_string();
     spec.peer_address = settings.peer_address.as_ref().map(|it| Arc::from(told(it)));
     let services = settings.services.iter();
     let services = services.map(|(name, address)| (name.clone(), told(address)));
     spec.services = Arc::new(services.collect());
     spec.zone = Arc::from(settings.zone.as_str());
-    spec.weight = settings.weight;
+    spec.weight = settings.requested.weight.unwrap_or(spec.weight);
     spec.feature_level = settings.feature_level;
     spec.validate().map_err(StartError::Config)?;
     Ok(spec)

@@ -10,6 +10,7 @@ use clusterkit_core::health::ApplicationReport;
 use clusterkit_core::id::{Incarnation, PartitionId};
 use clusterkit_core::level::ALARMS;
 use clusterkit_core::state::ClusterState;
+use clusterkit_core::time::UnixMillis;
 use tokio::sync::watch;
 
 use crate::member::raft::RaftHandle;
@@ -25,6 +26,8 @@ pub(crate) struct OwnAlarms {
     warnings: watch::Sender<BTreeSet<&'static str>>,
     /// The replicas that have halted. They go into the log with the versions of the application.
     pub(crate) halted: watch::Sender<BTreeSet<PartitionId>>,
+    /// Until when the request of this process to stop is valid. It takes the same way.
+    pub(crate) stop_request: watch::Sender<Option<UnixMillis>>,
 }
 
 impl OwnAlarms {
@@ -82,9 +85,11 @@ impl OwnAlarms {
         clock: &dyn Clock,
     ) {
         let (node, mut changes) = (raft.control().raft_id(), self.raised.subscribe());
-        let mut halted = self.halted.subscribe();
+        let (mut halted, mut stop_request) =
+            (self.halted.subscribe(), self.stop_request.subscribe());
         loop {
             report.halted.clone_from(&halted.borrow_and_update());
+            report.stop_request = *stop_request.borrow_and_update();
             let alarms = Vec::from_iter(changes.borrow_and_update().values().cloned());
             let view = raft.view();
             let is_announced = view
@@ -108,6 +113,7 @@ impl OwnAlarms {
                     _ = raft.control().changed_for(version, None) => {}
                     _ = changes.changed() => {}
                     _ = halted.changed() => {}
+                    _ = stop_request.changed() => {}
                 }
                 continue;
             }

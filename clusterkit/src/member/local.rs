@@ -20,6 +20,8 @@ pub(crate) struct LocalNode {
     pub(crate) phase: watch::Sender<Phase>,
     /// Whether this process is no longer a member.
     is_over: AtomicBool,
+    /// Cancelled when the application can no longer hand its data over, so that a shutdown must not wait for that.
+    pub(crate) cannot_leave: CancellationToken,
     /// Cancelled when this node begins to stop: it is no longer ready.
     pub(crate) stopping: CancellationToken,
     /// Cancelled when a stopping node has handed over its roles: no further hook starts.
@@ -61,6 +63,7 @@ impl LocalNode {
             started,
             phase: watch::Sender::new(Phase::Starting),
             is_over: AtomicBool::new(false),
+            cannot_leave: CancellationToken::new(),
             stopping: CancellationToken::new(),
             handed_over: CancellationToken::new(),
             stop: CancellationToken::new(),

@@ -26,6 +26,7 @@ use crate::member::local::LocalNode;
 use crate::member::peer_addresses::Routes;
 use crate::member::periods::{PeriodTable, Periods};
 use crate::member::raft::RaftHandle;
+use crate::member::round_trips::RoundTrips;
 use crate::ownership::lease::OwnershipManager;
 use crate::rt::clock::Clock;
 use crate::rt::cluster_clock::ClusterClock;
@@ -45,6 +46,7 @@ pub(crate) struct Inner {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) cluster_clock: Arc<ClusterClock>,
     pub(crate) periods: PeriodTable,
+    pub(crate) round_trips: RoundTrips,
     pub(crate) transport: Arc<Routes>,
     pub(crate) local: Arc<LocalNode>,
     pub(crate) raft: Arc<RaftHandle>,
@@ -58,6 +60,8 @@ pub(crate) struct Inner {
     /// The health of this node, as the node itself knows it.
     pub(crate) health: watch::Sender<OwnHealth>,
     pub(crate) alarms: OwnAlarms,
+    /// Whether this process has had all its replicas in sync.
+    pub(crate) was_synced: AtomicBool,
     pub(crate) run_queue: Arc<RunQueue>,
     /// Whether the next start of this node is ordered to recover from a lost quorum.
     pub(crate) recovery_ordered: AtomicBool,
@@ -144,6 +148,7 @@ impl Inner {
                 lock_grace: settings.lock_grace,
                 request_ids: settings.request_id_window,
             }),
+            round_trips: RoundTrips::new(settings.timing.raft_heartbeat),
             settings,
             runtimes,
             clock,
@@ -158,6 +163,7 @@ impl Inner {
             copies: Arc::default(),
             health: watch::Sender::default(),
             alarms: OwnAlarms::default(),
+            was_synced: AtomicBool::new(false),
             run_queue: Arc::default(),
             recovery_ordered: AtomicBool::new(false),
             fallbacks: AtomicU64::new(0),

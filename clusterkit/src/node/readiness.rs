@@ -4,11 +4,13 @@
 //! both.
 
 use std::sync::PoisonError;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use clusterkit_core::health::Health;
 use clusterkit_core::node::NodeStatus;
 use clusterkit_core::operation::unsettled;
+use clusterkit_core::platform::unsynced;
 
 use crate::error::NodeError;
 use crate::member::local::Phase;
@@ -29,6 +31,15 @@ impl ClusterKit {
     #[must_use]
     pub fn is_ready(&self) -> bool {
         self.inner.unready().is_none()
+    }
+
+    /// Returns whether `GET /v1/ready?synced=true` would succeed.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_synced(&self) -> bool {
+        self.is_ready() && self.inner.unsynced().is_none()
     }
 
     /// Waits until the node is [ready](Self::is_ready), for at most `limit`. The node has then had
@@ -87,6 +98,18 @@ impl Inner {
         let needs_lease = || self.view().state.config().strict_lease;
         let unfit = self.unfit();
         unfit.or_else(|| needs_lease().then(|| self.without_lease()).flatten())
+    }
+
+    /// Returns which replicas this ready node still waits for since its start. Later moves do not count: a load balancer
+    /// would take all their targets out at once.
+    pub(crate) fn unsynced(&self) -> Option<String> {
+        if self.was_synced.load(Ordering::Relaxed) {
+            return None;
+        }
+        let missing = unsynced(&self.view().state, self.local.raft_id()?);
+        self.was_synced
+            .fetch_or(missing.is_none(), Ordering::Relaxed);
+        missing
     }
 
     /// Waits until this node is ready, if that depends on no other node: it is the only member, and

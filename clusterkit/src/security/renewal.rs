@@ -63,9 +63,16 @@ pub(crate) async fn run(manager: Arc<SecurityManager>) {
             // Most entries of the Raft log do not concern the keys.
             let known = view.state.security().clone();
             let led = view.leadership.is_leader;
+            // A new standby must get the CA key before the nodes that it replaces have left.
+            let lacks_key = || {
+                credentials.authority().is_none() && manager.should_hold_ca_key(control.raft_id())
+            };
             loop {
                 view = control.changed_for(view.version, None).await;
-                if *view.state.security() != known || view.leadership.is_leader != led {
+                if *view.state.security() != known
+                    || view.leadership.is_leader != led
+                    || (failures == 0 && view.state.is_secured() && lacks_key())
+                {
                     return;
                 }
             }

@@ -190,9 +190,24 @@ impl Backend for NodeBackend {
 
     fn unready_because(&self) -> Option<String> {
         // Not part of `is_ready`: an application may wait for that before it continues the restore.
-        self.inner.unready().or_else(|| {
-            RestoreMarker::of(&self.inner.view().state).map(|_| String::from(RESTORING))
-        })
+        let restoring = || RestoreMarker::of(&self.inner.view().state).map(|_| RESTORING);
+        // A load balancer must drop a leaving node before that stops responding.
+        let stopping = || {
+            self.inner
+                .is_asked_to_stop()
+                .then_some("this node is about to stop")
+        };
+        self.inner
+            .unready()
+            .or_else(|| restoring().or_else(stopping).map(String::from))
+    }
+
+    fn unsynced_because(&self) -> Option<String> {
+        self.inner.unsynced()
+    }
+
+    async fn prestop(&self) -> Result<Option<String>, Problem> {
+        Ok(self.inner.prestop().await)
     }
 
     fn unhealthy_because(&self) -> Option<String> {
@@ -220,12 +235,18 @@ impl Backend for NodeBackend {
         };
         let mut status = Status::of(&view.state, &votes, self.inner.clock.wall());
         votes.standbys = standbys;
-        status
-            .warnings
-            .extend(self.inner.periods.warning(&view.state));
-        status
-            .warnings
-            .extend(self.inner.alarms.warnings(&view.state));
+        votes
+            .standbys
+            .retain(|standby| view.state.is_live(*standby));
+        let slow = self
+            .inner
+            .round_trips
+            .warning(&view.state, self.inner.clock.now());
+        let warnings = &mut status.warnings;
+        warnings.extend(self.inner.periods.warning(&view.state));
+        warnings.extend(self.inner.alarms.warnings(&view.state));
+        warnings.extend(self.inner.ignored_options(&view.state));
+        warnings.extend(slow);
         if !votes.have_majority {
             status.since = Some(self.info().last_sync);
             // Such a node asks for no lease, so it cannot tell whether there is a quorum.
@@ -275,10 +296,10 @@ impl Backend for NodeBackend {
         let credentials = self.inner.security.credentials.as_ref();
         let has_key = credentials.is_some_and(|it| it.authority().is_some());
         let ends = credentials
-            .and_then(|it| it.certificate_expiry())
+            .and_then(|it| it.certificate_expiry().into_iter().chain(it.keyring().external_expiry()).min())
             .map(|at| Figure {
                 name: "certificate_ends_timestamp_seconds",
-                help: "When the certificate of this node expires, unless it is renewed",
+                help: "When the first of the certificates that this node serves expires, unless it is renewed",
                 value: FigureValue::Gauge(at.0 / 1_000),
             });
         let clock_error = self.inner.cluster_clock.error_ms().unwrap_or(0);

@@ -44,6 +44,7 @@ mod openapi;
 mod operations;
 mod overload;
 mod ownership;
+mod platform;
 mod proxy;
 mod quorum_lost;
 mod raft_disk;

@@ -86,6 +86,8 @@ async fn the_documented_metrics_exist_and_a_failover_is_measured() {
     let mut served = names(&text);
     // Only secured nodes have this one: see `rotation.rs`.
     served.insert("clusterkit_certificate_ends_timestamp_seconds");
+    // The tests of backups in `clusterkit-replica` check this one.
+    served.insert("clusterkit_last_backup_timestamp_seconds");
     let documents = TEXTS.map(|file| std::fs::read_to_string(file).unwrap());
     for (file, document) in TEXTS.iter().zip(&documents) {
         let mut used = names(document);

@@ -27,7 +27,7 @@ fn the_openapi_document_is_that_of_the_types() {
 
 /// Requests with a JSON response: the method, the path in the document, the path and parameters of the request, and the
 /// body.
-const REQUESTS: [(Method, &str, &str, &str); 57] = [
+const REQUESTS: [(Method, &str, &str, &str); 59] = [
     (Method::Get, "/health", "", ""),
     (Method::Get, "/health/detailed", "", ""),
     (Method::Get, "/ready", "", ""),
@@ -114,6 +114,7 @@ const REQUESTS: [(Method, &str, &str, &str); 57] = [
     (Method::Get, "/v1/pauses", "", ""),
     (Method::Post, "/v1/acknowledge", "", ""),
     (Method::Post, "/v1/reset-time", "", ""),
+    (Method::Post, "/v1/backup/done", "", ""),
     (
         Method::Post,
         "/v1/backup/epochs",
@@ -180,6 +181,7 @@ const REQUESTS: [(Method, &str, &str, &str); 57] = [
         "",
     ),
     (Method::Get, "/v1/events", "", ""),
+    (Method::Post, "/v1/prestop", "", ""),
 ];
 
 /// The others: they do not return JSON, or need replicated partitions, a secured cluster or one without a quorum. Other

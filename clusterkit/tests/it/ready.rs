@@ -20,7 +20,7 @@ async fn get(node: &ClusterKit, path: &str) -> (u16, String) {
 }
 
 /// Checks that `node` responds to `path` with `status`, and with each of `words`.
-async fn check(node: &ClusterKit, path: &str, status: u16, words: &[&str]) {
+pub(crate) async fn check(node: &ClusterKit, path: &str, status: u16, words: &[&str]) {
     let (given, body) = get(node, path).await;
     assert_eq!(given, status, "{path}: {body}");
     for word in words {

@@ -23,6 +23,7 @@ use clusterkit_tls::{
 };
 use futures_util::future::join_all;
 
+use crate::rotation::metric;
 use crate::support::{LIMIT, Nodes, copy_files, free_port, is_settled, options, wait_until};
 
 async fn form(count: usize) -> (Nodes, Token) {
@@ -557,7 +558,11 @@ async fn a_program_that_knows_nothing_of_clusterkit_reads_what_the_operator_has_
         file.to_str().unwrap().to_owned()
     };
     let ca = write("ca.crt", pem(&company.certificate(now).unwrap()));
-    let shown = write("tls.crt", pem(&company.issue(&certificate, now).unwrap()));
+    let yesterday = UnixMillis(now.0 - 86_400_000);
+    let shown = write(
+        "tls.crt",
+        pem(&company.issue(&certificate, yesterday).unwrap()),
+    );
     let secret = pem(&key.secret()).replace("CERTIFICATE", "PRIVATE KEY");
     let secret = write("tls.key", secret);
     let join = |options: Options| {
@@ -588,6 +593,20 @@ async fn a_program_that_knows_nothing_of_clusterkit_reads_what_the_operator_has_
         "401"
     );
     assert_eq!(ask(&[], "http", &closed, "/metrics"), "403");
+
+    let expiry = async |node: &ClusterKit| {
+        let reader = node
+            .admin()
+            .create_token(Grant::Use(Permission::Read), node.node_id().as_str())
+            .await;
+        metric(
+            node,
+            &reader.unwrap(),
+            "clusterkit_certificate_ends_timestamp_seconds",
+        )
+        .await
+    };
+    assert!(expiry(&cluster.nodes[1]).await + 3_600 < expiry(&cluster.nodes[0]).await);
     cluster.stop().await;
 }
 

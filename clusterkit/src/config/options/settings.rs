@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clusterkit_core::config::ClusterConfig;
+use clusterkit_core::config::{ClusterConfig, ConfigChange};
 use clusterkit_core::hash::HashAlgorithm;
 use clusterkit_core::health::ApplicationReport;
 use clusterkit_core::id::NodeId;
@@ -20,6 +20,7 @@ use clusterkit_raft::engine::ControlEngine;
 use clusterkit_raft::storage::Storage;
 use clusterkit_tls::Token;
 
+use super::validate::default_name;
 use crate::config::address::HostPort;
 use crate::config::environment::Environment;
 use crate::config::handlers::{Answerers, Program};
@@ -34,11 +35,14 @@ pub(crate) const RAFT: &str = "raft";
 #[derive(Clone)]
 pub struct Settings {
     pub(crate) id: NodeId,
+    /// Whether `id` is a placeholder, which the start replaces.
+    pub(crate) generates_id: bool,
     pub(crate) listen: HostPort,
     pub(crate) advertise: Option<HostPort>,
     pub(crate) peer_address: Option<HostPort>,
     pub(crate) peer_transport: PeerTransport,
-    pub(crate) name: String,
+    /// `None`: derived from the id.
+    pub(crate) name: Option<String>,
     pub(crate) seeds: Vec<HostPort>,
     pub(crate) bootstrap: Option<bool>,
     /// 0 if the application has not set it.
@@ -48,7 +52,7 @@ pub struct Settings {
     pub(crate) fixed: Fixed,
     pub(crate) services: BTreeMap<String, HostPort>,
     pub(crate) zone: String,
-    pub(crate) weight: u32,
+    pub(crate) requested: Requested,
     pub(crate) feature_level: u32,
     /// The control plane, unless it is Raft.
     pub(crate) engine: Option<Arc<dyn ControlEngine>>,
@@ -56,7 +60,8 @@ pub struct Settings {
     pub(crate) standbys: u32,
     pub(crate) timing: Timing,
     pub(crate) join_timeout: Duration,
-    pub(crate) leave_timeout: Duration,
+    pub(crate) leave_timeout: Option<Duration>,
+    pub(crate) forget_delay: Duration,
     pub(crate) leave_on_shutdown: bool,
     pub(crate) hook_grace: Option<Duration>,
     pub(crate) catch_signals: bool,
@@ -91,6 +96,15 @@ pub(crate) struct Fixed {
     pub(crate) cluster_name: Option<String>,
     pub(crate) partition_count: Option<u32>,
     pub(crate) hash: Option<HashAlgorithm>,
+}
+
+/// Settings that the application set explicitly, and that a running cluster does not take from a node.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Requested {
+    pub(crate) config: ConfigChange,
+    pub(crate) strict_lease: Option<bool>,
+    pub(crate) events_kept: Option<u32>,
+    pub(crate) weight: Option<u32>,
 }
 
 /// How the options protect the port of the node.
@@ -166,6 +180,13 @@ impl Settings {
     #[must_use]
     pub fn execution(&self) -> Execution {
         self.environment.execution
+    }
+
+    /// Returns the display name of the node.
+    pub(crate) fn name(&self) -> String {
+        self.name
+            .clone()
+            .unwrap_or_else(|| default_name(self.id.as_str()))
     }
 
     pub(crate) fn control_plane_name(&self) -> &str {

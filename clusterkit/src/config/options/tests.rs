@@ -131,7 +131,7 @@ fn outcome(variables: &[(&str, &str)]) -> String {
         it.id,
         it.name,
         it.zone,
-        it.weight,
+        it.requested,
         it.directory.path(),
         it.feature_level,
     );
@@ -147,6 +147,7 @@ fn outcome(variables: &[(&str, &str)]) -> String {
     let timeouts = (
         it.join_timeout,
         it.leave_timeout,
+        it.forget_delay,
         it.stop_limit,
         it.blocked_limit,
         it.lock_grace,

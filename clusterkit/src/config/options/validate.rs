@@ -43,7 +43,12 @@ impl Options {
     }
 
     fn to_settings(&self, reads_directory: bool) -> Result<Settings, ConfigError> {
-        let id = NodeId::new(clean(&self.id))?;
+        let generates_id = self.application.is_ephemeral && clean(&self.id).is_empty();
+        let id = NodeId::new(if generates_id {
+            "node"
+        } else {
+            clean(&self.id)
+        })?;
         let listen = HostPort::parse("http_addr", &self.address)?;
         let parse = |field: &str, text: &Option<String>| {
             text.as_ref()
@@ -98,6 +103,7 @@ impl Options {
         check_time("stop_limit", self.stop_limit, STOP_LIMITS)?;
         check_time("blocked_limit", self.blocked_limit, BLOCKED_LIMITS)?;
         check_time("lock_grace", self.lock_grace, UP_TO_A_YEAR)?;
+        check_time("forget_delay", self.forget_delay, UP_TO_A_YEAR)?;
         check_time("scrub_interval", self.scrub_interval, UP_TO_A_YEAR)?;
         check_time("load_interval", self.load.interval, LOAD_INTERVALS)?;
         self.load.balancing.unwrap_or_default().validate()?;
@@ -107,7 +113,7 @@ impl Options {
         let mut fixed = self.fixed.clone();
         fixed.hash = self.chosen_hash()?;
         config.hash.algorithm = fixed.hash.unwrap_or(config.hash.algorithm);
-        config.validate()?;
+        let config = self.requested.config.apply_to(&config)?;
         let timing = self.profile.timing();
         let timing = self.lease.map_or(timing, |lease| timing.with_lease(lease));
         timing.validate()?;
@@ -122,11 +128,9 @@ impl Options {
         let cached = DnsCache::over(environment.network).bind_timeout(self.join_timeout);
         environment.network = Arc::new(cached);
         Ok(Settings {
-            name: self
-                .name
-                .as_deref()
-                .map_or_else(|| default_name(id.as_str()), |name| clean(name).to_owned()),
+            name: self.name.as_deref().map(|name| clean(name).to_owned()),
             id,
+            generates_id,
             listen,
             advertise,
             peer_address,
@@ -139,7 +143,7 @@ impl Options {
             fixed,
             services,
             zone: clean(&self.zone).to_owned(),
-            weight: self.weight,
+            requested: self.requested,
             feature_level: self.feature_level,
             engine: self.engine()?,
             max_voters: self.max_voters,
@@ -147,6 +151,7 @@ impl Options {
             timing,
             join_timeout: self.join_timeout,
             leave_timeout: self.leave_timeout,
+            forget_delay: self.forget_delay,
             leave_on_shutdown: self.leave_on_shutdown,
             hook_grace: self.hook_grace,
             catch_signals: self.catch_signals,

@@ -129,7 +129,7 @@ macro_rules! variables {
 }
 
 variables! {
-    "NODE_ID" "ID" "Id of the node, unique in the cluster and the same after a restart",
+    "NODE_ID" "ID" "Id of the node, unique in the cluster and the same after a restart. An ephemeral node needs none",
         |it, value| Options { id: value.text.into(), ..it };
     "NODE_NAME" "TEXT" "Display name. Default: derived from the id", |it, value| it.name(value.text);
     "HTTP_PORT" "PORT" "Same as HTTP_ADDR with `:PORT`",
@@ -182,6 +182,10 @@ variables! {
         |it, value| it.strict_lease(value.is_true()?);
     "CLUSTERKIT_REPAIR_DELAY_MS" "MS" "How long a node may be down before its replicas are replaced. Default: 300000",
         |it, value| it.repair_delay(value.millis()?);
+    "CLUSTERKIT_EPHEMERAL" "true|false" "Whether the node will not return: it leaves the cluster on SIGTERM, and is replaced at once after a crash",
+        |options, value| options.ephemeral(value.is_true()?);
+    "CLUSTERKIT_FORGET_DELAY_MS" "MS" "How long a member without data may be down before the cluster forgets it. Default: 3600000",
+        |options, value| options.forget_delay(value.millis()?);
     "CLUSTERKIT_MOVES_IN_FLIGHT" "NUMBER" "Partitions that move at once", |it, value| it.moves_in_flight(value.number()?);
     "CLUSTERKIT_MOVES_PER_NODE" "NUMBER" "Replicas that a node receives at once", |it, value| it.moves_per_node(value.number()?);
     "CLUSTERKIT_COPY_DEADLINE_MS" "MS" "Timeout of a copy that makes no progress", |it, value| it.copy_deadline(value.millis()?);
@@ -263,7 +267,8 @@ variables! {
 }
 
 impl Options {
-    /// Reads the options from the environment. `NODE_ID` and `HTTP_ADDR` (or `HTTP_PORT`) are required. `docs/options.md` lists
+    /// Reads the options from the environment. `HTTP_ADDR` (or `HTTP_PORT`) is required, and `NODE_ID` unless the node is
+    /// [ephemeral](Self::ephemeral). `docs/options.md` lists
     /// all variables, and the forms that a value may have. An unknown variable with the prefix `CLUSTERKIT_` logs a warning.
     ///
     /// # Errors
@@ -333,7 +338,7 @@ impl Options {
             options = set(options, Value { name, raw, text })?;
         }
         for (name, value) in [("NODE_ID", &options.id), ("HTTP_ADDR", &options.address)] {
-            if value.is_empty() {
+            if value.is_empty() && !(name == "NODE_ID" && options.application.is_ephemeral) {
                 let flag = name.to_ascii_lowercase().replace('_', "-");
                 let limit = format_args!("set as a variable or with the flag --{flag}");
                 return Err(ConfigError::new(name, "", limit));

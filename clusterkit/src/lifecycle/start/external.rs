@@ -141,7 +141,7 @@ impl<'a> Entering<'a> {
                 "{obstacle}. To continue from the old directories instead, stop all nodes, delete the cluster's keys \
                  in the control plane, start the nodes on the old directories, and run `clusterkit recover`"
             );
-        } else if state.failed_while_joining(me) || state.was_replaced(me) {
+        } else if state.may_join_again(me) {
             return StartError::Join(JoinError::Dismissed { reason }).into();
         }
         StartError::Join(JoinError::Removed { reason }).into()

@@ -236,6 +236,7 @@ pub(super) fn start_driver(
     let coordinator = Coordinator::new(settings.timing.detector).map_err(StartError::Config)?;
     let mut coordinator = coordinator
         .with_strategy(Arc::clone(&settings.strategy))
+        .with_forget_delay(settings.forget_delay)
         .with_process(inner.local.spec.incarnation);
     coordinator.expect(settings.expect.max(1));
     // Nodes that name each other as seeds are mostly started together.

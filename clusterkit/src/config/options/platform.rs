@@ -1,0 +1,24 @@
+//! The options for platforms that replace and remove nodes by themselves: see `docs/deploy.md`.
+
+use std::time::Duration;
+
+use super::Options;
+
+impl Options {
+    /// Declares that this node will not return after its process has ended, as a pod of a Deployment. Default false.
+    ///
+    /// [`ClusterKit::shutdown`](crate::ClusterKit::shutdown) then first moves its data to other nodes and leaves the cluster,
+    /// however long that takes. It skips that if all nodes stop, or if this node reports itself as down. After a crash, its
+    /// replicas are rebuilt without the [repair delay](Self::repair_delay). With an empty id, the node generates one.
+    pub const fn ephemeral(mut self, is_ephemeral: bool) -> Self {
+        self.application.is_ephemeral = is_ephemeral;
+        self
+    }
+
+    /// Sets how long a member may be down before the cluster forgets it, once its replicas are rebuilt. Default 1 hour; at most
+    /// a year. The leader's setting applies. If the node returns later, it joins as a new member.
+    pub const fn forget_delay(mut self, delay: Duration) -> Self {
+        self.forget_delay = delay;
+        self
+    }
+}
