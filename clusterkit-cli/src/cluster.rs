@@ -222,10 +222,25 @@ impl Cluster {
         self.decode(self.send(Method::Get, path, |request| request).await?)
     }
 
-    /// Checks the readiness of the first node. Readiness is per node, so there is no fallback.
-    pub(crate) async fn ready(&self) -> Result<Document<ReadyDocument>, Failure> {
+    /// Sends all further requests to the first node.
+    pub(crate) fn select_first(&self) {
+        self.nodes.borrow_mut().truncate(1);
+    }
+
+    /// Returns whether no connection to the first node can be made. A node that responds with an error still runs.
+    pub(crate) async fn is_gone(&self) -> bool {
         let node = self.nodes.borrow().first().cloned().unwrap_or_default();
-        let request = HttpRequest::get("/v1/ready").within(self.request_timeout);
+        let request = HttpRequest::get("/v1/live").within(self.request_timeout);
+        matches!(
+            self.http().send(&node, request).await,
+            Err(HttpError::Unreachable { .. })
+        )
+    }
+
+    /// Checks the readiness of the first node at `path`. Readiness is per node, so there is no fallback.
+    pub(crate) async fn ready(&self, path: &str) -> Result<Document<ReadyDocument>, Failure> {
+        let node = self.nodes.borrow().first().cloned().unwrap_or_default();
+        let request = HttpRequest::get(path).within(self.request_timeout);
         let response = self.http().send(&node, request).await;
         response
             .map_err(|error| read_failure(self.explain(error)))

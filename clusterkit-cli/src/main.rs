@@ -79,7 +79,11 @@ async fn run(Cli { common, command }: Cli) -> Result<Answer, Failure> {
     let cluster = Cluster::new(&common, command.waits()).await?;
     match command {
         Command::Status(args) => commands::inspect::status(&cluster, &args).await,
-        Command::Ready { wait } => commands::inspect::ready(&cluster, wait).await,
+        Command::Ready { wait, synced } => commands::inspect::ready(&cluster, wait, synced).await,
+        Command::Prestop => commands::prestop::prestop(&cluster).await,
+        Command::Config { changes, dry_run } => {
+            commands::config::config(&cluster, changes, dry_run).await
+        }
         Command::Watch => commands::inspect::watch(&cluster).await,
         Command::Nodes(args) => commands::inspect::nodes(&cluster, &args).await,
         Command::Partitions(args) => commands::inspect::partitions(&cluster, &args).await,

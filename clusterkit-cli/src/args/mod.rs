@@ -19,6 +19,7 @@ use crate::args::load::{BalanceArgs, LoadArgs, MoveArgs};
 use crate::args::normalize::{Lenient, keyword, name, node_id};
 use crate::clock::duration;
 use crate::commands::completions::nodes;
+use crate::commands::config::setting;
 use crate::commands::new::NewArgs;
 
 /// The work that can be paused.
@@ -57,7 +58,12 @@ pub(crate) enum Command {
         /// Wait until it is ready, or until `--timeout` expires.
         #[arg(long)]
         wait: bool,
+        /// Also require that a starting node has its own replicas in sync.
+        #[arg(long)]
+        synced: bool,
     },
+    /// Wait until the cluster can spare the first node in `--connect`, and move its data away if waiting cannot achieve that.
+    Prestop,
     /// Show status, nodes and operations until Ctrl-C.
     Watch,
     /// List the nodes.
@@ -99,6 +105,15 @@ pub(crate) enum Command {
         /// Wait until the data has moved.
         #[arg(long)]
         wait: bool,
+    },
+    /// Show the settings that all nodes share, or change them.
+    Config {
+        /// The changes, such as `replication_factor=3`.
+        #[arg(value_name = "NAME=VALUE", value_parser = setting)]
+        changes: Vec<(String, u64)>,
+        /// Only show what would move.
+        #[arg(long, requires = "changes")]
+        dry_run: bool,
     },
     /// Change the weight or the zone of a node.
     Set(SetArgs),
@@ -185,7 +200,9 @@ impl Command {
     pub(crate) const fn waits(&self) -> bool {
         match self {
             Self::Status(args) => args.wait.is_some(),
-            Self::Apply { wait, .. } | Self::MayStop { wait, .. } | Self::Ready { wait } => *wait,
+            Self::Apply { wait, .. } | Self::MayStop { wait, .. } | Self::Ready { wait, .. } => {
+                *wait
+            }
             Self::Drain(args) => args.wait,
             Self::Move(args) => args.wait,
             Self::Handover(args) => args.wait,

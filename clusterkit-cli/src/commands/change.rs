@@ -90,7 +90,7 @@ fn path_of(node: &str, rest: &str) -> String {
 }
 
 /// Returns what a change costs, `None` if it moves nothing.
-fn cost(plan: &RebalanceDocument) -> Option<String> {
+pub(crate) fn cost(plan: &RebalanceDocument) -> Option<String> {
     let (copies, primaries) = (plan.copies, plan.primary_changes.len());
     let is_fewest = plan.minimum == Some(copies) && copies > 0;
     let copies = (copies > 0).then(|| match copies {
@@ -110,7 +110,7 @@ fn cost(plan: &RebalanceDocument) -> Option<String> {
 }
 
 /// Describes what a plan moves.
-fn describe(plan: &RebalanceDocument) -> String {
+pub(crate) fn describe(plan: &RebalanceDocument) -> String {
     let Some(mut shown) = cost(plan) else {
         return String::from("Nothing would move.");
     };

@@ -144,8 +144,13 @@ fn describe(status: &StatusDocument) -> String {
     text
 }
 
-pub(crate) async fn ready(cluster: &Cluster, wait: bool) -> Result<Answer, Failure> {
-    let fetch = async || cluster.ready().await;
+pub(crate) async fn ready(cluster: &Cluster, wait: bool, synced: bool) -> Result<Answer, Failure> {
+    let path = if synced {
+        "/v1/ready?synced=true"
+    } else {
+        "/v1/ready"
+    };
+    let fetch = async || cluster.ready(path).await;
     let found = match wait {
         true => {
             cluster

@@ -3,6 +3,7 @@
 pub(crate) mod backup;
 pub(crate) mod change;
 pub(crate) mod completions;
+pub(crate) mod config;
 pub(crate) mod data;
 #[cfg(unix)]
 mod death;
@@ -10,5 +11,6 @@ pub(crate) mod dev;
 pub(crate) mod inspect;
 pub(crate) mod load;
 pub(crate) mod new;
+pub(crate) mod prestop;
 #[cfg(unix)]
 pub(crate) mod run;

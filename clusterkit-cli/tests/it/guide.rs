@@ -80,7 +80,8 @@ pub(crate) fn check_sample(first: &str, actual: &str) {
 #[test]
 fn the_guide_has_every_command() {
     let page = std::fs::read_to_string("../docs/cli.md").unwrap()
-        + &std::fs::read_to_string("../docs/security.md").unwrap();
+        + &std::fs::read_to_string("../docs/security.md").unwrap()
+        + &std::fs::read_to_string("../docs/deploy.md").unwrap();
     let help = Command::new(program()).arg("-h").output().unwrap();
     let help = String::from_utf8(help.stdout).unwrap();
     let commands = help.split("Commands:\n").nth(1).unwrap().lines();
