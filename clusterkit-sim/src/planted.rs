@@ -323,6 +323,14 @@ const TABLE: &[Row] = &[
         "after one lost connection, no quorum confirms the leader",
     ),
     Row {
+        scene: Some((3, "1.2s platform ephemeral=true")),
+        ..full("move-fails-guard", 20, "a write fails in a rollout")
+    },
+    Row {
+        scene: Some((5, "1.2s platform ephemeral=true")),
+        ..full("stop-while-leaving", 10, "a scale-in loses partitions")
+    },
+    Row {
         scene: Some((3, WIPE_DURING_ROLLOUT)),
         ..full(
             "halt-blocks-copy",

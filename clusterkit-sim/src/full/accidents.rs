@@ -145,6 +145,10 @@ pub(super) fn draw_faults(
             };
             faults = vec![(at, latency), (at + millis(rng, 100, 900), reset)];
         }
+        12 | 13 => {
+            let ephemeral = rng.chance(500);
+            faults = vec![(FAULTS_BEGIN, Fault::Platform { ephemeral })];
+        }
         _ => {}
     }
     FaultSchedule::new(

@@ -339,7 +339,10 @@ impl World {
                     self.plan(until, Change::StepClock(index, -millis));
                 }
             }
-            Fault::MixedProfiles {} | Fault::MixedBuilds {} | Fault::RestoreMajority {} => {}
+            Fault::MixedProfiles {}
+            | Fault::MixedBuilds {}
+            | Fault::RestoreMajority {}
+            | Fault::Platform { .. } => {}
             Fault::Damage { node, pages, .. } => self.plan_damage(*node, *pages, until),
             Fault::Reset {
                 nodes,

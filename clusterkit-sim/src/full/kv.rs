@@ -187,8 +187,13 @@ impl Program for Kv {
             is_cluster_lost,
             excuses,
             must_serve,
+            must_know_outcomes,
             ..
         } = client.verdicts().clone();
+        // A restore raises the epochs under the writes.
+        if restored_at.is_none() {
+            self.workload.check_outcomes_known(&must_know_outcomes)?;
+        }
         for window in &must_serve {
             match restored_at {
                 Some(_) => client

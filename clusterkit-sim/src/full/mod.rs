@@ -45,6 +45,7 @@ mod machine;
 mod net;
 mod oracle;
 mod owners;
+mod platform;
 mod program;
 mod restores;
 mod scenes;

@@ -22,6 +22,7 @@ use super::fabric::Fabric;
 use super::hooks::{Recorded, Recorder};
 use super::keys::{self, ClientNetwork, Keys};
 use super::net::{CLUSTER_NAME, SimNetwork, name};
+use super::platform::Platform;
 use crate::seed_lists::SeedLists;
 use crate::{FaultKind, OpenChecks, Rng, Violation};
 
@@ -142,6 +143,8 @@ pub(super) struct Shared {
     pub(super) uses_names: bool,
     /// Whether the machines are distant from each other for a while.
     pub(super) has_latency: bool,
+    /// The platform that runs the nodes, if there is one.
+    pub(super) platform: Option<Platform>,
     /// Whether a fault destroys the data of a node.
     pub(super) destroys_data: bool,
     /// Lines for the trace.
@@ -156,6 +159,8 @@ pub(super) struct Verdicts {
     pub(super) excuses: Excuses,
     /// The times at which every partition had to take writes, although a fault was in force.
     pub(super) must_serve: Vec<Range<Duration>>,
+    /// The times of rollouts and changes of the size, in which no node may respond to a write with 504.
+    pub(super) must_know_outcomes: Vec<Range<Duration>>,
     pub(super) open_checks: OpenChecks,
 }
 
@@ -285,9 +290,13 @@ impl Process {
             .max_voters(self.shared.log.0)
             .standbys(self.shared.log.1)
             .zone(self.zone.clone())
+            .ephemeral(self.shared.platform == Some(Platform::Deployment))
             .join_timeout(JOIN_TIMEOUT);
         if !self.may_form {
             options = options.bootstrap(false);
+        }
+        if self.shared.platform.is_some() {
+            options = options.forget_delay(Platform::FORGET_DELAY);
         }
         if self.shared.is_on_etcd {
             options = options.control_plane(super::etcd::control_plane(self.network()));

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
+use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -16,6 +17,7 @@ use clusterkit_http::client::{ClientLimits, HttpClient, HttpError, HttpRequest, 
 use clusterkit_http::{Method, headers};
 
 use super::program::SimClient;
+use crate::Violation;
 use crate::check::{
     Answer, CallTicket, ClientCall, Ending, History, Precondition, Seen, Value, WriteVersion,
 };
@@ -53,6 +55,8 @@ struct State {
     prefix: &'static str,
     /// The entity tag of an early topology.
     tag: Option<String>,
+    /// When a node has responded that the outcome of a write is unknown, and its words.
+    unknown_outcomes: Vec<(Duration, String)>,
 }
 
 /// The service that a call is for.
@@ -83,6 +87,19 @@ impl Workload {
             std::mem::take(&mut state.records),
             std::mem::take(&mut state.data),
         )
+    }
+
+    /// Checks that no node has responded in `windows` that the outcome of a write is unknown.
+    pub(super) fn check_outcomes_known(
+        &self,
+        windows: &[Range<Duration>],
+    ) -> Result<(), Violation> {
+        let state = self.lock();
+        let mut unknown = state.unknown_outcomes.iter();
+        match unknown.find(|(at, _)| windows.iter().any(|window| window.contains(at))) {
+            Some((at, error)) => Err(Violation::new("write-fails", error.clone(), *at)),
+            None => Ok(()),
+        }
     }
 
     /// Returns the entity tag of an early topology.
@@ -280,7 +297,15 @@ impl Worker {
             });
         match sent.await {
             Ok(_) => Ending::Done(Answer::Written(None)),
-            Err(error) => ending(&error),
+            Err(error) => {
+                if let Some(response @ HttpError::Status { status: 504, .. }) =
+                    error.attempt_error()
+                {
+                    let unknown = (self.me.true_time(), response.to_string());
+                    self.work.lock().unknown_outcomes.push(unknown);
+                }
+                ending(&error)
+            }
         }
     }
 

@@ -26,6 +26,7 @@ use super::machine::{Machine, TURN};
 use super::net::{CLUSTER_NAME, client_host, host, name};
 use super::oracle::Oracle;
 use super::owners::{Asked, Tokens};
+use super::platform::Platform;
 use super::program::{Cast, End, HTTP_PORT, Probe, Shared, SimClient};
 use super::scenes::{FAULTS_BEGIN, draw_faults};
 use super::{accidents, builds};
@@ -220,6 +221,7 @@ impl World {
         } else {
             cast
         };
+        let platform = Platform::of(&faults).filter(|_| count >= 3);
         let fabric = Arc::new(Fabric::new(root.split("network")));
         let clocks_are_kept = faults.faults().iter().all(|scheduled| {
             let timing = if faults.has(FaultKind::MixedProfiles) {
@@ -245,6 +247,7 @@ impl World {
             closing: AtomicBool::new(false),
             disks_lost: AtomicUsize::new(0),
             verdicts: Mutex::default(),
+            platform,
             destroys_data: DESTROY_DATA.iter().any(|&kind| faults.has(kind)),
             has_latency: faults.has(FaultKind::Latency),
             uses_names: faults.has(FaultKind::DnsOutage),
@@ -283,7 +286,10 @@ impl World {
             has_cancelled: false,
             moves: 0,
             formed: false,
-            lists: SeedLists::ALL[root.split("seeds").index(SeedLists::ALL.len())],
+            lists: match platform {
+                Some(_) => SeedLists::OneName,
+                None => SeedLists::ALL[root.split("seeds").index(SeedLists::ALL.len())],
+            },
         };
         for number in 1..=count {
             let zone = if zones == 0 {
@@ -405,6 +411,7 @@ impl World {
         }
         self.start_clients();
         self.tend_keys();
+        self.play_platform()?;
         let end = self
             .faults
             .ends_at()
@@ -488,6 +495,8 @@ impl World {
             return Err(Violation::new("disk-damaged", detail, self.now));
         }
         match end {
+            // Its pod is deleted.
+            _ if self.nodes[index].retired => {}
             Some(End::Stopped) => {
                 self.check_stop(index)?;
                 if let Some(at) = self.nodes[index].returns.take() {
@@ -577,7 +586,7 @@ impl World {
         let is_new = view.version != node.seen;
         let turn_of_it = self.turns.wrapping_add(index).is_multiple_of(TOKENS_EVERY);
         // A process that stops ends its lease without a new view, and its successor follows within a few turns.
-        let is_stopping = node.returns.is_some();
+        let is_stopping = node.returns.is_some() || node.retired;
         if (is_new || turn_of_it || is_stopping) && !node.machine.is_paused() {
             let _entered = node.machine.enter();
             let asked = Asked {
@@ -748,7 +757,9 @@ impl World {
     /// Returns the nodes that appear in the seed list of a process that starts now: the first
     /// members, and later ones that are not being removed.
     fn seeds(&self) -> impl Iterator<Item = &Node> {
-        let first = self.shared.begun_with.min(FIRST_SEEDS);
+        // A platform's name resolves only to the pods that exist.
+        let first =
+            self.shared.begun_with.min(FIRST_SEEDS) * u32::from(self.shared.platform.is_none());
         let nodes = || self.nodes.iter().filter(|node| !node.is_copy);
         // Some lists name only the first node.
         let gone = nodes().filter(move |node| node.dismissed && node.number <= first);

@@ -560,6 +560,12 @@ faults! {
         /// Duration.
         lasts: Duration,
     }
+    /// A container platform rolls, scales and reclaims the nodes, and knows only their readiness and a grace period. Only at
+    /// the level `full`, with three nodes or more.
+    Platform = "platform" {
+        /// Whether each process has a new name and an empty disk, as in a Deployment. Otherwise it is a StatefulSet.
+        ephemeral: bool,
+    }
 }
 
 impl Fault {

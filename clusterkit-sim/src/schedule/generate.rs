@@ -81,7 +81,8 @@ const RESTORES_PERMILLE: u32 = 40;
 /// Damaged files and reset connections, each with their own source of randomness.
 const DAMAGES: &[FaultKind] = &[FaultKind::Damage];
 /// The kinds that only the scenes of the full level draw.
-const STAGED: [FaultKind; 7] = [
+const STAGED: [FaultKind; 8] = [
+    FaultKind::Platform,
     FaultKind::Latency,
     FaultKind::MixedBuilds,
     FaultKind::RestoreMajority,
@@ -413,6 +414,7 @@ impl Drawing<'_> {
             | FaultKind::MixedProfiles
             | FaultKind::MixedBuilds
             | FaultKind::Latency
+            | FaultKind::Platform
             | FaultKind::RestoreMajority => return None,
             FaultKind::Readdress => {
                 let nodes = self.all_or_some();

@@ -114,6 +114,14 @@ fn a_distant_leader_is_confirmed_again_after_its_connections_were_reset() {
     survives(2, 3, faults);
 }
 
+#[test]
+fn a_platform_rolls_and_scales_a_cluster_without_an_operator() {
+    for seed in seeds(1) {
+        survives(seed, 3, "1s platform ephemeral=true");
+        survives(seed, 5, "1s platform ephemeral=false");
+    }
+}
+
 /// No node may wait for a successor that has already exited, and no second cluster may form.
 #[test]
 fn nodes_that_stop_together_end_in_time_and_lose_no_data() {

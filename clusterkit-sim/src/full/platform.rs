@@ -1,0 +1,250 @@
+//! A container platform that rolls, scales and reclaims the nodes while the clients work: [`Fault::Platform`].
+//!
+//! It knows only readiness and the grace period, and no operator helps. Only a reclaimed machine excuses a write of unknown outcome.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::program::Probe;
+use super::world::World;
+use crate::{Fault, FaultSchedule, Unsynced, Violation};
+
+/// The time between the deletion of a pod and its SIGKILL.
+const GRACE: Duration = Duration::from_secs(20);
+
+/// How long a pod may take to become ready, and the cluster to forget its dead members.
+const PATIENCE: Duration = Duration::from_secs(40);
+
+/// The interval of readiness probes, and of the requests of `clusterkit prestop`.
+const PROBE_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The number of rollouts, changes of the size and reclaimed machines in a run.
+const STEPS: usize = 3;
+
+const PODS_MAX: u64 = 7;
+
+/// The kind of workload.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Platform {
+    /// Each pod has a new name and an empty disk, and is ephemeral.
+    Deployment,
+    /// The pods are numbered, may keep their disks, and run `clusterkit prestop`.
+    StatefulSet,
+}
+
+impl Platform {
+    pub(super) const FORGET_DELAY: Duration = Duration::from_secs(5);
+
+    pub(super) fn of(faults: &FaultSchedule) -> Option<Self> {
+        faults
+            .faults()
+            .iter()
+            .find_map(|scheduled| match scheduled.fault {
+                Fault::Platform { ephemeral: true } => Some(Self::Deployment),
+                Fault::Platform { ephemeral: false } => Some(Self::StatefulSet),
+                _ => None,
+            })
+    }
+}
+
+impl World {
+    /// Runs the steps of the platform, if the run has one. Checks that the cluster then has no dead member.
+    pub(super) fn play_platform(&mut self) -> Result<(), Violation> {
+        let Some(platform) = self.shared.platform else {
+            return Ok(());
+        };
+        let mut rng = self.rng.split("platform");
+        self.await_ready()?;
+        let mut is_calm = true;
+        for _ in 0..STEPS {
+            let pause = self.now + rng.duration(Duration::ZERO..=Duration::from_millis(800));
+            self.wait_for("a pause", |world| world.now >= pause)?;
+            let (pods, step, begun_at) = (self.pods(), rng.below(5), self.now);
+            self.note(format_args!(
+                "platform: step {step} with {} pods",
+                pods.len()
+            ));
+            match step {
+                0 | 1 => self.roll(platform)?,
+                2 | 3 => {
+                    let fewest = if platform == Platform::Deployment {
+                        1
+                    } else {
+                        3
+                    };
+                    let wanted =
+                        usize::try_from(rng.within(fewest..=PODS_MAX)).unwrap_or(pods.len());
+                    self.scale(platform, wanted, rng.chance(500))?;
+                }
+                _ => {
+                    is_calm = false;
+                    self.reclaim(platform, pods[rng.index(pods.len())])?;
+                }
+            }
+            self.await_ready()?;
+            if is_calm {
+                self.shared
+                    .verdicts()
+                    .must_know_outcomes
+                    .push(begun_at..self.now);
+            }
+        }
+        let pods = self.pods().len();
+        self.wait_for("the end of all other memberships", |world| {
+            world
+                .oracle
+                .newest()
+                .is_some_and(|state| state.nodes().len() == pods)
+        })
+    }
+
+    /// Returns the pods that are not deleted, the oldest first.
+    fn pods(&self) -> Vec<usize> {
+        Vec::from_iter((0..self.nodes.len()).filter(|&index| !self.nodes[index].retired))
+    }
+
+    fn roll(&mut self, platform: Platform) -> Result<(), Violation> {
+        for old in self.pods().into_iter().rev() {
+            if platform == Platform::Deployment {
+                self.create_pod(platform);
+                self.await_ready()?;
+                // A Deployment does not wait for terminating pods.
+                self.delete_pod(platform, old);
+            } else {
+                self.delete_pod(platform, old);
+                self.await_deleted()?;
+                self.recreate_pod(old);
+                self.await_ready()?;
+            }
+        }
+        self.await_deleted()
+    }
+
+    fn scale(
+        &mut self,
+        platform: Platform,
+        wanted: usize,
+        deletes_volumes: bool,
+    ) -> Result<(), Violation> {
+        let pods = self.pods();
+        for _ in pods.len()..wanted {
+            self.create_pod(platform);
+        }
+        let surplus = pods.get(wanted..).unwrap_or_default();
+        for &index in surplus {
+            self.delete_pod(platform, index);
+        }
+        self.await_deleted()?;
+        for &index in surplus.iter().filter(|_| deletes_volumes) {
+            self.nodes[index].disk.wipe();
+            self.nodes[index].member = None;
+        }
+        Ok(())
+    }
+
+    /// Takes the machine of a pod away without a warning, with its disk, if the cluster says that a node may fail.
+    fn reclaim(&mut self, platform: Platform, index: usize) -> Result<(), Violation> {
+        self.wait_for("a cluster at rest", |world| world.trouble().is_none())?;
+        let factor = self
+            .oracle
+            .newest()
+            .map_or(0, |state| state.config().replication_factor);
+        if self.pods().len() < 3 || factor < 2 {
+            return Ok(());
+        }
+        self.wiped(self.nodes[index].number);
+        self.take_down(index, Unsynced::Lost, true);
+        let node = &mut self.nodes[index];
+        node.disk.wipe();
+        (node.member, node.retired, node.dismissed) = (None, true, true);
+        match platform {
+            Platform::Deployment => self.create_pod(platform),
+            Platform::StatefulSet => self.recreate_pod(index),
+        }
+        Ok(())
+    }
+
+    fn create_pod(&mut self, platform: Platform) {
+        let free = self.nodes.iter().position(|node| node.retired);
+        if let Some(index) = free.filter(|_| platform == Platform::StatefulSet) {
+            return self.recreate_pod(index);
+        }
+        let (root, number) = (self.rng.split("pods"), self.nodes.len() + 1);
+        let zone = self.nodes[number.saturating_sub(4)].zone;
+        self.add(&root, u32::try_from(number).unwrap_or(u32::MAX), zone);
+        self.start(number - 1);
+    }
+
+    fn recreate_pod(&mut self, index: usize) {
+        let node = &mut self.nodes[index];
+        (node.retired, node.dismissed) = (false, false);
+        self.start(index);
+    }
+
+    /// Runs the pod's `preStop`, and then sends SIGTERM.
+    fn delete_pod(&mut self, platform: Platform, index: usize) {
+        let number = self.nodes[index].number;
+        self.note(format_args!("platform: deletes node-{number}"));
+        let node = &mut self.nodes[index];
+        (node.retired, node.dismissed) = (true, true);
+        let probe: Arc<Probe> = Arc::clone(&node.probe);
+        node.machine.also(async move {
+            while let Some(cluster) = probe
+                .cluster()
+                .filter(|_| platform == Platform::StatefulSet)
+                && cluster.prestop().await.is_some()
+            {
+                tokio::time::sleep(PROBE_INTERVAL).await;
+            }
+            probe.stop();
+        });
+    }
+
+    /// Waits until the deleted pods have ended. With so little data, none may need its whole grace period.
+    fn await_deleted(&mut self) -> Result<(), Violation> {
+        let kill_at = self.now + GRACE;
+        while let Some(node) = self
+            .nodes
+            .iter()
+            .find(|node| node.retired && node.machine.is_running())
+        {
+            if self.now > kill_at {
+                let detail = format!("node-{} gets SIGKILL", node.number);
+                return Err(Violation::new("platform-stalls", detail, self.now));
+            }
+            self.turn()?;
+        }
+        self.name_nodes();
+        Ok(())
+    }
+
+    fn await_ready(&mut self) -> Result<(), Violation> {
+        self.wait_for("ready pods", |world| {
+            world.nodes.iter().filter(|node| !node.retired).all(|node| {
+                // The clock of the machine decides whether a lease is live.
+                let _entered = node.machine.enter();
+                node.probe
+                    .cluster()
+                    .is_some_and(|cluster| cluster.is_synced())
+            })
+        })
+    }
+
+    fn wait_for(&mut self, what: &str, is_done: impl Fn(&Self) -> bool) -> Result<(), Violation> {
+        let limit = self.now + PATIENCE;
+        while !is_done(self) {
+            if self.now > limit {
+                let detail = format!(
+                    "waited in vain for {what}: {}",
+                    self.trouble().unwrap_or_default()
+                );
+                return Err(Violation::new("platform-stalls", detail, self.now));
+            }
+            let probe_at = self.now + PROBE_INTERVAL;
+            while self.now < probe_at {
+                self.turn()?;
+            }
+        }
+        Ok(())
+    }
+}
