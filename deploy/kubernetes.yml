@@ -1,4 +1,4 @@
-# A cluster of three nodes, each with its own volume. docs/deploy.md shows how to use it.
+# A StatefulSet of three nodes, each with its own volume. docs/deploy.md shows how to use it.
 #
 #   kubectl create secret generic my-service --from-literal=token="$(clusterkit token generate)"
 #   kubectl apply -f deploy/kubernetes.yml
@@ -49,12 +49,17 @@ spec:
     metadata:
       labels: { app: my-service }
     spec:
-      # 90 s for `preStop`, the rest for the graceful shutdown: at most 2 s for the node, plus your application.
-      terminationGracePeriodSeconds: 120
+      # Long enough for `preStop` to copy all data of one pod. A pod that needs less ends sooner.
+      terminationGracePeriodSeconds: 1800
       # Otherwise each Service in the namespace sets variables such as HTTP_PORT or KV_PORT.
       enableServiceLinks: false
       securityContext: { runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, fsGroup: 65532 }
       topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: topology.kubernetes.io/zone
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: { app: my-service }
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
           whenUnsatisfiable: ScheduleAnyway
@@ -69,6 +74,9 @@ spec:
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
             - name: NAMESPACE
               valueFrom: { fieldRef: { fieldPath: metadata.namespace } }
+            # Kubernetes 1.35 and later copy this label from the pod's machine. Without it, the node has no zone.
+            - name: ZONE
+              valueFrom: { fieldRef: { fieldPath: "metadata.labels['topology.kubernetes.io/zone']" } }
             - { name: ADVERTISE_ADDR, value: "$(NODE_ID).my-service-nodes.$(NAMESPACE).svc:7300" }
             - { name: JOIN_ADDR, value: "my-service-nodes:7300" }
             - { name: EXPECT, value: "3" }
@@ -80,8 +88,8 @@ spec:
             - { name: service, containerPort: 7301 }
           lifecycle:
             preStop:
-              # Waits until the cluster can spare this node, and reserves the stop until the node is back.
-              exec: { command: [/clusterkit, may-stop, --reserve, 3m, --wait, --timeout, 90s] }
+              # Waits until the cluster can spare this node, and moves its data away in a scale-in.
+              exec: { command: [/clusterkit, prestop] }
           # Liveness, not readiness: a node that waits for the others must not be restarted.
           startupProbe:
             httpGet: { path: /v1/live, port: cluster, scheme: HTTPS }
@@ -90,10 +98,10 @@ spec:
           livenessProbe:
             httpGet: { path: /v1/live, port: cluster, scheme: HTTPS }
             periodSeconds: 10
-            # An unresponsive process cannot run `may-stop`, so do not wait for it.
+            # An unresponsive process cannot prepare its stop, so do not wait for it.
             terminationGracePeriodSeconds: 10
           readinessProbe:
-            httpGet: { path: /v1/ready, port: cluster, scheme: HTTPS }
+            httpGet: { path: "/v1/ready?synced=true", port: cluster, scheme: HTTPS }
             periodSeconds: 2
           volumeMounts:
             - { name: data, mountPath: /data }

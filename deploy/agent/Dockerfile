@@ -10,5 +10,5 @@ ENV DATA_DIR=/data \
     HTTP_ADDR=:7300 \
     CLUSTERKIT_CONNECT=127.0.0.1:7300 \
     CLUSTERKIT_CLI_TOKEN_FILE=/data/operator
-HEALTHCHECK --interval=5s --timeout=5s --start-period=60s --retries=3 CMD ["/clusterkit", "ready"]
+HEALTHCHECK --interval=5s --timeout=5s --start-period=60s --retries=3 CMD ["/clusterkit", "ready", "--synced"]
 ENTRYPOINT ["/clusterkit-agent"]

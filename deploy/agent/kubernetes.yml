@@ -1,4 +1,4 @@
-# Three pods of an application, each with `clusterkit-agent` as its sidecar. docs/deploy.md shows how to use it.
+# Three pods of an application, each with `clusterkit-agent` beside it. docs/deploy.md shows how to use it.
 #
 #   kubectl create secret generic my-app --from-literal=token="$(clusterkit token generate)" --from-literal=api="$(openssl rand -hex 16)"
 #   kubectl apply -f deploy/agent/kubernetes.yml
@@ -48,12 +48,25 @@ spec:
     metadata:
       labels: { app: my-app }
     spec:
-      terminationGracePeriodSeconds: 60
+      # Long enough for `preStop` to copy all data of one pod. A pod that needs less ends sooner.
+      terminationGracePeriodSeconds: 1800
       enableServiceLinks: false
       securityContext: { runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, fsGroup: 65532 }
-      # The agent is no init container: Kubernetes would stop that after the application, too late for a handover.
-      containers:
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: topology.kubernetes.io/zone
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: { app: my-app }
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: { app: my-app }
+      # The application is the pod's sidecar, so Kubernetes stops it only after the agent has handed over. Needs Kubernetes 1.29.
+      initContainers:
         - name: app
+          restartPolicy: Always
           image: REGISTRY/my-app:1
           env:
             # It must listen at 127.0.0.1:3000.
@@ -61,9 +74,7 @@ spec:
             - { name: CLUSTERKIT_AGENT_API, value: "127.0.0.1:7302" }
             - name: CLUSTERKIT_AGENT_TOKEN
               valueFrom: { secretKeyRef: { name: my-app, key: api } }
-          lifecycle:
-            # Outlasts the agent's `preStop` and its handover. Needs Kubernetes 1.30.
-            preStop: { sleep: { seconds: 25 } }
+      containers:
         - name: agent
           image: REGISTRY/clusterkit-agent:1
           args: ["--listen=:7301", "--upstream=3000", "--key=segment:1", "--hooks=/clusterkit"]
@@ -73,6 +84,9 @@ spec:
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
             - name: NAMESPACE
               valueFrom: { fieldRef: { fieldPath: metadata.namespace } }
+            # Kubernetes 1.35 and later copy this label from the pod's machine. Without it, the node has no zone.
+            - name: ZONE
+              valueFrom: { fieldRef: { fieldPath: "metadata.labels['topology.kubernetes.io/zone']" } }
             - { name: ADVERTISE_ADDR, value: "$(NODE_ID).my-app-nodes.$(NAMESPACE).svc:7300" }
             - { name: JOIN_ADDR, value: "my-app-nodes:7300" }
             - { name: EXPECT, value: "3" }
@@ -86,10 +100,20 @@ spec:
             - { name: http, containerPort: 7301 }
           lifecycle:
             preStop:
-              # Waits until the cluster can spare this node: the pod before it may still be copying.
-              exec: { command: [/clusterkit, may-stop, --reserve, 3m, --wait, --timeout, 20s] }
+              # Waits until the cluster can spare this node, and moves its data away in a scale-in.
+              exec: { command: [/clusterkit, prestop] }
+          # Liveness, not readiness: a node that waits for the others must not be restarted.
+          startupProbe:
+            httpGet: { path: /v1/live, port: cluster, scheme: HTTPS }
+            periodSeconds: 2
+            failureThreshold: 150
+          livenessProbe:
+            httpGet: { path: /v1/live, port: cluster, scheme: HTTPS }
+            periodSeconds: 10
+            # An unresponsive process cannot prepare its stop, so do not wait for it.
+            terminationGracePeriodSeconds: 10
           readinessProbe:
-            httpGet: { path: /v1/ready, port: cluster, scheme: HTTPS }
+            httpGet: { path: "/v1/ready?synced=true", port: cluster, scheme: HTTPS }
             periodSeconds: 2
           volumeMounts:
             - { name: data, mountPath: /data }

@@ -42,7 +42,7 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: "{{ $value }} nodes are down."
-          description: The cluster rebuilds their replicas elsewhere after the repair delay, and then counts as healthy without them. Start the nodes, or remove them. To see how many more may fail, run `clusterkit status`.
+          description: The cluster rebuilds their replicas elsewhere after the repair delay, and then counts as healthy without them. Start the nodes, or remove them; otherwise the cluster forgets them later. To see how many more may fail, run `clusterkit status`.
       - alert: ClusterKitCopiesMissing
         expr: max by (cluster) (clusterkit_partitions_short) > 0
         for: 15m
@@ -84,8 +84,16 @@ groups:
         for: 10m
         labels: { severity: ticket }
         annotations:
-          summary: "The certificate of {{ $labels.instance }} expires in less than 4 days."
-          description: The node could not renew it, and its log says why. If every copy of the CA key is lost, run `clusterkit authority rotate`.
+          summary: "A certificate of {{ $labels.instance }} expires in less than 4 days."
+          description: Replace the files of CLUSTERKIT_CERTIFICATE, if that is set. Otherwise the node could not renew its own, and its log says why. If every copy of the CA key is lost, run `clusterkit authority rotate`.
+      - alert: ClusterKitBackupOverdue
+        # For daily backups. A cluster that has never had one has no such metric.
+        expr: time() - max by (cluster) (clusterkit_last_backup_timestamp_seconds) > 26 * 3600
+        for: 10m
+        labels: { severity: ticket }
+        annotations:
+          summary: The last complete backup is more than a day old.
+          description: Check the job that runs `clusterkit backup`. To see the cluster, run `clusterkit status`.
       - alert: ClusterKitDataLoss
         expr: max by (cluster) (clusterkit_alarms{kind="data_loss"}) > 0
         labels: { severity: page }

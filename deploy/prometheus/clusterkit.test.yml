@@ -171,8 +171,22 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket, cluster: main, instance: a }
             exp_annotations:
-              summary: The certificate of a expires in less than 4 days.
-              description: The node could not renew it, and its log says why. If every copy of the CA key is lost, run `clusterkit authority rotate`.
+              summary: A certificate of a expires in less than 4 days.
+              description: Replace the files of CLUSTERKIT_CERTIFICATE, if that is set. Otherwise the node could not renew its own, and its log says why. If every copy of the CA key is lost, run `clusterkit authority rotate`.
+
+  - name: the daily backup fails
+    interval: 1m
+    input_series:
+      - { series: 'clusterkit_last_backup_timestamp_seconds{cluster="main", instance="a"}', values: 0x1700 }
+    alert_rule_test:
+      - { eval_time: 25h, alertname: ClusterKitBackupOverdue }
+      - eval_time: 27h
+        alertname: ClusterKitBackupOverdue
+        exp_alerts:
+          - exp_labels: { severity: ticket, cluster: main }
+            exp_annotations:
+              summary: The last complete backup is more than a day old.
+              description: Check the job that runs `clusterkit backup`. To see the cluster, run `clusterkit status`.
 
   - name: a loss of data is not acknowledged
     interval: 1m

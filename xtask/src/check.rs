@@ -149,6 +149,8 @@ impl Step {
                 "stop-all-at-once",
                 "copied-directory",
                 "lose-one-store",
+                "rollout",
+                "scale-in",
             ]),
             Self::Etcd => {
                 needs_etcd()?;
@@ -167,7 +169,8 @@ impl Step {
             Self::Kubernetes => {
                 needs("kubernetes-validate --version")?;
                 run_command(&mut command(
-                    "kubernetes-validate --strict deploy/kubernetes.yml deploy/agent/kubernetes.yml",
+                    "kubernetes-validate --strict deploy/kubernetes.yml deploy/kubernetes.deployment.yml \
+                     deploy/kubernetes.backup.yml deploy/agent/kubernetes.yml",
                 ))
             }
             Self::Systemd => {

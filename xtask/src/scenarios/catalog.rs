@@ -19,6 +19,7 @@ mod etcd;
 mod handshake_flood;
 mod load;
 mod once;
+mod platform;
 mod restarts;
 mod scale;
 mod scenario;
@@ -215,6 +216,8 @@ impl Test {
             Scenario::DashboardLarge => self.dashboard_large().await?,
             Scenario::ReplaceAuthority => self.replace_ca().await?,
             Scenario::RollingRestart => self.rolling_restart().await?,
+            Scenario::Rollout => self.rollout().await?,
+            Scenario::ScaleIn => self.scale_in().await?,
             Scenario::Strangers => self.strangers().await?,
             Scenario::Systemd => return self.systemd(),
             Scenario::RollingUpgrade => return self.rolling_upgrade().await,

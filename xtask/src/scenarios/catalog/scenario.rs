@@ -68,6 +68,8 @@ pub(in crate::scenarios) enum Scenario {
     DashboardLoad,
     ReplaceAuthority,
     RollingRestart,
+    Rollout,
+    ScaleIn,
     RollingUpgrade,
     RollingUpgradeKv,
     #[value(name = "rolling-upgrade-012")]
@@ -220,6 +222,12 @@ impl Scenario {
             Self::ReplaceAuthority => {
                 "a secured cluster rotates its CA under load, removes a node, and loses every copy of the CA key"
             }
+            Self::Rollout => {
+                "the Deployment of `deploy` is rolled out, shrinks to one pod and grows again: no request fails"
+            }
+            Self::ScaleIn => {
+                "the StatefulSet of `deploy` shrinks from seven pods to three, is updated and grows again: no request fails"
+            }
             Self::RollingRestart => {
                 "SIGTERM and restart of five nodes one after another, twice: no request fails"
             }
@@ -339,6 +347,7 @@ impl Scenario {
             | Self::RollingRestart => (5, 5),
             Self::Zones => (6, 6),
             Self::KillAThird => (100, 9),
+            Self::ScaleIn => (7, 5),
             Self::Form3
             | Self::KillFollower
             | Self::KillLeader
@@ -369,6 +378,7 @@ impl Scenario {
             | Self::ManyPartitions
             | Self::Alerts
             | Self::Containers
+            | Self::Rollout
             | Self::RollingUpgrade
             | Self::RollingUpgradeKv
             | Self::RollingUpgrade012
