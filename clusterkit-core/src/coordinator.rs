@@ -594,10 +594,8 @@ fn is_steady(state: &ClusterState) -> bool {
     }
     let stays = |node: &Node| {
         let restarts = state.is_stopping(node.raft_id)
-            || state
-                .stop_request(node.raft_id)
-                .and(state.expected_until(node.raft_id))
-                .is_some();
+            || (state.stop_request(node.raft_id).is_some()
+                && state.expected_until(node.raft_id).is_some());
         node.status != NodeStatus::Down && !restarts
     };
     let up = |node: &Arc<Node>| stays(node) || node.evicted;

@@ -3,6 +3,7 @@
 pub(crate) mod common;
 pub(crate) mod load;
 pub(crate) mod normalize;
+mod setting;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -17,9 +18,9 @@ use serde::de::IntoDeserializer;
 use crate::args::common::Common;
 use crate::args::load::{BalanceArgs, LoadArgs, MoveArgs};
 use crate::args::normalize::{Lenient, keyword, name, node_id};
+use crate::args::setting::setting;
 use crate::clock::duration;
 use crate::commands::completions::nodes;
-use crate::commands::config::setting;
 use crate::commands::new::NewArgs;
 
 /// The work that can be paused.

@@ -3,41 +3,14 @@
 use std::collections::BTreeMap;
 
 use clusterkit_http::Method;
-use clusterkit_http::api::v1::{ConfigChangeDocument, RebalanceDocument};
-use clusterkit_http::input::{self, escaped};
+use clusterkit_http::api::v1::RebalanceDocument;
+use clusterkit_http::input::escaped;
 use serde_json::{Map, Value};
 
 use crate::cluster::{Cluster, Document};
 use crate::commands::change::{cost, describe, done};
 use crate::failure::{Answer, Failure};
 use crate::output::table;
-
-/// Parses `NAME=VALUE`. The name may also be written as its variable or its flag.
-pub(crate) fn setting(text: &str) -> Result<(String, u64), String> {
-    let (name, value) = input::clean(text)
-        .split_once('=')
-        .ok_or("write a setting like `replication_factor=3`")?;
-    let name = input::clean(name).to_ascii_lowercase().replace('-', "_");
-    let name = name.trim_start_matches("clusterkit_");
-    let changeable = serde_json::json!(ConfigChangeDocument::default());
-    let names = Vec::from_iter(
-        changeable
-            .as_object()
-            .into_iter()
-            .flat_map(Map::keys)
-            .map(String::as_str),
-    );
-    if !names.contains(&name) {
-        return Err(format!(
-            "the settings that can be changed are {}",
-            names.join(", ")
-        ));
-    }
-    let value = input::clean(value)
-        .parse()
-        .map_err(|_| format!("{name} must be a whole number"))?;
-    Ok((name.to_owned(), value))
-}
 
 pub(crate) async fn config(
     cluster: &Cluster,

@@ -121,12 +121,14 @@ fn operation(endpoint: &Endpoint, method: Method, schemas: &mut SchemaGenerator)
         body,
         outcomes,
     } = describe(endpoint, method, schemas);
-    let known = endpoint.parameters(method).unwrap_or(match endpoint {
-        // The endpoints of the Go releases ignore other parameters.
-        Endpoint::PartitionKey => &["key"],
-        Endpoint::Nodes => &["limit", "offset"],
-        _ => endpoint.alias_parameters(),
-    });
+    let known = endpoint
+        .parameters(method)
+        .unwrap_or_else(|| match endpoint {
+            // The endpoints of the Go releases ignore other parameters.
+            Endpoint::PartitionKey => &["key"],
+            Endpoint::Nodes => &["limit", "offset"],
+            _ => endpoint.alias_parameters(),
+        });
     let mut parameters: Vec<Value> = known.iter().map(|name| parameter(name)).collect();
     if matches!(endpoint, Endpoint::PartitionKey) {
         parameters[0]["required"] = json!(true);

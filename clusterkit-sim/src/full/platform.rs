@@ -1,13 +1,13 @@
-//! A container platform that rolls, scales and reclaims the nodes while the clients work: [`Fault::Platform`].
+//! A container platform that rolls, scales and reclaims the nodes while the clients work: [`crate::Fault::Platform`].
 //!
 //! It knows only readiness and the grace period, and no operator helps. Only a reclaimed machine excuses a write of unknown outcome.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::program::Probe;
+use super::program::{Platform, Probe};
 use super::world::World;
-use crate::{Fault, FaultSchedule, Unsynced, Violation};
+use crate::{Unsynced, Violation};
 
 /// The time between the deletion of a pod and its SIGKILL.
 const GRACE: Duration = Duration::from_secs(20);
@@ -22,30 +22,6 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(50);
 const STEPS: usize = 3;
 
 const PODS_MAX: u64 = 7;
-
-/// The kind of workload.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Platform {
-    /// Each pod has a new name and an empty disk, and is ephemeral.
-    Deployment,
-    /// The pods are numbered, may keep their disks, and run `clusterkit prestop`.
-    StatefulSet,
-}
-
-impl Platform {
-    pub(super) const FORGET_DELAY: Duration = Duration::from_secs(5);
-
-    pub(super) fn of(faults: &FaultSchedule) -> Option<Self> {
-        faults
-            .faults()
-            .iter()
-            .find_map(|scheduled| match scheduled.fault {
-                Fault::Platform { ephemeral: true } => Some(Self::Deployment),
-                Fault::Platform { ephemeral: false } => Some(Self::StatefulSet),
-                _ => None,
-            })
-    }
-}
 
 impl World {
     /// Runs the steps of the platform, if the run has one. Checks that the cluster then has no dead member.

@@ -22,9 +22,8 @@ use super::fabric::Fabric;
 use super::hooks::{Recorded, Recorder};
 use super::keys::{self, ClientNetwork, Keys};
 use super::net::{CLUSTER_NAME, SimNetwork, name};
-use super::platform::Platform;
 use crate::seed_lists::SeedLists;
-use crate::{FaultKind, OpenChecks, Rng, Violation};
+use crate::{Fault, FaultKind, FaultSchedule, OpenChecks, Rng, Violation};
 
 /// Port of the embedded node.
 pub(super) const HTTP_PORT: u16 = 8_080;
@@ -149,6 +148,30 @@ pub(super) struct Shared {
     pub(super) destroys_data: bool,
     /// Lines for the trace.
     pub(super) notes: Mutex<Vec<String>>,
+}
+
+/// The kind of workload as which `platform.rs` runs the nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Platform {
+    /// Each pod has a new name and an empty disk, and is ephemeral.
+    Deployment,
+    /// The pods are numbered, may keep their disks, and run `clusterkit prestop`.
+    StatefulSet,
+}
+
+impl Platform {
+    pub(super) const FORGET_DELAY: Duration = Duration::from_secs(5);
+
+    pub(super) fn of(faults: &FaultSchedule) -> Option<Self> {
+        faults
+            .faults()
+            .iter()
+            .find_map(|scheduled| match scheduled.fault {
+                Fault::Platform { ephemeral: true } => Some(Self::Deployment),
+                Fault::Platform { ephemeral: false } => Some(Self::StatefulSet),
+                _ => None,
+            })
+    }
 }
 
 /// What the world tells the application for its final checks, and what these tell the world.

@@ -26,8 +26,7 @@ use super::machine::{Machine, TURN};
 use super::net::{CLUSTER_NAME, client_host, host, name};
 use super::oracle::Oracle;
 use super::owners::{Asked, Tokens};
-use super::platform::Platform;
-use super::program::{Cast, End, HTTP_PORT, Probe, Shared, SimClient};
+use super::program::{Cast, End, HTTP_PORT, Platform, Probe, Shared, SimClient};
 use super::scenes::{FAULTS_BEGIN, draw_faults};
 use super::{accidents, builds};
 use crate::disk::SimDisk;
@@ -42,8 +41,6 @@ use crate::{
 const TOKENS_EVERY: usize = 5;
 /// Pause before an ended application is started again.
 const RESTART_PAUSE: Duration = Duration::from_millis(300);
-/// Number of first nodes that always stay in the lists of seeds.
-const FIRST_SEEDS: u32 = 3;
 /// Time that an application may need for closing, after the limit of its shutdown.
 const CLOSING: Duration = Duration::from_millis(300);
 /// The interval in which the operator looks for lost disks and alarms, in turns.
@@ -752,18 +749,6 @@ impl World {
         let seeds = self.seeds();
         let seeds = seeds.map(|node| format!("{}:{HTTP_PORT}", name(node.number)));
         SimClient::new(number, (host, boot), rng, seeds.collect(), shared)
-    }
-
-    /// Returns the nodes that appear in the seed list of a process that starts now: the first
-    /// members, and later ones that are not being removed.
-    fn seeds(&self) -> impl Iterator<Item = &Node> {
-        // A platform's name resolves only to the pods that exist.
-        let first =
-            self.shared.begun_with.min(FIRST_SEEDS) * u32::from(self.shared.platform.is_none());
-        let nodes = || self.nodes.iter().filter(|node| !node.is_copy);
-        // Some lists name only the first node.
-        let gone = nodes().filter(move |node| node.dismissed && node.number <= first);
-        nodes().filter(|node| !node.dismissed).chain(gone)
     }
 
     /// Ends the process of node `index`. Unless unsynced data is kept, its machine crashes, too.

@@ -73,7 +73,7 @@ impl Inner {
             .map(|_| self.settings.config.min_in_sync);
         change.min_in_sync = change
             .min_in_sync
-            .or(derived.filter(|derived| *derived > config.min_in_sync));
+            .or_else(|| derived.filter(|derived| *derived > config.min_in_sync));
         let change = change.differing_from(config);
         if change != ConfigChange::default() {
             let options = change.to_string();

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use clusterkit::Profile;
 
-use super::World;
+use super::{Node, World};
 use crate::full::hooks::{CURSOR_FILE, Cursor, Notes, Recorder};
 use crate::full::program::{self, HTTP_PORT, Start};
 use crate::{FaultKind, ScheduledFault};
@@ -12,7 +12,22 @@ use crate::{FaultKind, ScheduledFault};
 /// The profile of every node, and the others that [`FaultKind::MixedProfiles`] adds.
 const PROFILES: &[Profile] = &[Profile::Fast, Profile::Lan, Profile::Wan];
 
+/// Number of first nodes that always stay in the lists of seeds.
+const FIRST_SEEDS: u32 = 3;
+
 impl World {
+    /// Returns the nodes that appear in the seed list of a process that starts now: the first
+    /// members, and later ones that are not being removed.
+    pub(super) fn seeds(&self) -> impl Iterator<Item = &Node> {
+        // A platform's name resolves only to the pods that exist.
+        let first =
+            self.shared.begun_with.min(FIRST_SEEDS) * u32::from(self.shared.platform.is_none());
+        let nodes = || self.nodes.iter().filter(|node| !node.is_copy);
+        // Some lists name only the first node.
+        let gone = nodes().filter(move |node| node.dismissed && node.number <= first);
+        nodes().filter(|node| !node.dismissed).chain(gone)
+    }
+
     /// Starts node `index`, unless it runs or must stay away.
     pub(in crate::full) fn start(&mut self, index: usize) {
         let seeds = self.seeds();

@@ -20,7 +20,6 @@ use clusterkit_raft::engine::ControlEngine;
 use clusterkit_raft::storage::Storage;
 use clusterkit_tls::Token;
 
-use super::validate::default_name;
 use crate::config::address::HostPort;
 use crate::config::environment::Environment;
 use crate::config::handlers::{Answerers, Program};
@@ -215,5 +214,19 @@ impl Default for LoadOptions {
             interval: Duration::from_secs(15),
             hot_key_names: false,
         }
+    }
+}
+
+/// Returns the default name of a node, as in the Go library: `node-7`, `server-7` and `7` become
+/// `Server-7`.
+pub(super) fn default_name(id: &str) -> String {
+    let number = id
+        .strip_prefix("node-")
+        .or_else(|| id.strip_prefix("server-"))
+        .unwrap_or(id);
+    if !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit()) {
+        format!("Server-{number}")
+    } else {
+        id.to_owned()
     }
 }

@@ -1,6 +1,6 @@
 //! Tests of the options: limits, the environment, defaults.
 
-use super::validate::default_name;
+use super::settings::default_name;
 use super::*;
 use crate::config::profile::Timing;
 

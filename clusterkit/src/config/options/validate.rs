@@ -202,17 +202,3 @@ pub(crate) fn check_peer_transport(
     };
     Err(ConfigError::new("peer_transport", given, limit))
 }
-
-/// Returns the default name of a node, as in the Go library: `node-7`, `server-7` and `7` become
-/// `Server-7`.
-pub(super) fn default_name(id: &str) -> String {
-    let number = id
-        .strip_prefix("node-")
-        .or_else(|| id.strip_prefix("server-"))
-        .unwrap_or(id);
-    if !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit()) {
-        format!("Server-{number}")
-    } else {
-        id.to_owned()
-    }
-}

@@ -1,0 +1,54 @@
+//! The argument of `clusterkit config`.
+
+use clusterkit_http::api::v1::ConfigChangeDocument;
+use clusterkit_http::input;
+use serde_json::Map;
+
+/// Parses `NAME=VALUE`. The name may also be written as its variable or its flag.
+pub(crate) fn setting(text: &str) -> Result<(String, u64), String> {
+    let (name, value) = input::clean(text)
+        .split_once('=')
+        .ok_or("write a setting like `replication_factor=3`")?;
+    let name = input::clean(name).to_ascii_lowercase().replace('-', "_");
+    let name = name.trim_start_matches("clusterkit_");
+    let changeable = serde_json::json!(ConfigChangeDocument::default());
+    let names = Vec::from_iter(
+        changeable
+            .as_object()
+            .into_iter()
+            .flat_map(Map::keys)
+            .map(String::as_str),
+    );
+    if !names.contains(&name) {
+        return Err(format!(
+            "the settings that can be changed are {}",
+            names.join(", ")
+        ));
+    }
+    let value = input::clean(value)
+        .parse()
+        .map_err(|_| format!("{name} must be a whole number"))?;
+    Ok((name.to_owned(), value))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_setting_may_be_written_as_its_variable_or_its_flag() {
+        for text in [
+            "replication_factor=3",
+            " Replication-Factor = 3 ",
+            "CLUSTERKIT_REPLICATION_FACTOR=3",
+        ] {
+            assert_eq!(setting(text), Ok((String::from("replication_factor"), 3)));
+        }
+        assert!(setting("partitions=3").unwrap_err().contains("min_in_sync"));
+        assert!(
+            setting("repair_delay_ms=5m")
+                .unwrap_err()
+                .contains("repair_delay_ms")
+        );
+    }
+}
