@@ -15,7 +15,7 @@ use crate::command::Command;
 use crate::event::PlanTrigger;
 use crate::id::{Epoch, LogIndex, PartitionId, RaftId};
 use crate::node::{Drain, Node};
-use crate::partition::{Partition, Stage};
+use crate::partition::{Joining, Partition, Stage};
 use crate::pause::Work;
 use crate::placement::{
     Availability, MinimalMove, NO_NODE, NodeShare, Placement, PlacementError, PlacementInput,
@@ -76,12 +76,13 @@ pub fn plan_request(state: &ClusterState, basis: u64, at: UnixMillis) -> Option<
     let node_index = NodeIndex::of(state);
     let mut current = Rows::new();
     for partition in state.partitions() {
+        let may_stall = |joining: &Joining| !joining.synced && state.is_nearly_full(joining.node);
         match &partition.stage {
-            // A move under way counts as completed.
-            Stage::Syncing(migration) => {
+            // A move under way counts as completed, unless its target may lack the space.
+            Stage::Syncing(migration) if !migration.joining.iter().any(may_stall) => {
                 node_index.push(&mut current, migration.target.iter().copied());
             }
-            Stage::Stable | Stage::Cleanup { .. } => {
+            Stage::Syncing(_) | Stage::Stable | Stage::Cleanup { .. } => {
                 node_index.push_members(&mut current, partition, |_| true);
             }
         }

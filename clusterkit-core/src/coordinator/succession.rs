@@ -24,7 +24,7 @@ const ASKS_AGAIN: Duration = Duration::from_secs(2);
 const LOOKS_AGAIN: Duration = Duration::from_millis(10);
 
 impl Coordinator {
-    /// Returns the healthy members that can take over Raft leadership while this process stops, or
+    /// Returns the healthy members that can take over Raft leadership while this process stops or leaves, or
     /// while a handover or restart of this node is pending. Also returns when to call again.
     /// Usually empty.
     ///
@@ -43,8 +43,12 @@ impl Coordinator {
         let Some(me) = self.detector.leading() else {
             return stays;
         };
+        // After its removal, a successor could not hear from this node, and would wait for its lease.
+        let is_leaving = state
+            .node(me)
+            .is_some_and(|node| node.drain == Drain::Leave);
         // A stop that an earlier process announced does not concern this one.
-        if !state.hands_over_primaries(me) || self.unannounced(state).is_some() {
+        if !(is_leaving || state.hands_over_primaries(me)) || self.unannounced(state).is_some() {
             (self.role_handover_at, self.tokens_due) = (None, None);
             return stays;
         }

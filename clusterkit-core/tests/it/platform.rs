@@ -97,6 +97,31 @@ fn a_scale_in_of_one_node_at_a_time_also_ends_the_node_that_stopped_first() {
 }
 
 #[test]
+fn a_leaving_leader_hands_the_leadership_over_while_it_is_still_a_member() {
+    let mut world = Cluster::settled(3, 3);
+    world.slow = true;
+    let leader = drain(&mut world, "node-1", true);
+    world.run(Duration::from_secs(1));
+    assert!(world.state.node(leader).is_some());
+    assert_ne!(world.leader, leader);
+}
+
+#[test]
+fn a_new_node_with_a_full_disk_does_not_block_a_leave() {
+    let mut world = Cluster::settled(4, 3);
+    world.slow = true;
+    let (full, leaving) = (world.join("node-5"), drain(&mut world, "node-4", true));
+    world.run(Duration::from_secs(1));
+    world.lose(Some(full));
+    let (nodes, at) = (vec![full], world.wall());
+    world.apply(&Command::SetNearlyFull { nodes, at }).unwrap();
+    world.hurry();
+    world.run(Duration::from_secs(3));
+    assert!(world.state.node(leaving).is_none());
+    assert!(!world.state.holds_anything(full));
+}
+
+#[test]
 fn no_node_waits_when_all_stop() {
     let mut world = Cluster::settled(3, 3);
     (1..=3).for_each(|node| request_stop(&mut world, node));
