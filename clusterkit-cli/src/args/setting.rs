@@ -25,9 +25,20 @@ pub(crate) fn setting(text: &str) -> Result<(String, u64), String> {
             names.join(", ")
         ));
     }
-    let value = input::clean(value)
-        .parse()
-        .map_err(|_| format!("{name} must be a whole number"))?;
+    let value = match input::clean(value).parse() {
+        Ok(number) => number,
+        Err(_) if name.ends_with("_ms") => {
+            let duration =
+                input::duration(value).map_err(|limit| format!("{name} must be {limit}"))?;
+            u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+        }
+        Err(_) => {
+            return Err(format!(
+                "{name} must be a whole number from 0 to {}",
+                u32::MAX
+            ));
+        }
+    };
     Ok((name.to_owned(), value))
 }
 
@@ -45,10 +56,11 @@ mod tests {
             assert_eq!(setting(text), Ok((String::from("replication_factor"), 3)));
         }
         assert!(setting("partitions=3").unwrap_err().contains("min_in_sync"));
+        assert_eq!(setting("repair_delay_ms=5m").unwrap().1, 300_000);
         assert!(
-            setting("repair_delay_ms=5m")
+            setting("min_in_sync=5m")
                 .unwrap_err()
-                .contains("repair_delay_ms")
+                .contains("min_in_sync")
         );
     }
 }
