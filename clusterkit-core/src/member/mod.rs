@@ -401,7 +401,13 @@ impl Member {
     /// Handles the report of another node.
     fn hear(&mut self, report: &Report, time: Time) -> ReportReply {
         if !self.leadership.is_leader {
-            return ReportReply::NotLeader;
+            let is_removed = self.state.node(report.node).is_none()
+                && self.state.node_record(report.node).is_some();
+            return if is_removed {
+                ReportReply::Removed
+            } else {
+                ReportReply::NotLeader
+            };
         }
         let indexes = (report.applied, self.state.applied());
         let timeout = self.settings.timing.lease * LAG_LEASES + self.local_health.grace(time.now);
@@ -432,7 +438,7 @@ impl Member {
         match purpose {
             Some(Purpose::Report { copies_upto }) => self.report_answered(copies_upto, reply, time),
             Some(Purpose::Probe { target, asked_at }) => {
-                self.probe_answered(target, asked_at, reply, time.now);
+                self.probe_answered(target, asked_at, reply, time);
             }
             Some(Purpose::Ask) => self.asked(reply, time.now),
             Some(Purpose::Admit { id, .. }) => self.candidate_answered(id, reply, time),

@@ -84,8 +84,9 @@ impl Member {
         target: RaftId,
         asked_at: Instant,
         reply: Result<PeerReply, NoReply>,
-        now: Instant,
+        time: Time,
     ) {
+        let now = time.now;
         self.probing.waiting.remove(&target);
         match reply {
             Ok(PeerReply::Probe(reply)) if reply.node == target => {
@@ -104,6 +105,11 @@ impl Member {
                 {
                     self.saw(target, who.incarnation, asked_at, now);
                 }
+            }
+            // A secured cluster lets a removed member neither probe nor follow the log, and the leader that it knows may
+            // be gone. The response to a heartbeat tells it of its removal.
+            Err(NoReply::Foreign(_)) if self.status == Participation::Member => {
+                self.send_report(target, time)
             }
             _ => {}
         }

@@ -11,6 +11,7 @@ use super::pace::Urgency;
 use super::parts::{News, Purpose};
 use super::{Member, NoReply, Participation, PeerReply, PeerRequest, Receiver, Time};
 use crate::health::Health;
+use crate::id::RaftId;
 use crate::time::Instant;
 
 /// The most reports without an answer. Further ones wait.
@@ -35,15 +36,19 @@ impl Member {
         } else if let Some(leader) = self.leadership.leader
             && self.reporting.unanswered < UNANSWERED_MAX
         {
-            let (report, copies_upto) = self.next_report(time);
-            self.reporting.unanswered += 1;
-            let limit = self.response_timeout(time.now);
-            let (purpose, to) = (Purpose::Report { copies_upto }, Receiver::Member(leader));
-            let request = PeerRequest::Report(Box::new(report));
-            self.send(purpose, to, request, (time.now, limit));
+            self.send_report(leader, time);
         }
         let urgency = self.urgency();
         time.now + self.reporting.pace.left(urgency, time.now)
+    }
+
+    pub(super) fn send_report(&mut self, to: RaftId, time: Time) {
+        let (report, copies_upto) = self.next_report(time);
+        self.reporting.unanswered += 1;
+        let limit = self.response_timeout(time.now);
+        let (purpose, to) = (Purpose::Report { copies_upto }, Receiver::Member(to));
+        let request = PeerRequest::Report(Box::new(report));
+        self.send(purpose, to, request, (time.now, limit));
     }
 
     fn news(&self) -> News {

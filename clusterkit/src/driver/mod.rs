@@ -612,7 +612,9 @@ impl Inner {
             Ok(Ok(response)) => {
                 decode(kind, &response).map_err(|error| NoReply::Silent(error.to_string()))
             }
-            Ok(Err(TransportError::Refused { reason, .. })) if kind == RpcKind::Join => {
+            Ok(Err(TransportError::Refused { reason, .. }))
+                if matches!(kind, RpcKind::Join | RpcKind::Probe) =>
+            {
                 let cluster = self.local.cluster().map(|id| id.to_string());
                 Err(NoReply::Foreign(format!(
                     "{} refuses node `{}` of cluster {}: {reason}",
