@@ -262,7 +262,8 @@ pub(super) fn needs_no_delay(state: &ClusterState, node: RaftId) -> bool {
             .partitions()
             .iter()
             .filter(|partition| partition.primary.is_some());
-        other.status.is_live() && !served.any(|partition| partition.is_member(other.raft_id))
+        // It may have stopped since the leader decided.
+        !other.evicted && !served.any(|partition| partition.is_member(other.raft_id))
     };
     state
         .node(node)
