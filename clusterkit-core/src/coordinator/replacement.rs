@@ -61,16 +61,18 @@ impl Coordinator {
         decision: &mut LeaderDecision,
     ) {
         let is_dead = |node: &&Arc<Node>| node.evicted && !state.was_never_active(node.raft_id);
-        // Of three voters, two would become one. An earlier command may bring the node back.
+        // Of three voters, two would become one. That is still better than a voter that never returns.
         let is_leaving = |node: &&Arc<Node>| node.evicted && node.drain == Drain::Leave;
         let members = state.nodes().len() - state.nodes().filter(is_leaving).count();
         let keeps_voter = self.has_voters && members == 3;
+        // An earlier command may bring a node back.
         if self.protected || !decision.commands.is_empty() {
             return;
         }
         for node in state.nodes().filter(is_dead) {
             let is_holder = state.holds_anything(node.raft_id);
-            if !is_holder && (keeps_voter || node.drain == Drain::Leave) {
+            let keeps_vote = keeps_voter && !state.is_ephemeral(node.raft_id);
+            if !is_holder && (keeps_vote || node.drain == Drain::Leave) {
                 continue;
             }
             let Some(delay) = self.delay_for(state, node, is_holder, wall) else {

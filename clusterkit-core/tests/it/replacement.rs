@@ -66,6 +66,11 @@ fn a_crashed_ephemeral_node_is_repaired_at_once_and_then_forgotten() {
     world.check_settled();
     world.run(Duration::from_secs(10));
     assert!(world.state.node(node).is_none());
+
+    world.report(world.nth(3), |report| report.is_ephemeral = true);
+    kill(&mut world, &[3]);
+    world.run(Duration::from_secs(10));
+    assert_eq!(world.state.nodes().len(), 2);
 }
 
 #[test]
