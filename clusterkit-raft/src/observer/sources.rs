@@ -29,7 +29,7 @@ pub(crate) struct Source {
 #[derive(Clone, Debug)]
 pub(crate) struct Candidate {
     pub(crate) source: Source,
-    /// Whether the node is a Raft member and is not known to be down.
+    /// Whether the node is a Raft member and is not known to be down or drained.
     pub(crate) member: bool,
     pub(crate) leader: bool,
     pub(crate) same_zone: bool,
