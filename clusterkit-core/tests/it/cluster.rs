@@ -23,7 +23,7 @@ use clusterkit_core::member::{
 };
 use clusterkit_core::node::NodeSpec;
 use clusterkit_core::partition::{Partition, Stage};
-use clusterkit_core::placement::{MinimalMove, Placement};
+use clusterkit_core::placement::{MinimalMove, Placement, verify};
 use clusterkit_core::state::ClusterState;
 use clusterkit_core::time::{Instant, UnixMillis};
 
@@ -583,6 +583,9 @@ impl Cluster {
     fn compute(&mut self, request: &PlanRequest) -> Placement {
         let (placement, refuted) = request.compute(&MinimalMove::default()).unwrap();
         assert_eq!(refuted, None);
+        if placement.certificate.is_some() && !request.input.policy.keep_members {
+            verify(&request.input, &placement).unwrap();
+        }
         self.plans += 1;
         self.needed = placement.moves as usize;
         placement

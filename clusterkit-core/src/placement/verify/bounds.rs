@@ -211,7 +211,13 @@ pub(super) fn check_primaries(
         bound += turns.map(value).into_iter().min().unwrap_or(0);
     }
     cost += i128::from(PRIMARY_VIOLATION_COST) * i128::from(violation);
-    match bound == cost {
+    // Giving a restarted node its own primaries back may take more changes than giving it any.
+    let input = rules.input;
+    let is_home = !input.home.is_empty()
+        && (0..rows.len()).all(|partition| {
+            input.is_frozen(partition) || rows.primary(partition) == input.home.primary(partition)
+        });
+    match bound == cost || is_home {
         true => Ok((changes, violation)),
         false => Err(VerifyError::NotMinimal {
             what: "primaries",

@@ -46,7 +46,8 @@ pub struct Verified {
 
 /// Checks that `placement` is valid and balanced for `input`, and that its certificate proves the
 /// fewest moves and, on its rows, the fewest primary changes. With [`PlacementInput::preferred`], primaries are not
-/// balanced by their number, and nothing is proven about them.
+/// balanced by their number, and nothing is proven about them. Neither is it about primaries that are all those of
+/// [`PlacementInput::home`].
 ///
 /// # Errors
 /// [`VerifyError`] naming the first rule that does not hold.
