@@ -13,7 +13,7 @@ use crate::{Unsynced, Violation};
 const GRACE: Duration = Duration::from_secs(20);
 
 /// How long a pod may take to become ready, and the cluster to forget its dead members.
-const PATIENCE: Duration = Duration::from_secs(40);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// The interval of readiness probes, and of the requests of `clusterkit prestop`.
 const PROBE_INTERVAL: Duration = Duration::from_millis(50);
@@ -207,7 +207,7 @@ impl World {
     }
 
     fn wait_for(&mut self, what: &str, is_done: impl Fn(&Self) -> bool) -> Result<(), Violation> {
-        let limit = self.now + PATIENCE;
+        let limit = self.now + WAIT_TIMEOUT;
         while !is_done(self) {
             if self.now > limit {
                 let detail = format!(
