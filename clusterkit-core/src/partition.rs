@@ -129,6 +129,15 @@ row!(Partition {
 });
 
 impl Partition {
+    /// Tells whether the topology changes when the move of this partition has `ended`. It may not if the joining nodes have
+    /// become members already, as stand-ins for lost ones.
+    pub(crate) fn differs_in_topology(&self, ended: &Self) -> bool {
+        self.epoch != ended.epoch
+            || !self.joining().is_empty()
+            || self.replicas != ended.replicas
+            || !self.in_sync().eq(ended.in_sync())
+    }
+
     /// A partition before its first placement.
     pub const UNPLACED: Self = Self {
         primary: None,

@@ -79,8 +79,8 @@ bugs! {
         AcceptLateAnswer = "accept-late-answer",
         /// A move to a node that died is not cancelled.
         NeverRevert = "never-revert",
-        /// A cancelled move does not raise the partition's epoch.
-        RevertKeepsEpoch = "revert-keeps-epoch",
+        /// A cancelled move raises the partition's epoch.
+        RevertRaisesEpoch = "revert-raises-epoch",
         /// Members that a move replaces are asked to release their replicas when the move starts.
         ReleaseBeforeSwitch = "release-before-switch",
         /// The first event after a resumed cursor is skipped.

@@ -101,9 +101,9 @@ const TABLE: &[Row] = &[
         "a move to a dead target is never cancelled",
     ),
     core(
-        "revert-keeps-epoch",
+        "revert-raises-epoch",
         100,
-        "writers of a cancelled move are not fenced",
+        "a cancelled move ends the work of the primary",
     ),
     core(
         "release-before-switch",

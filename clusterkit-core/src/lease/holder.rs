@@ -449,35 +449,6 @@ impl LeaseView {
         is_same_lease.then_some(newer).ok_or(NoToken::LeaseOver)
     }
 
-    /// Returns a token of the current epoch for guarded work that began with `token`, and was never reported as ended.
-    /// `None` unless this process is still the primary, and waits only for the fence.
-    ///
-    /// A move raises the epoch even if the primary stays. While the lease lasts, the work itself holds the fence back,
-    /// so no other process has had a token since `token`.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn carry_over(
-        &self,
-        state: &ClusterState,
-        token: &OwnershipToken,
-        now: Instant,
-    ) -> Option<OwnershipToken> {
-        let Err(NoToken::NotReleased { epoch, .. }) = self.token(state, token.partition, now)
-        else {
-            return None;
-        };
-        planted!(MoveFailsGuard => return None);
-        let lost = self.lost.get(&token.partition);
-        let has_data = lost.is_none_or(|lost| *lost < token.epoch);
-        (has_data && token.lease == self.begun).then_some(OwnershipToken {
-            epoch,
-            valid_until: self.until?,
-            ..*token
-        })
-    }
-
     /// Checks that `token` is still valid in `state`.
     ///
     /// # Errors

@@ -2,7 +2,7 @@
 //!
 //! The order of the steps is guaranteed. A joining node copies while the current members serve. It becomes a
 //! member by a switch, which requires that the node is in sync. Former members release their replicas after
-//! the switch. Cancelling a move raises the epoch of the partition, as a switch does.
+//! the switch. A move raises the epoch of the partition only if it changes the primary.
 
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -475,7 +475,11 @@ impl ClusterState {
                 .collect(),
             behind: old.behind.clone(),
             stage: Stage::Stable,
-            epoch: change.next,
+            epoch: if old.primary == Some(primary) {
+                self.epoch_with_same_primary(id, change)
+            } else {
+                change.next
+            },
             last_event: old.last_event,
         };
         partition
@@ -537,10 +541,21 @@ impl ClusterState {
             change.emit_partition(id, &partition, demoted, what);
         }
         self.open_catch_up(id, &mut partition, change);
+        change.published |= old.differs_in_topology(&partition);
         self.partitions[id.index()] = partition;
-        change.published = true;
         self.cancelled_moves.remove(&id);
         self.count_moved(id);
+    }
+
+    /// Returns the epoch of `id` after a move has changed only its followers. The ownership continues, and with it the
+    /// primary's requests, streams and jobs. Late messages about the move are rejected by their stage.
+    pub(super) fn epoch_with_same_primary(&self, id: PartitionId, change: &Change) -> Epoch {
+        planted!(MoveFailsGuard => return change.next);
+        if self.feature_level >= ALARMS {
+            self.partitions[id.index()].epoch
+        } else {
+            change.next
+        }
     }
 
     pub(super) fn revert(&mut self, stages: &[(PartitionId, StageId)], change: &mut Change) {
@@ -581,8 +596,8 @@ impl ClusterState {
         let Stage::Syncing(migration) = core::mem::take(&mut partition.stage) else {
             return None;
         };
-        partition.epoch = change.next;
-        planted!(RevertKeepsEpoch => partition.epoch = self.partitions[id.index()].epoch);
+        partition.epoch = self.epoch_with_same_primary(id, change);
+        planted!(RevertRaisesEpoch => partition.epoch = change.next);
         let copied = migration.joining.iter().map(|joining| joining.node);
         let copied = copied.chain(migration.leaving.iter().copied());
         let leaving: Vec<RaftId> = copied.filter(|&node| self.is_live(node)).collect();
@@ -596,8 +611,8 @@ impl ClusterState {
             primary,
         );
         open_cleanup(id, &mut partition, leaving, told, change);
+        change.published |= self.partitions[id.index()].differs_in_topology(&partition);
         self.partitions[id.index()] = partition;
-        change.published = true;
         Some(migration)
     }
 

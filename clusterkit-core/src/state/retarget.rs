@@ -41,8 +41,7 @@ impl ClusterState {
             }
         }
         if joining.len() < old.joining.len() {
-            // As after every cancelled transfer, messages of the earlier epoch must become invalid.
-            partition.epoch = change.next;
+            partition.epoch = self.epoch_with_same_primary(id, change);
             change.published = true;
         }
         let stage = change.stage();

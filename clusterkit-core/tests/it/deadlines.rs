@@ -315,7 +315,7 @@ fn a_cancelled_migration_leaves_the_holders_unchanged() {
     world.run(Duration::from_secs(5));
     let after = world.state.partition(id).unwrap();
     assert!(after.joining().is_empty());
-    assert!(after.members().eq(before.members()) && after.epoch > before.epoch);
+    assert!(after.members().eq(before.members()) && after.epoch == before.epoch);
     world.hurry();
     world.run(Duration::from_secs(30));
     world.check_settled();

@@ -262,3 +262,25 @@ fn the_leader_of_each_term_is_recorded_once() {
         Rejected::UnknownNode { .. }
     ));
 }
+
+#[test]
+fn a_move_that_keeps_the_primary_keeps_the_epoch_unless_an_older_build_applies_it_too() {
+    for level in [8, 9] {
+        let (mut world, mut formed) = (World::default(), bootstrap(1, 2));
+        if let Command::Bootstrap { node, .. } = &mut formed {
+            node.feature_level = level;
+        }
+        world.ok(formed);
+        world.ok(join(spec_at_level(2, level), None));
+        world.ok(activate(2));
+        world.plan(&[(0, &[1])]);
+        for end in [World::revert, World::switch] {
+            let before = world.state.partitions()[0].epoch;
+            world.start(&[(0, &[1, 2])]);
+            world.sync(2);
+            end(&mut world);
+            world.release();
+            assert_eq!(world.state.partitions()[0].epoch == before, level == 9);
+        }
+    }
+}

@@ -204,8 +204,8 @@ fn a_broken_link_is_named_starts_the_repair_and_expires() {
     };
     let copies = vec![(id, partition.epoch, replica)];
     let link = [primary, replica].map(|it| cluster.state.name_of(it));
-    for report in 0..8 {
-        assert!(report > 6 || !cluster.state.node(dead).unwrap().evicted);
+    for _ in 0..7 {
+        assert!(!cluster.state.node(dead).unwrap().evicted);
         let unreached = Command::Lagging {
             reporter: primary,
             incarnation: cluster.state.node(primary).unwrap().incarnation,
@@ -216,7 +216,7 @@ fn a_broken_link_is_named_starts_the_repair_and_expires() {
         cluster.apply(&unreached).unwrap();
         let status = status(&cluster.state);
         let is_named = status.text.ends_with(&link.join(" cannot reach "));
-        assert!(report > 6 || (is_named && status.verdict == Verdict::Unavailable));
+        assert!(is_named && status.verdict == Verdict::Unavailable);
         cluster.run(Duration::from_millis(500));
     }
     assert!(cluster.state.node(dead).unwrap().evicted);

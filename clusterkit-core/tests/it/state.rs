@@ -432,7 +432,7 @@ fn a_cancelled_move_causes_a_new_plan() {
     world.revert();
     assert!(world.state.plan().is_none());
     assert_ne!(world.state.planned_basis(), world.state.plan_basis());
-    assert!(world.state.partition(P).unwrap().epoch > epoch);
+    assert_eq!(world.state.partition(P).unwrap().epoch, epoch);
 }
 
 #[test]

@@ -165,6 +165,8 @@ impl PrimaryState {
             progress.is_admitted = false;
             progress.stage = None;
         }
+        self.pins
+            .retain(|node, _| assignment.catching_up.contains_key(node));
         self.followers.retain(|node, progress| {
             // A replica with a new stage must send a new `Follow` request.
             let stage = assignment.catching_up.get(node);

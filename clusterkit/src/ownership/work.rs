@@ -120,7 +120,7 @@ impl OwnershipManager {
     ) -> Result<(OwnershipToken, Option<Running<'_>>), GuardError> {
         if let Some(outer) = self.outer(partition) {
             // If the lease expires in between, a guarded write may continue, and a job is dropped before its next poll.
-            let token = self.continue_guard(&outer).await;
+            let token = self.await_renewal(&outer).await;
             return Ok((token.map_err(GuardError::NotOwner)?, None));
         }
         loop {
@@ -133,17 +133,6 @@ impl OwnershipManager {
                 return Ok((token, Some(running)));
             }
         }
-    }
-
-    /// Returns a newer token for a guarded write that began with `token`, and still counts as running.
-    pub(crate) async fn continue_guard(
-        &self,
-        token: &OwnershipToken,
-    ) -> Result<OwnershipToken, NoToken> {
-        self.await_renewal(token).await.or_else(|reason| {
-            self.prove(|lease, state, now| lease.carry_over(state, token, now).ok_or(reason))
-                .or(Err(reason))
-        })
     }
 
     /// Returns a newer token for a job that began with `token`, if the job may continue.

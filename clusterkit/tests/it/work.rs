@@ -55,7 +55,7 @@ async fn a_guarded_write_outlasts_a_move_that_changes_only_followers() {
         let has_switched = || node.topology().members(partition).count() == 1;
         wait_until("the follower is removed", has_switched).await;
         let nested = node.guard(partition, async |nested| nested.epoch()).await;
-        assert!(nested.unwrap() > token.epoch());
+        assert_eq!(nested, Ok(token.epoch()));
     });
     assert_eq!(write.await, Ok(()));
     cluster.stop().await;

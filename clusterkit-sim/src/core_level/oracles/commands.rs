@@ -17,7 +17,7 @@ use clusterkit_core::event::{
     NodeRejoined, PartitionChanged, PartitionLost, RebalanceCompleted, RebalanceStarted,
 };
 use clusterkit_core::id::{Epoch, PartitionId, RaftId};
-use clusterkit_core::level::ELIGIBLE_REPLICAS;
+use clusterkit_core::level::{ALARMS, ELIGIBLE_REPLICAS};
 use clusterkit_core::partition::{Partition, Stage};
 use clusterkit_core::state::ClusterState;
 
@@ -144,7 +144,7 @@ impl World {
                     self.app.delete_copy(home, id);
                 }
             }
-            check_fence(id, old, new)?;
+            check_fence(step, id, old, new)?;
             self.check_copies(id, new, step.after)?;
             told::check(id, old, new, step.after, about(told, id))?;
             check_count(id, old, new, step)?;
@@ -537,8 +537,8 @@ fn is_published_change(old: &Partition, new: &Partition) -> bool {
 }
 
 /// Checks that an epoch of a partition never has two primaries and never returns, and that a
-/// cancelled move raises it.
-fn check_fence(id: PartitionId, old: &Partition, new: &Partition) -> Check {
+/// move which keeps the primary raises it only below feature level 9.
+fn check_fence(step: &Step<'_>, id: PartitionId, old: &Partition, new: &Partition) -> Check {
     ensure(new.epoch >= old.epoch, "epochs-never-return", || {
         format!("{id}: the epoch falls from {} to {}", old.epoch, new.epoch)
     })?;
@@ -549,6 +549,26 @@ fn check_fence(id: PartitionId, old: &Partition, new: &Partition) -> Check {
             old.primary, new.primary, new.epoch
         )
     })?;
+    if step.after.feature_level() >= ALARMS {
+        let is_move = matches!(
+            step.command,
+            Command::Plan { .. }
+                | Command::StartMoves { .. }
+                | Command::Switch { .. }
+                | Command::Revert { .. }
+        );
+        let is_interrupted = old.primary == new.primary && old.epoch != new.epoch;
+        return ensure(
+            !(is_move && is_interrupted),
+            "only-moved-keys-notice",
+            || {
+                format!(
+                    "{id}: a move keeps the primary, but ends its ownership of epoch {}",
+                    old.epoch
+                )
+            },
+        );
+    }
     let Stage::Syncing(migration) = &old.stage else {
         return Ok(());
     };

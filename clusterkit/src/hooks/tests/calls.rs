@@ -46,7 +46,7 @@ async fn every_hook_fires_with_its_payload() {
             "leave n2 Failed owned=[PartitionId(0)] replica=[PartitionId(1)] at=150000",
             "health Critical 1/1/2 down=n2",
             "rejoin n2 away=10s since=150000 held=[PartitionId(0), PartitionId(1)] \
-             verdicts=[(PartitionId(0), Current), (PartitionId(1), Behind(Epoch(8)))] at=160000",
+             verdicts=[(PartitionId(0), Current), (PartitionId(1), Behind(Epoch(4)))] at=160000",
             "health Healthy 2/0/2 down=",
         ]
     );
@@ -66,7 +66,7 @@ async fn every_hook_fires_with_its_payload() {
             "p1 Switched Primary n1 from= none>n1 Manual local",
             "p1 Syncing Replica n2 from=n1 n1>n1 Manual",
             "p1 Switched Replica n2 from=n1 n1>n1 Manual",
-            "p1 Syncing Replica n2 from=n1 n1>n1 NodeJoin behind=8",
+            "p1 Syncing Replica n2 from=n1 n1>n1 NodeJoin behind=4",
         ]
     );
 }
