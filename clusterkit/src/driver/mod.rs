@@ -389,7 +389,8 @@ impl<'a> Driver<'a> {
                 self.member.handle(Input::WorkEnded(ended), time);
                 if !running.is_empty() {
                     self.work(async move {
-                        inner.ownership.guards.ended(&running).await;
+                        inner.ownership.guards.ended_here(&running).await;
+                        inner.ownership.outlast_promises(&running).await;
                         Input::WorkEnded(running)
                     });
                 }

@@ -1,6 +1,7 @@
 //! [`Delegation`]: an ownership under which another process works. `rt/guards.rs` counts it like the work in `work.rs`.
 
 use std::fmt;
+use std::time::Duration;
 
 use clusterkit_core::id::{Epoch, PartitionId};
 use clusterkit_core::lease::OwnershipToken;
@@ -87,11 +88,28 @@ impl Delegation {
     }
 
     /// Returns until when the other process may work, by [`ClusterKit::now`]. Each renewal of the lease makes it later.
-    /// Returns `None` if the ownership is [`lost`](Self::lost); the times that it has returned before stay valid.
+    /// Returns `None` if the ownership is [`lost`](Self::lost), or if a handover would reach its deadline before that time.
+    /// The times that it has returned before stay valid.
     #[must_use]
     pub fn valid_until(&self) -> Option<Instant> {
-        let newer = self.node.inner.ownership.continue_work(&self.token);
-        newer.ok().map(|it| it.valid_until())
+        let ownership = &self.node.inner.ownership;
+        ownership
+            .guards
+            .promise((self.partition(), self.epoch()), || {
+                let until = ownership.continue_work(&self.token).ok()?.valid_until();
+                // A promise that outlasts its ownership holds the fence back, and with it every new owner in the cluster.
+                self.handover_deadline()
+                    .is_none_or(|deadline| until <= deadline)
+                    .then_some(until)
+            })
+    }
+
+    /// Returns about when the leader will complete the open handover without waiting for this node.
+    fn handover_deadline(&self) -> Option<Instant> {
+        let state = &self.node.inner.view().state;
+        let limit = Duration::from_millis(state.config().handover_deadline_ms);
+        let deadline = state.handover(self.partition())?.asked_at + limit;
+        Some(self.node.now() + deadline.saturating_since(self.node.wall()))
     }
 
     /// Waits until a handover or a shutdown waits only for delegations: all requests, streams and jobs of the

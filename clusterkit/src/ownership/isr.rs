@@ -30,6 +30,19 @@ impl OwnershipManager {
         &self,
         partitions: &[PartitionId],
     ) -> Result<LogIndex, NodeError> {
+        // Only the report of delegated partitions has to wait.
+        let (delegated, others): (Vec<_>, Vec<_>) = partitions
+            .iter()
+            .partition(|partition| self.guards.is_delegated(**partition));
+        if delegated.is_empty() || others.is_empty() {
+            return self.propose_lost(partitions).await;
+        }
+        let (first, second) =
+            tokio::try_join!(self.propose_lost(&delegated), self.propose_lost(&others))?;
+        Ok(first.max(second))
+    }
+
+    async fn propose_lost(&self, partitions: &[PartitionId]) -> Result<LogIndex, NodeError> {
         let control = self.raft.control();
         let by = control.raft_id();
         let mut view = control.view();
@@ -39,8 +52,10 @@ impl OwnershipManager {
                 Some((id, partition.epoch, by))
             });
             let copies: Vec<_> = copies.collect();
-            let lost = copies.iter().map(|&(id, epoch, _)| (id, epoch));
-            self.member.tell(Input::Lost(lost.collect())).await;
+            let lost = Vec::from_iter(copies.iter().map(|&(id, epoch, _)| (id, epoch)));
+            self.member.tell(Input::Lost(lost.clone())).await;
+            // After the report, this wait would hold the fence back, and with it every new owner in the cluster.
+            self.outlast_promises(&lost).await;
             let report = Command::Lagging {
                 reporter: by,
                 incarnation: self.local.spec.incarnation,

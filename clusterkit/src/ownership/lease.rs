@@ -10,7 +10,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use clusterkit_core::control::View;
 use clusterkit_core::id::{ClusterId, Epoch, Incarnation, PartitionId};
-use clusterkit_core::lease::{Farewell, LeaseView, LockId, NoToken, OwnershipToken, ProcessRecord};
+use clusterkit_core::lease::{
+    Farewell, LeaseView, LockId, NoToken, Ownership, OwnershipToken, ProcessRecord,
+};
 use clusterkit_core::member::Input;
 use clusterkit_core::planted;
 use clusterkit_core::state::ClusterState;
@@ -87,6 +89,21 @@ impl OwnershipManager {
         self.member.changes.send_replace(());
         let ended = self.guards.delegations_ended();
         let _ = self.runtimes.timeout(left, ended).await;
+    }
+
+    /// Waits until each delegation of these lost ownerships is dropped, or the last time that it has promised has passed.
+    pub(crate) async fn outlast_promises(&self, ownerships: &[Ownership]) {
+        for ownership in ownerships {
+            while let Some(promised) = self.guards.promised(ownership)
+                && promised > self.clock.now()
+            {
+                let left = promised.saturating_since(self.clock.now());
+                let _ = self
+                    .runtimes
+                    .timeout(left, self.guards.delegation_ended(ownership))
+                    .await;
+            }
+        }
     }
 
     /// Saves for the next process that this one has ended its lease.

@@ -6,8 +6,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use clusterkit_core::id::PartitionId;
+use clusterkit_core::id::{Epoch, PartitionId};
 use clusterkit_core::lease::{NoToken, Ownership, OwnershipToken};
+use clusterkit_core::time::Instant;
 use tokio::sync::watch;
 
 /// The work on this node.
@@ -18,15 +19,23 @@ pub(crate) struct Guards(watch::Sender<Table>);
 struct Table {
     /// How many pieces of work run under each ownership.
     running: BTreeMap<Ownership, usize>,
-    /// The ownership of each delegation.
-    delegated: Vec<Ownership>,
+    delegated: BTreeMap<Ownership, Delegated>,
     /// Whether no further work may start, because this node stops.
     closed: bool,
 }
 
+/// The delegations of one ownership.
+#[derive(Debug, Default)]
+struct Delegated {
+    count: usize,
+    /// The latest time until which another process was told that it may work.
+    promised: Instant,
+}
+
 impl Table {
-    fn runs(&self, ownership: &Ownership) -> bool {
-        self.running.contains_key(ownership) || self.delegated.contains(ownership)
+    fn is_delegated(&self, partition: PartitionId) -> bool {
+        let epochs = (partition, Epoch(0))..=(partition, Epoch(u64::MAX));
+        self.delegated.range(epochs).next().is_some()
     }
 
     fn runs_here_on(&self, partition: PartitionId) -> bool {
@@ -77,28 +86,59 @@ impl Guards {
     /// Counts a delegation of `ownership`, until [`Self::end_delegation`].
     pub(crate) fn delegate(&self, ownership: Ownership) {
         self.0.send_if_modified(|table| {
-            table.delegated.push(ownership);
+            table.delegated.entry(ownership).or_default().count += 1;
             false
         });
     }
 
     pub(crate) fn end_delegation(&self, ownership: Ownership) {
         self.0.send_modify(|table| {
-            if let Some(at) = table.delegated.iter().position(|it| *it == ownership) {
-                table.delegated.swap_remove(at);
+            if let Some(delegated) = table.delegated.get_mut(&ownership) {
+                delegated.count -= 1;
+                if delegated.count == 0 {
+                    table.delegated.remove(&ownership);
+                }
             }
         });
     }
 
+    /// Records and returns the time from `prove`, until which another process may work under `ownership`.
+    pub(crate) fn promise(
+        &self,
+        ownership: Ownership,
+        prove: impl FnOnce() -> Option<Instant>,
+    ) -> Option<Instant> {
+        let mut until = None;
+        self.0.send_if_modified(|table| {
+            // Under the lock: whoever has seen the end of the ownership then reads its last promise.
+            until = prove();
+            if let Some((delegated, until)) = table.delegated.get_mut(&ownership).zip(until) {
+                delegated.promised = delegated.promised.max(until);
+            }
+            false
+        });
+        until
+    }
+
+    /// Returns the latest time that was promised under `ownership`, if it is still delegated.
+    pub(crate) fn promised(&self, ownership: &Ownership) -> Option<Instant> {
+        Some(self.0.borrow().delegated.get(ownership)?.promised)
+    }
+
     /// Returns whether work runs under `ownership`.
     pub(crate) fn runs(&self, ownership: &Ownership) -> bool {
-        self.0.borrow().runs(ownership)
+        let table = self.0.borrow();
+        table.running.contains_key(ownership) || table.delegated.contains_key(ownership)
+    }
+
+    /// Returns whether `partition` is delegated.
+    pub(crate) fn is_delegated(&self, partition: PartitionId) -> bool {
+        self.0.borrow().is_delegated(partition)
     }
 
     /// Waits until no work runs on `partition`.
     pub(crate) async fn ended_on(&self, partition: PartitionId) {
-        let is_delegated = |table: &Table| table.delegated.iter().any(|(id, _)| *id == partition);
-        self.wait(|table| !table.runs_here_on(partition) && !is_delegated(table))
+        self.wait(|table| !table.runs_here_on(partition) && !table.is_delegated(partition))
             .await;
     }
 
@@ -107,9 +147,19 @@ impl Guards {
         self.wait(|table| !table.runs_here_on(partition)).await;
     }
 
-    /// Waits until no work runs under these ownerships.
-    pub(crate) async fn ended(&self, ownerships: &[Ownership]) {
-        self.wait(|table| !ownerships.iter().any(|it| table.runs(it)))
+    /// Waits until no work of this process runs under these ownerships.
+    pub(crate) async fn ended_here(&self, ownerships: &[Ownership]) {
+        self.wait(|table| {
+            !ownerships
+                .iter()
+                .any(|ownership| table.running.contains_key(ownership))
+        })
+        .await;
+    }
+
+    /// Waits until `ownership` is not delegated.
+    pub(crate) async fn delegation_ended(&self, ownership: &Ownership) {
+        self.wait(|table| !table.delegated.contains_key(ownership))
             .await;
     }
 

@@ -53,6 +53,7 @@ async fn a_lost_partition_gets_no_new_owner_while_its_delegation_is_valid() {
     let (others, node, delegation) = delegated(|it| it).await;
     let (partition, promised) = (delegation.partition(), delegation.valid_until().unwrap());
     node.report_lost(&[partition]).await.unwrap();
+    assert!(node.now() >= promised, "the fence had to wait for it");
     delegation.lost().await;
     assert_eq!(delegation.valid_until(), None);
     // Without hooks, the node is in sync again at once, and may itself be the next owner.
@@ -71,5 +72,49 @@ async fn a_shutdown_that_runs_out_of_time_still_outlasts_a_delegation() {
     assert!(node.now() >= promised);
     assert!(node.delegate(partition).await.is_none());
     wait_until("another node owns it", || is_taken(&others, partition)).await;
+    others.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lost_delegation_that_is_never_dropped_costs_no_other_partition() {
+    let (others, node, forgotten) = delegated(|options| options.partitions(12)).await;
+    let (lost, topology) = (forgotten.partition(), node.topology());
+    let mut kept = Vec::new();
+    for partition in topology
+        .partitions()
+        .filter(|&id| id != lost && topology.is_primary(id))
+    {
+        kept.push(node.delegate(partition).await.unwrap());
+    }
+    node.report_lost(&[lost]).await.unwrap();
+    let has_owner = || is_taken(&others, lost) || node.ownership(lost).is_ok();
+    wait_until("it has a new owner", has_owner).await;
+    assert!(
+        kept.iter()
+            .any(|delegation| delegation.valid_until().is_some()),
+        "the lease had to expire"
+    );
+    others.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_delegation_promises_nothing_beyond_the_deadline_of_a_handover() {
+    let hurried = |options: Options| options.handover_deadline(Duration::from_millis(200));
+    let (others, node, delegation) = delegated(hurried).await;
+    let releasing = async {
+        tokio::select! {
+            () = delegation.releasing() => {}
+            () = delegation.lost() => {}
+        }
+        let limit = Duration::from_millis(201);
+        assert!(
+            delegation
+                .valid_until()
+                .is_none_or(|until| until <= node.now() + limit)
+        );
+    };
+    tokio::join!(releasing, node.admin().handover(node.node_id(), true))
+        .1
+        .unwrap();
     others.stop().await;
 }
