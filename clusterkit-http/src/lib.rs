@@ -21,6 +21,10 @@ pub mod headers;
 #[cfg(feature = "http2")]
 pub mod http2;
 pub mod input;
+/// Unstable: only for the crates of ClusterKit.
+#[doc(hidden)]
+#[cfg(feature = "server")]
+pub mod limit;
 #[cfg(feature = "server")]
 mod link;
 mod method;
@@ -34,8 +38,6 @@ pub mod routes;
 pub mod server;
 #[cfg(any(feature = "server", feature = "http2"))]
 mod tasks;
-#[cfg(feature = "server")]
-mod throttle;
 #[cfg(feature = "tower")]
 pub mod tower;
 mod trace;

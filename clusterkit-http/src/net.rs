@@ -127,6 +127,24 @@ pub fn site(address: IpAddr) -> IpAddr {
     }
 }
 
+/// Raises the soft open-file limit of this process to 65,536, or as far as the hard limit allows. Call it before the node
+/// starts: the node derives its limits for connections and streams from it. Child processes inherit the new limit.
+pub fn raise_open_file_limit() {
+    #[cfg(unix)]
+    {
+        use nix::sys::resource::{Resource, getrlimit, setrlimit};
+        let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else {
+            return;
+        };
+        // No limit of a node grows beyond the first. macOS may refuse more than the second, whatever the hard limit.
+        for wanted in [hard.min(65_536), hard.min(10_240)] {
+            if wanted <= soft || setrlimit(Resource::RLIMIT_NOFILE, wanted, hard).is_ok() {
+                return;
+            }
+        }
+    }
+}
+
 /// Opens and accepts connections.
 ///
 /// Hosts are names or addresses without brackets. Errors must have the same kinds as socket errors, because the callers

@@ -142,6 +142,7 @@ impl Chat {
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
+    clusterkit::net::raise_open_file_limit();
     tracing_subscriber::fmt().init();
     let node = Replica::start(Options::from_env()?, InMemory::<Rooms>::default()).await?;
     let cluster = node.cluster().clone();

@@ -209,6 +209,7 @@ async fn forward(service: Service, partition: PartitionId, key: String, version:
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
+    clusterkit::net::raise_open_file_limit();
     tracing_subscriber::fmt()
         .with_env_filter("info,openraft=warn")
         .with_writer(std::io::stderr)

@@ -98,6 +98,7 @@ fn parse_medium(text: &str) -> Result<Medium, &'static str> {
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
+    clusterkit::net::raise_open_file_limit();
     let filter =
         EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info,openraft=warn"));
     tracing_subscriber::fmt()

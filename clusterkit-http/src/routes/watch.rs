@@ -24,8 +24,8 @@ use super::{ClusterApi, Formed, RouteResult};
 use crate::api::v1::{EventDocument, EventsDocument, event_kinds};
 use crate::api::{Problem, ProblemCode};
 use crate::clock;
+use crate::limit::Limit;
 use crate::server::{Request, Response};
-use crate::throttle::Throttle;
 
 const EVENT_STREAM: &str = "text/event-stream";
 const KEEP_ALIVE: Bytes = Bytes::from_static(b": keep-alive\n\n");
@@ -183,10 +183,7 @@ impl ClusterApi {
                 "the limit of {} open watches is reached",
                 self.limits.watchers
             );
-            static WARNING: Throttle = Throttle::new();
-            if WARNING.allows() {
-                tracing::warn!("refusing clients: {message}");
-            }
+            Limit::WATCHES.report(format_args!("refusing clients: {message}"));
             Problem::new(ProblemCode::TooMany, message)
         })
     }

@@ -7,14 +7,12 @@ use tokio::time::{sleep, timeout};
 
 use super::service::Service;
 use super::slots::{Slot, Slots};
+use crate::limit::Limit;
 use crate::net::{Listener, site};
 use crate::tasks::{OwnedTask, TaskSet};
 
 /// Backoff after a failed accept, for example because no file descriptor is free.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
-
-/// `ENFILE` and `EMFILE`, which have no `ErrorKind`.
-const OUT_OF_FILES: [i32; 2] = [23, 24];
 
 /// Accepts and serves connections until the service closes, then waits until the last connection has ended.
 pub(super) fn accept(listener: Box<dyn Listener>, service: Service) -> OwnedTask {
@@ -33,12 +31,10 @@ async fn accept_loop(listener: Box<dyn Listener>, service: Service) {
         let arrival = match accepted {
             Ok(arrival) => arrival,
             Err(error) => {
-                tracing::warn!(%error, "a connection could not be accepted");
-                if error
-                    .raw_os_error()
-                    .is_some_and(|code| OUT_OF_FILES.contains(&code))
-                {
+                if Limit::report_if_out_of_files(&error) {
                     slots.shed();
+                } else {
+                    tracing::warn!(%error, "a connection could not be accepted");
                 }
                 sleep(ACCEPT_BACKOFF).await;
                 continue;

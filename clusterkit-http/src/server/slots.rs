@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 use super::service::Service;
 use super::usage::Usage;
-use crate::throttle::Throttle;
+use crate::limit::Limit;
 
 /// How long a new connection waits for another one to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(20);
@@ -28,7 +28,6 @@ pub(crate) struct Slots {
     service: Service,
     ordinary: Pool,
     reserved: Pool,
-    warning: Throttle,
 }
 
 /// The slot of one connection.
@@ -52,7 +51,6 @@ impl Slots {
             ordinary: Pool::new(service.limits().connections),
             reserved: Pool::new(service.limits().reserved_connections),
             service,
-            warning: Throttle::new(),
         }
     }
 
@@ -69,13 +67,10 @@ impl Slots {
                 permit,
             });
         }
-        if self.warning.allows() {
-            tracing::warn!(
-                limit = size,
-                "refusing clients at the connection limit, which is at most a quarter of the open-file limit (ulimit -n); one \
-                 address gets half of it"
-            );
-        }
+        Limit::CONNECTIONS.report(format_args!(
+            "refusing clients at the connection limit of {size}, which is at most a quarter of the open-file limit \
+             (ulimit -n); one address gets half of it"
+        ));
         let permit = self.reserved.acquire_after_wait().await?;
         let usage = self.reserved.track(self.service.usage(site, true));
         Some(Slot {

@@ -36,11 +36,11 @@ use super::upload::{SMALL_BYTES, Upload};
 use super::{BodyError, REROUTED_GRACE, StreamedBody, WholeBody, fields, is_grpc};
 use crate::api::{Problem, ProblemCode};
 use crate::client::{ClientLimits, Download, HttpClient, HttpError};
+use crate::limit::Limit;
 use crate::net::{Caller, Network, Proof};
 use crate::server::mark_refusal;
 pub use crate::server::tunnel::Tunnel;
 use crate::server::tunnel::is_upgrade;
-use crate::throttle::Throttle;
 use crate::{clock, headers, link, trace};
 
 /// The time from the end of a request to the head of its response, or to the end of a small response.
@@ -56,22 +56,20 @@ const NO_SLOT: &str = "this node forwards as many streams as it may: 8,192, and 
 
 /// The slots for the streams that a node forwards. Clones share them.
 #[derive(Clone, Debug)]
-pub struct StreamSlots((Arc<Semaphore>, Arc<Throttle>));
+pub struct StreamSlots(Arc<Semaphore>);
 
 impl StreamSlots {
     /// Returns the slots for a process on `network`.
     #[must_use]
     pub fn new(network: &dyn Network) -> Self {
         let share = network.open_file_limit().map_or(usize::MAX, |it| it / 8);
-        let slots = Arc::new(Semaphore::new(share.min(STREAMS_MAX)));
-        Self((slots, Arc::new(Throttle::new())))
+        Self(Arc::new(Semaphore::new(share.min(STREAMS_MAX))))
     }
 
     fn take(&self) -> Option<OwnedSemaphorePermit> {
-        let (slots, warnings) = &self.0;
-        let slot = Arc::clone(slots).try_acquire_owned().ok();
-        if slot.is_none() && warnings.allows() {
-            tracing::warn!("no stream slot is free: {NO_SLOT}");
+        let slot = Arc::clone(&self.0).try_acquire_owned().ok();
+        if slot.is_none() {
+            Limit::STREAMS.report(format_args!("no stream slot is free: {NO_SLOT}"));
         }
         slot
     }

@@ -79,6 +79,7 @@ async fn start(service: &Service, options: Options) -> anyhow::Result<ClusterKit
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
+    clusterkit::net::raise_open_file_limit();
     tracing_subscriber::fmt()
         .with_env_filter("info,openraft=warn")
         .with_writer(std::io::stderr)

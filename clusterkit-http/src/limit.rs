@@ -1,0 +1,107 @@
+//! `Limit`: reports that clients have reached a limit of this process, in the log and in `GET /metrics`.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::clock;
+use crate::metrics::{Counters, Metric};
+
+/// The shortest time between two warnings about one limit.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Most limits are shares of the open-file limit, which all servers of a process have in common.
+static REACHED: Mutex<BTreeMap<Limit, Reached>> = Mutex::new(BTreeMap::new());
+
+/// A limit at which clients are refused or delayed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Limit(&'static str);
+
+#[derive(Default)]
+struct Reached {
+    count: u64,
+    quiet_until: Option<Instant>,
+}
+
+impl Limit {
+    /// The connection slots of a port.
+    pub const CONNECTIONS: Self = Self("connections");
+    /// The file descriptors of the process.
+    const OPEN_FILES: Self = Self("open_files");
+    pub(crate) const STREAMS: Self = Self("streams");
+    pub(crate) const WATCHES: Self = Self("watches");
+    pub(crate) const BODY_BUDGET: Self = Self("body_budget");
+
+    const ALL: [Self; 5] = [
+        Self::CONNECTIONS,
+        Self::OPEN_FILES,
+        Self::STREAMS,
+        Self::WATCHES,
+        Self::BODY_BUDGET,
+    ];
+
+    /// Counts that this limit was reached, and logs `message` at most once a minute.
+    pub fn report(self, message: impl Display) {
+        let should_warn = reached().entry(self).or_default().record();
+        if should_warn {
+            tracing::warn!(limit = self.0, "{message}");
+        }
+    }
+
+    /// Returns whether `error` means that no file descriptor is free, and reports that.
+    pub fn report_if_out_of_files(error: &std::io::Error) -> bool {
+        // `ENFILE` and `EMFILE` have no `ErrorKind`.
+        let is_reached = matches!(error.raw_os_error(), Some(23 | 24));
+        if is_reached {
+            Self::OPEN_FILES.report("the process has reached its open-file limit (ulimit -n)");
+        }
+        is_reached
+    }
+
+    pub(crate) fn metric() -> Metric {
+        let counters = Counters::new(
+            "limit_reached",
+            "Times that clients have reached a limit of this process",
+        );
+        for limit in Self::ALL {
+            counters.add(
+                &[("limit", limit.0)],
+                reached().entry(limit).or_default().count,
+            );
+        }
+        Metric::Counters(counters)
+    }
+}
+
+impl Reached {
+    /// Returns whether a warning is due.
+    fn record(&mut self) -> bool {
+        self.count += 1;
+        let is_due = self.quiet_until.is_none_or(|until| until <= clock::now());
+        if is_due {
+            self.quiet_until = Some(clock::deadline(WARNING_INTERVAL));
+        }
+        is_due
+    }
+}
+
+fn reached() -> MutexGuard<'static, BTreeMap<Limit, Reached>> {
+    REACHED.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_warning_is_repeated_after_a_minute() {
+        let mut reached = Reached::default();
+        assert!(reached.record() && !reached.record());
+        tokio::time::advance(WARNING_INTERVAL).await;
+        assert!(reached.record() && !reached.record());
+        assert_eq!(reached.count, 4);
+    }
+}
