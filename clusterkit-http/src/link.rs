@@ -44,6 +44,9 @@ pub(crate) const RPC_BODY_BYTES: usize = 4 << 20;
 /// The most bytes before the body of a payload. It keeps every length among them below 2^16.
 pub(crate) const HEAD_BYTES: usize = u16::MAX as usize;
 
+/// The most requests in flight on one link. The server refuses a further one, and closes the link.
+pub(crate) const REQUESTS_MAX: usize = 256;
+
 /// The ids of RPCs, one for each head. The first is that of the RPC that has offered the upgrade.
 pub(crate) const RPC_IDS: std::ops::Range<u32> = 1..17;
 

@@ -32,6 +32,14 @@ impl HttpClient {
         pool.acquire(address, clock::deadline(limit)).await
     }
 
+    /// Returns whether `address` accepts a new connection.
+    pub(crate) async fn can_connect(&self, address: &str) -> bool {
+        let deadline = clock::deadline(self.inner.limits.connect_timeout);
+        self.connect_with(address, Expect::Any, deadline, |stream| stream)
+            .await
+            .is_ok()
+    }
+
     /// Sends `message`, and returns when the head of the response has arrived. Only connecting has a timeout, and the
     /// caller limits the number of exchanges. `is_sent` is false as long as the server cannot have received the request.
     pub(crate) async fn begin(

@@ -1,6 +1,6 @@
-//! [`Muxes`]: one shared link ([`crate::link`]) to each node, for the small requests of `proxy.rs`.
+//! [`Muxes`]: the shared links ([`crate::link`]) to each node, for the small requests of `proxy.rs`.
 //!
-//! The first request opens it. Requests have HTTP connections of their own if the node takes no link, or is silent.
+//! A request opens one if all others are full. Requests have HTTP connections of their own if the node takes no link, or is silent.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -30,7 +30,7 @@ const OPENING_MAX: Duration = Duration::from_millis(500);
 const SILENCE_MAX: Duration = Duration::from_millis(50);
 
 #[derive(Debug, Default)]
-pub(super) struct Muxes(Mutex<BTreeMap<String, Arc<Mux>>>);
+pub(super) struct Muxes(Mutex<BTreeMap<String, Vec<Arc<Mux>>>>);
 
 /// A connection. It closes when the last request on it has ended, and [`Muxes`] has dropped it.
 #[derive(Debug)]
@@ -90,15 +90,21 @@ pub(super) enum Outcome {
 }
 
 impl Muxes {
-    /// Returns the link to `address`. If there is none, begins to open one.
+    /// Returns a link to `address` with room for one more request. If there is none, begins to open one.
     pub(super) fn get(&self, client: &HttpClient, address: &str) -> Arc<Mux> {
         let mut muxes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let is_spent =
             |mux: &Mux| matches!(mux.shared.lock().phase, Phase::Closed(at) if at <= clock::now());
-        if let Some(mux) = muxes.get(address).filter(|it| !is_spent(it)) {
+        // This table has one reference, and each request has another.
+        let has_room =
+            |mux: &&Arc<Mux>| Arc::strong_count(mux) <= link::REQUESTS_MAX && !is_spent(mux);
+        if let Some(mux) = muxes.get(address).into_iter().flatten().find(has_room) {
             return Arc::clone(mux);
         }
-        muxes.retain(|_, mux| !is_spent(mux));
+        muxes.retain(|_, links| {
+            links.retain(|mux| !is_spent(mux));
+            !links.is_empty()
+        });
         let shared = Arc::<Shared>::default();
         let running = Driver(Arc::clone(&shared)).run(client.clone(), address.to_owned());
         let mux = Arc::new(Mux {
@@ -106,7 +112,10 @@ impl Muxes {
             opening_until: clock::deadline(OPENING_MAX),
             _task: OwnedTask::spawn(running),
         });
-        muxes.insert(address.to_owned(), Arc::clone(&mux));
+        muxes
+            .entry(address.to_owned())
+            .or_default()
+            .push(Arc::clone(&mux));
         mux
     }
 }

@@ -2,9 +2,10 @@
 //! crate `clusterkit` chooses the node, and decides when a stream ends.
 //!
 //! A stream has a connection of its own, so TCP applies back-pressure and a stalled stream delays no other. Small
-//! exchanges share a bounded pool for each address, and one link (`multiplexed.rs`). A stream takes a
-//! stream slot instead, so that it cannot starve them.
+//! exchanges share links (`multiplexed.rs`), or else a bounded pool for each address. A stream, or a request whose handler
+//! waits, takes a stream slot instead of a place in the pool, so that it cannot starve them.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::fmt;
 use std::io;
@@ -27,7 +28,7 @@ use hyper::header::{
 use hyper::http::request::Parts;
 use hyper::upgrade::OnUpgrade;
 use hyper::{HeaderMap, Method, Request, Response, StatusCode, Uri};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
 
 pub use super::ending::{until, without_errors};
@@ -43,8 +44,17 @@ pub use crate::server::tunnel::Tunnel;
 use crate::server::tunnel::is_upgrade;
 use crate::{clock, headers, link, trace};
 
-/// The time from the end of a request to the head of its response, or to the end of a small response.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a request waits for a place in the pool.
+const POOL_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How long an exchange keeps its place in the pool, before it counts as a long poll and takes a stream slot.
+const POOL_USE_MAX: Duration = Duration::from_millis(100);
+
+/// How often a request without a response checks that the owner is reachable. TCP can take 15 minutes to give up.
+const PROBE_INTERVAL: Duration = Duration::from_secs(30);
+
+/// For how long other requests share the result of such a check.
+const PROBE_LIFETIME: Duration = Duration::from_secs(5);
 
 /// The maximum number of stream slots.
 const STREAMS_MAX: usize = 8_192;
@@ -81,6 +91,14 @@ pub struct Proxy {
     client: HttpClient,
     slots: StreamSlots,
     muxes: Option<Arc<Muxes>>,
+    probes: Arc<Mutex<BTreeMap<String, Probe>>>,
+}
+
+/// A recent attempt to connect to an address.
+#[derive(Debug)]
+struct Probe {
+    has_succeeded: bool,
+    expires_at: Instant,
 }
 
 /// A request that is ready to be forwarded, perhaps several times.
@@ -161,6 +179,7 @@ impl Proxy {
             client,
             slots,
             muxes: None,
+            probes: Arc::default(),
         }
     }
 
@@ -250,13 +269,12 @@ impl Proxy {
         request: &mut Outgoing,
         rerouted: impl Future<Output = ()>,
     ) -> Result<Response<Reply>, HttpError> {
-        // Only a stream may take any time to arrive.
-        let ended = request.slot.is_some().then(|| request.upload.ended());
-        let timed_out = async {
-            if let Some(ended) = ended {
-                ended.await;
+        // The handler may take any time, as it may for a client of the owner itself.
+        let unreachable = async {
+            sleep(PROBE_INTERVAL).await;
+            while Box::pin(self.is_reachable(address)).await {
+                sleep(PROBE_INTERVAL).await;
             }
-            sleep(RESPONSE_TIMEOUT).await;
         };
         let (begun, is_sent) = (clock::now(), AtomicBool::new(false));
         let sending = self.exchange(address, request, &is_sent);
@@ -268,7 +286,7 @@ impl Proxy {
             biased;
             () = rerouted => REROUTED_GRACE,
             response = &mut sending => return response,
-            () = timed_out => Duration::ZERO,
+            () = unreachable => Duration::ZERO,
         };
         if !is_sent.load(Ordering::Relaxed) {
             return Err(HttpError::unreachable(
@@ -283,19 +301,27 @@ impl Proxy {
         })?
     }
 
+    async fn is_reachable(&self, address: &str) -> bool {
+        // The lock is held while connecting, so that a thousand long polls need one connection.
+        let mut probes = self.probes.lock().await;
+        probes.retain(|_, probe| clock::now() < probe.expires_at);
+        if !probes.contains_key(address) {
+            let probe = Probe {
+                has_succeeded: self.client.can_connect(address).await,
+                expires_at: clock::deadline(PROBE_LIFETIME),
+            };
+            probes.insert(address.to_owned(), probe);
+        }
+        probes[address].has_succeeded
+    }
+
     async fn exchange(
         &self,
         address: &str,
         request: &mut Outgoing,
         is_sent: &AtomicBool,
     ) -> Result<Response<Reply>, HttpError> {
-        let permit = match request.slot {
-            Some(_) => None,
-            None => Some(self.client.permit(address, RESPONSE_TIMEOUT).await?),
-        };
-        let since = std::mem::replace(&mut request.deducted_at, clock::now());
-        fields::deduct_timeout(&mut request.headers, request.deducted_at - since);
-        let mut fetched = None;
+        let mut parked = None;
         if let Some(mut call) = self.multiplex(address, request).await {
             is_sent.store(true, Ordering::Relaxed);
             let broken = |error| HttpError::interrupted(address, error);
@@ -306,25 +332,51 @@ impl Proxy {
                     let reply = Reply::Whole(whole(data, true, &mut head.headers));
                     return Ok(Response::from_parts(head, reply));
                 }
-                Outcome::Parked(ticket) => {
-                    let fetching = Box::pin(self.fetch(address, ticket));
-                    fetched = Some(fetching.await.map_err(broken)?);
-                }
+                Outcome::Parked(ticket) => parked = Some((ticket, call)),
                 Outcome::Refused => is_sent.store(false, Ordering::Relaxed),
             }
         }
         // The box keeps the future of a multiplexed request small.
-        Box::pin(async {
-            let response = match fetched {
-                Some(response) => response,
-                None => {
-                    let message = request.message(address)?;
-                    self.client.begin(address, message, is_sent).await?
+        Box::pin(self.exchange_alone(address, request, parked, is_sent)).await
+    }
+
+    /// Sends `request` on a connection of its own, or fetches its `parked` response there.
+    async fn exchange_alone(
+        &self,
+        address: &str,
+        request: &mut Outgoing,
+        parked: Option<(HeaderValue, Call)>,
+        is_sent: &AtomicBool,
+    ) -> Result<Response<Reply>, HttpError> {
+        let broken = |error: io::Error| HttpError::interrupted(address, error);
+        let mut permit = None;
+        if request.slot.is_none() {
+            permit = match self.client.permit(address, POOL_TIMEOUT).await {
+                Err(error) if parked.is_some() => {
+                    return Err(broken(io::Error::other(error.to_string())));
                 }
+                acquired => Some(acquired?),
             };
-            self.reply(address, request, response, permit).await
-        })
-        .await
+        }
+        let since = std::mem::replace(&mut request.deducted_at, clock::now());
+        fields::deduct_timeout(&mut request.headers, request.deducted_at - since);
+        let message = request.message(address)?;
+        let mut responding = pin!(async {
+            match parked {
+                // The owner keeps the response until the call is dropped.
+                Some((ticket, _call)) => self.fetch(address, ticket).await.map_err(broken),
+                None => self.client.begin(address, message, is_sent).await,
+            }
+        });
+        let response = match timeout(POOL_USE_MAX, &mut responding).await {
+            Ok(response) => response,
+            Err(_) => {
+                request.slot = request.slot.take().or_else(|| self.slots.take());
+                permit.take_if(|_| request.slot.is_some());
+                responding.await
+            }
+        };
+        self.reply(address, request, response?, permit).await
     }
 
     /// Sends `request` on the shared link, if there is one and the request is simple enough.
@@ -365,7 +417,7 @@ impl Proxy {
             if response.status() != StatusCode::SERVICE_UNAVAILABLE {
                 return Err(io::Error::other("the owner has lost the response"));
             }
-            // The owner has no free slot, and keeps the response. `send` limits the wait.
+            // The owner has no free slot, and keeps the response for a limited time.
             drop(response);
             sleep(FETCH_BACKOFF).await;
         }

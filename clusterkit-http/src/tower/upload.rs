@@ -14,7 +14,6 @@ use http_body_util::{BodyExt, Full, LengthLimitError};
 use hyper::HeaderMap;
 use hyper::body::{Body, Frame};
 use tokio::time::timeout;
-use tokio_util::sync::CancellationToken;
 
 use super::StreamedBody;
 use crate::api::{Problem, ProblemCode};
@@ -48,8 +47,7 @@ pub(super) struct Recorder {
     limit: u64,
     trailers: Option<HeaderMap>,
     failure: Option<Problem>,
-    /// Cancelled at the end of `body`.
-    ended: CancellationToken,
+    has_ended: bool,
 }
 
 impl Upload {
@@ -70,7 +68,7 @@ impl Upload {
             limit: u64::MAX,
             trailers: None,
             failure: None,
-            ended: CancellationToken::new(),
+            has_ended: false,
         };
         if length.is_none() {
             // After the timeout, the rest is streamed.
@@ -79,7 +77,7 @@ impl Upload {
         if let Some(failure) = recorder.failure {
             return Err(Box::new(failure));
         }
-        let is_whole = recorder.ended.is_cancelled() && recorder.trailers.is_none();
+        let is_whole = recorder.has_ended && recorder.trailers.is_none();
         if let Some(data) = recorder.data.take_if(|_| is_whole) {
             return Ok(Self::Whole(data.freeze()));
         }
@@ -130,16 +128,6 @@ impl Upload {
         self.recorder()?.failure.clone()
     }
 
-    /// Returns a future that completes when the whole body has been read.
-    pub(super) fn ended(&self) -> impl Future<Output = ()> + use<> {
-        let ended = self.recorder().map(|it| it.ended.clone());
-        async move {
-            if let Some(ended) = ended {
-                ended.cancelled().await;
-            }
-        }
-    }
-
     fn recorder(&self) -> Option<MutexGuard<'_, Recorder>> {
         match self {
             Self::Whole(_) => None,
@@ -167,7 +155,7 @@ impl Recorder {
     }
 
     fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Option<io::Result<Bytes>>> {
-        if self.ended.is_cancelled() {
+        if self.has_ended {
             return Poll::Ready(None);
         }
         let frame = match ready!(Pin::new(&mut self.body).poll_frame(cx)).transpose() {
@@ -186,7 +174,7 @@ impl Recorder {
             None => None,
         };
         if data.is_none() || self.body.is_end_stream() {
-            self.ended.cancel();
+            self.has_ended = true;
         }
         if let Some((data, kept)) = data.as_ref().zip(self.data.as_mut()) {
             match (kept.len() + data.len()) as u64 <= self.limit {

@@ -393,3 +393,53 @@ async fn an_unknown_frame_closes_the_connection_and_too_many_requests_are_refuse
     write_frame(&mut stream, 1, 7, "/").await;
     assert_eq!(read_frame(&mut stream).await, (5, 7, Vec::new()));
 }
+
+#[tokio::test]
+async fn long_polls_beyond_a_link_and_beyond_the_pool_delay_no_other_request() {
+    for (is_old, polls) in [(false, 600), (true, 150)] {
+        let (pair, _server) = Pair::start(is_old).await;
+        let beside = async {
+            while pair.owner.handled.load(Ordering::SeqCst) < polls {
+                pair.owner.entered.notified().await;
+            }
+            pair.echo("/", b"small").await;
+            pair.echo("/", &[1; 17_000]).await;
+            pair.owner.release.notify_waiters();
+        };
+        let polling = join_all((0..polls).map(|_| pair.echo("/?wait", b"poll")));
+        timeout(LIMIT, async { tokio::join!(polling, beside) })
+            .await
+            .unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_response_may_take_any_time_while_the_owner_is_reachable() {
+    for is_reachable in [true, false] {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (mut pair, _server) = Pair::start(true).await;
+        pair.address = listener.local_addr().unwrap().to_string();
+        let owner = async {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            stream.readable().await.unwrap();
+            let listener = is_reachable.then_some(listener);
+            tokio::time::pause();
+            tokio::time::advance(Duration::from_secs(31)).await;
+            tokio::time::resume();
+            if let Some(listener) = listener {
+                timeout(LIMIT, listener.accept()).await.unwrap().unwrap();
+                stream
+                    .write_all(b"HTTP/1.1 204 No Content\r\n\r\n")
+                    .await
+                    .unwrap();
+            }
+            stream
+        };
+        let network = TcpNetwork::shared();
+        pair.proxy = Proxy::new(Arc::clone(&network), StreamSlots::new(&*network));
+        match tokio::join!(pair.send("/", b""), owner).0 {
+            Ok(response) => assert_eq!(response.status(), 204),
+            Err(error) => assert!(!is_reachable && error.is_outcome_unknown(), "{error}"),
+        }
+    }
+}

@@ -79,7 +79,7 @@ type KeyOf = dyn Fn(&Parts) -> Option<Vec<u8>> + Send + Sync;
 /// - A response of unknown length or an upgraded connection ends with the ownership: see [`OwnedKey::releasing`].
 /// - Another node is a reverse proxy. It forwards the request, and streams bodies and upgraded connections, also
 ///   WebSockets over HTTP/2, in both directions.
-///   The response must begin within 30 s after the end of the request. If the owner
+///   It waits for the response as long as it can reach the owner. If the owner
 ///   changes meanwhile, a request that was not sent yet goes to the new owner, and one that was sent gets status 504
 ///   unless its response begins within 1 s. So does a request whose forwarding node has been cut off from the cluster
 ///   for three leases.

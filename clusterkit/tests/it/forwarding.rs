@@ -15,7 +15,7 @@ use clusterkit_http::server::{Server, ServerLimits};
 use clusterkit_http::tower::{TowerHandler, forward_until};
 use tokio::sync::Semaphore;
 
-/// Less than the 30 s after which a forwarded request ends in any case.
+/// Less than the 30 s after which a forwarding node checks that the owner is reachable.
 const DEADLINE: Duration = Duration::from_secs(25);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -27,9 +27,6 @@ use crate::server::message::{Closing, Request};
 use crate::server::usage::{InFlight, Usage};
 use crate::tasks::OwnedTask;
 
-/// The most requests in flight on one connection. A node sends at most half as many.
-const REQUESTS_MAX: usize = 256;
-
 /// An upgrade that the server has accepted. The link starts once hyper has sent the status 101.
 pub(super) struct PendingLink {
     pub(super) upgrade: OnUpgrade,
@@ -158,7 +155,7 @@ impl Session<'_> {
     fn receive(&mut self, Frame { kind, id, payload }: Frame) -> io::Result<()> {
         match kind {
             Kind::Request | Kind::Repeat
-                if self.is_closing || self.running.len() >= REQUESTS_MAX =>
+                if self.is_closing || self.running.len() >= link::REQUESTS_MAX =>
             {
                 self.refuse(id);
             }
