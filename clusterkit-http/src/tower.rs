@@ -4,7 +4,7 @@
 //! The rest of this crate has its own request and response types. Only here do the types of the crate `http` appear in
 //! public signatures, because all `tower` services use them.
 
-mod ending;
+pub(crate) mod ending;
 mod fields;
 mod multiplexed;
 #[doc(hidden)]

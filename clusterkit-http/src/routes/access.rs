@@ -1,10 +1,12 @@
 //! Authentication and authorisation of requests, and the token and CA endpoints. `permissions.rs` has the access rules.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use clusterkit_core::command::BY_MAX_BYTES;
 use clusterkit_core::id::RaftId;
 use clusterkit_core::security::{Permission, Proof, Standing};
+use futures_util::StreamExt;
 
 use super::endpoint::Endpoint;
 use super::permissions::{READ, Requirement};
@@ -13,10 +15,43 @@ use crate::api::v1::{RotationDocument, RotationRequest, TokenMade, TokenRequest,
 use crate::api::{Problem, ProblemCode};
 use crate::backend::{Access, Backend};
 use crate::headers::{FROM, OPERATOR};
-use crate::server::{Request, Response};
+use crate::server::{Content, Handler, Request, Response};
 use crate::{Method, input};
 
+/// How often the token of a request to the application is checked again while the request lasts.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+const REVOKED: &str = "the credentials of this request are no longer valid";
+
 impl ClusterApi {
+    /// Lets `application` handle `request`. The handler and its stream end when the caller's token is revoked or expires.
+    pub(super) async fn handle_while_authorised(
+        &self,
+        application: &dyn Handler,
+        request: Request,
+    ) -> Response {
+        let mut revoked = Box::pin(self.reader(&request).revoked());
+        let mut response = tokio::select! {
+            biased;
+            response = application.handle(request) => response,
+            () = &mut revoked => return super::to_response(&Problem::new(ProblemCode::OutcomeUnknown, REVOKED)),
+        };
+        response.content = match response.content {
+            Content::Stream(parts) => Content::Stream(parts.take_until(revoked).boxed()),
+            #[cfg(feature = "tower")]
+            Content::Body(body) if hyper::body::Body::size_hint(&body).exact().is_none() => {
+                Content::Body(crate::tower::ending::until(
+                    body,
+                    futures_util::FutureExt::map(revoked, |()| REVOKED),
+                ))
+            }
+            #[cfg(feature = "tower")]
+            Content::Tunnel(tunnel) => Content::Tunnel(tunnel.until(revoked)),
+            bounded => bounded,
+        };
+        response
+    }
+
     /// Checks that the sender is authorised to make the request. `None` stands for the application's paths.
     pub(super) fn check_access(
         &self,
@@ -155,6 +190,18 @@ pub(super) struct Reader {
 }
 
 impl Reader {
+    /// Waits until the client's credentials are rejected. A forwarding node does that for its own client.
+    async fn revoked(self) {
+        loop {
+            tokio::time::sleep(RECHECK_INTERVAL).await;
+            match self.backend.access(&self.head) {
+                Access::Unproven(_) | Access::Known(Standing::Former(_)) => return,
+                Access::Open => return std::future::pending().await,
+                _ => {}
+            }
+        }
+    }
+
     pub(super) fn may_read(&self) -> bool {
         match self.backend.access(&self.head) {
             Access::Open => true,
@@ -172,7 +219,9 @@ impl Reader {
 
 impl ClusterApi {
     pub(super) fn reader(&self, head: &Request) -> Reader {
-        let (backend, head) = (Arc::clone(&self.backend), head.clone());
+        let (backend, mut head) = (Arc::clone(&self.backend), head.clone());
+        // A stream must not keep these alive.
+        (head.body, head.streamed, head.upgrade) = Default::default();
         Reader { backend, head }
     }
 }

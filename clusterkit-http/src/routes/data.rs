@@ -15,7 +15,6 @@ use clusterkit_core::state::DataEntry;
 use super::endpoint::Endpoint;
 use super::{ClusterApi, RouteResult, params};
 use crate::Method;
-use crate::api::backup::RESTORE_KEY;
 use crate::api::v1::{ChangedDocument, DataKeyDocument, DataListDocument};
 use crate::api::{Problem, ProblemCode};
 use crate::headers;
@@ -74,8 +73,8 @@ impl ClusterApi {
         expected: Expected,
     ) -> Result<Applied, Problem> {
         check_key(&key)?;
-        if key == RESTORE_KEY {
-            // This key stops all replicated partitions, so it needs the same role as a restore.
+        if key.starts_with("clusterkit:") {
+            // These keys can stop all replicated partitions, or all agents, so they need the same role as a restore.
             self.check_access(head, Some(&Endpoint::Manifest))?;
         }
         let formed = self.formed()?;

@@ -558,7 +558,13 @@ impl Handler for ClusterApi {
         if let Some(application) = self.application(request.path()) {
             let span = tracing::info_span!("request", endpoint = APPLICATION_LABEL);
             trace::adopt(&span, &request.headers);
-            let response = application.handle(request).instrument(span).await;
+            // A plain connection has no credentials that could be revoked.
+            let handling = if request.caller().proof == crate::net::Proof::Plain {
+                application.handle(request)
+            } else {
+                Box::pin(self.handle_while_authorised(&*application, request))
+            };
+            let response = handling.instrument(span).await;
             self.record(APPLICATION_LABEL, response.status(), begun_at);
             return response;
         }

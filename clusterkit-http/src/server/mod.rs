@@ -20,7 +20,6 @@ mod stall;
 pub(crate) mod tunnel;
 mod usage;
 
-#[cfg(feature = "tower")]
 pub(crate) use message::Content;
 #[cfg(feature = "tower")]
 pub(crate) use service::{finish, mark_refusal};

@@ -5,11 +5,12 @@
 
 use std::convert::Infallible;
 use std::fmt;
-use std::future::ready;
+use std::future::{pending, ready};
 use std::io;
 use std::sync::OnceLock;
 
 use futures_util::TryFutureExt;
+use futures_util::future::BoxFuture;
 use hyper::header::UPGRADE;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -27,6 +28,7 @@ const PIPE_BYTES: usize = 32 << 10;
 pub struct Tunnel {
     client: OnUpgrade,
     server: BoxStream,
+    end: BoxFuture<'static, ()>,
 }
 
 impl fmt::Debug for Tunnel {
@@ -37,7 +39,16 @@ impl fmt::Debug for Tunnel {
 
 impl Tunnel {
     pub(crate) fn new(client: OnUpgrade, server: BoxStream) -> Self {
-        Self { client, server }
+        Self {
+            client,
+            server,
+            end: Box::pin(pending()),
+        }
+    }
+
+    /// Closes the tunnel when `end` completes.
+    pub(crate) fn until(self, end: BoxFuture<'static, ()>) -> Self {
+        Self { end, ..self }
     }
 
     /// Returns a tunnel from `client` to a pipe, and the other end of the pipe for a handler.
@@ -70,15 +81,16 @@ impl Tunnel {
     /// # Cancel safety
     /// Dropping the future closes both connections.
     pub async fn run(self) {
-        if let Err(error) = self.relay().await {
-            tracing::trace!(%error, "an upgraded connection broke");
+        tokio::select! {
+            () = self.end => {}
+            ended = Self::relay(self.client, self.server) => tracing::trace!(?ended, "an upgraded connection ended"),
         }
     }
 
-    async fn relay(self) -> io::Result<()> {
-        let client = self.client.map_err(io::Error::other).await?;
+    async fn relay(client: OnUpgrade, server: BoxStream) -> io::Result<()> {
+        let client = client.map_err(io::Error::other).await?;
         let (mut from_client, mut to_client) = split(TokioIo::new(client));
-        let (mut from_server, mut to_server) = split(self.server);
+        let (mut from_server, mut to_server) = split(server);
         let upstream = async {
             copy(&mut from_client, &mut to_server).await?;
             to_server.shutdown().await

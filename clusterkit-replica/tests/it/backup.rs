@@ -577,6 +577,7 @@ async fn a_secured_cluster_needs_the_role_operate_and_its_backup_has_no_secrets(
         (Method::Post, snapshot),
         (Method::Put, snapshot),
         (Method::Put, "/v1/data/clusterkit:restore"),
+        (Method::Put, "/v1/data/clusterkit:agent"),
     ] {
         let response = data
             .send(node.address(), HttpRequest::new(method, path))

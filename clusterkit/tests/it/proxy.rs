@@ -66,6 +66,8 @@ struct Probe {
     produced: AtomicUsize,
     /// How many handlers have seen `lost`.
     lost: AtomicUsize,
+    /// How many long polls have begun.
+    polls: AtomicUsize,
     concurrent: Barrier,
 }
 
@@ -117,6 +119,7 @@ impl Pair {
             may_read: Semaphore::new(0),
             produced: AtomicUsize::new(0),
             lost: AtomicUsize::new(0),
+            polls: AtomicUsize::new(0),
             concurrent: Barrier::new(CONCURRENT),
         });
         let (mut own_ports, mut servers) = (Vec::new(), JoinSet::new());
@@ -199,6 +202,7 @@ fn application(node: &ClusterKit, probe: &Arc<Probe>) -> Router {
             any(async |headers: HeaderMap| format!("{headers:?}")),
         )
         .route("/{key}/port", get(port))
+        .route("/{key}/poll", any(poll))
         .route("/{key}/small", small)
         .route("/{key}/upload", post(upload))
         .route("/{key}/download", get(download))
@@ -253,6 +257,12 @@ async fn echo(mut head: Parts, body: Body) -> Response {
 async fn port(State(probe): State<Arc<Probe>>, Extension(caller): Extension<Caller>) -> String {
     probe.concurrent.wait().await;
     format!("{} is the port\n", caller.address.port())
+}
+
+/// Waits for a permit, like an upload.
+async fn poll(State(probe): State<Arc<Probe>>) {
+    probe.polls.fetch_add(1, Ordering::SeqCst);
+    probe.may_read.acquire().await.unwrap().forget();
 }
 
 async fn upload(State(probe): State<Arc<Probe>>, body: Body) -> String {

@@ -38,7 +38,10 @@ impl Credentials {
         // Other values of this header belong to the application.
         let given = head.header("authorization");
         let given = given.and_then(clusterkit_http::input::bearer);
-        let given = given.filter(|text| text.starts_with("ck1_"));
+        // A forwarding node has checked its client's token, which may be valid only there. Its own key counts here.
+        let is_forwarded = matches!(head.caller().proof, Proof::Key(_))
+            && head.header(clusterkit_http::headers::FORWARDED).is_some();
+        let given = given.filter(|text| text.starts_with("ck1_") && !is_forwarded);
         let (result, token) = match (&head.caller().proof, given) {
             (Proof::Plain, Some(_)) => {
                 let advice = "this token has crossed the network without encryption: revoke it, and use https";

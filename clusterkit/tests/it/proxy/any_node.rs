@@ -6,6 +6,15 @@ use hyper_util::service::TowerToHyperService;
 use super::*;
 
 impl Pair {
+    /// Begins a long poll, and waits until its handler runs.
+    async fn poll(&self, address: &str, method: &str) -> Wire {
+        let polls = || self.probe.polls.load(Ordering::SeqCst);
+        let before = polls();
+        let wire = self.open(address, &format!("{method} poll"), "").await;
+        wait_until("the handler runs", || polls() > before).await;
+        wire
+    }
+
     /// Returns the headers that the handler gets for a request with `headers`.
     async fn seen(&self, address: &str, headers: &str) -> String {
         let headers = format!("connection: close\r\n{headers}");
@@ -204,5 +213,34 @@ async fn the_applications_503_has_no_effect_and_that_of_a_proxy_between_nodes_ma
     other.serve(busy().layer(OwnerLayer::by_segment(other, 1).service("app")));
     assert!(!is_retryable(other.address()).await);
     cluster.stop().await;
+    pair.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_revoked_token_loses_its_streams_sockets_and_polls_on_every_node() {
+    let pair = Pair::start(true).await;
+    let (mut streams, mut polls) = (Vec::new(), Vec::new());
+    for address in pair.cluster_ports() {
+        let mut socket = pair.open(address, "GET socket", UPGRADE).await;
+        socket.greet().await;
+        let mut events = pair.open(address, "GET events", "").await;
+        events.read_until("hello\n").await;
+        streams.extend([socket, events]);
+        polls.push(pair.poll(address, "GET").await);
+    }
+    pair.cluster.nodes[0]
+        .admin()
+        .revoke_token("test")
+        .await
+        .unwrap();
+    for stream in &mut streams {
+        assert!(
+            !stream.rest().await.ends_with("0\r\n\r\n"),
+            "it looks complete"
+        );
+    }
+    for poll in &mut polls {
+        assert!(poll.head().await.starts_with("HTTP/1.1 504"));
+    }
     pair.cluster.stop().await;
 }
