@@ -9,6 +9,9 @@ mod fields;
 mod multiplexed;
 #[doc(hidden)]
 pub mod proxy;
+/// Unstable: only for the crates of ClusterKit.
+#[doc(hidden)]
+pub mod rules;
 mod upload;
 
 use std::convert::Infallible;
@@ -280,6 +283,15 @@ impl Handler for Unserved {
             let mut response = Response::typed(200, "application/grpc", Bytes::new());
             set_grpc_status(&mut response.headers, "12", "gRPC is off on this node"); // UNIMPLEMENTED
             return response;
+        }
+        if !request.headers.contains_key(FORWARDED)
+            && let Some(source) = rules::EventSource::of(&request.exact_method, &request.headers)
+        {
+            let (head, body) = source.retry().into_parts();
+            return Response {
+                headers: head.headers,
+                ..Response::text(200, body)
+            };
         }
         let response = self.refuse(503, "the application on this node has set no service yet");
         response.header("retry-after", "1").header(UNSEEN, "1")

@@ -90,6 +90,14 @@ pub mod metrics {
     pub use clusterkit_http::metrics::{Counters, Gauges, Metric};
 }
 
+/// Unstable: only for the crates of ClusterKit.
+#[doc(hidden)]
+#[cfg(feature = "tower")]
+pub mod proxy {
+    pub use clusterkit_http::limit::Limit;
+    pub use clusterkit_http::tower::{is_grpc, rules};
+}
+
 pub use admin::Admin;
 pub use admin::custom_data::{Cas, DataValue, DataWatch};
 pub use admin::placement::{Explained, RebalanceReport};

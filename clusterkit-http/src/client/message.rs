@@ -294,9 +294,11 @@ impl HttpResponse {
             503 => ProblemCode::NotReady,
             _ => return None,
         };
+        // An application behind an agent may relay the error document of another request.
+        let is_denied = self.header(NO_EFFECT) == Some("0");
         let document = self
             .problem()
-            .filter(|it| matches!(it.code.status(), 429 | 503));
+            .filter(|problem| !is_denied && matches!(problem.code.status(), 429 | 503));
         let is_marked = [NO_EFFECT, UNSEEN]
             .iter()
             .any(|it| self.header(it) == Some("1"));

@@ -111,8 +111,20 @@ impl Tunnel {
     }
 }
 
-/// Returns whether a request with these headers asks for a protocol that a handler could accept. Some clients offer
-/// `h2c` with every request.
+/// Returns whether a request with these headers asks for a protocol that a handler may accept.
+///
+/// After an upgrade to HTTP/2 or TLS, the connection would carry further requests, which no node checks or routes. curl
+/// and Java offer `h2c` with ordinary requests.
 pub(crate) fn is_upgrade(headers: &HeaderMap) -> bool {
-    headers.get(UPGRADE).is_some_and(|it| it != "h2c")
+    let carries_requests = |protocol: &[u8]| {
+        let protocol = protocol.trim_ascii().to_ascii_lowercase();
+        ["h2", "http/", "tls/"]
+            .iter()
+            .any(|name| protocol.starts_with(name.as_bytes()))
+    };
+    let lines = headers.get_all(UPGRADE).iter();
+    let mut protocols = lines
+        .flat_map(|line| line.as_bytes().split(|byte| *byte == b','))
+        .peekable();
+    protocols.peek().is_some() && !protocols.any(carries_requests)
 }

@@ -12,8 +12,8 @@ use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::body::{Body, Frame};
 use hyper::header::{
-    AUTHORIZATION, CONNECTION, CONTENT_LENGTH, FORWARDED, HeaderMap, HeaderName, HeaderValue, TE,
-    TRAILER, TRANSFER_ENCODING, UPGRADE,
+    AUTHORIZATION, CONNECTION, CONTENT_LENGTH, FORWARDED, HOST, HeaderMap, HeaderName, HeaderValue,
+    TE, TRAILER, TRANSFER_ENCODING, UPGRADE,
 };
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode, percent_encode};
 
@@ -21,7 +21,7 @@ use super::StreamedBody;
 use crate::headers::TRAILER_PREFIX;
 
 /// The trailer that carries all others, as `name=value&name=value`.
-const PACKED: &str = "x-clusterkit-trailers";
+pub(super) const PACKED: &str = "x-clusterkit-trailers";
 
 const TIMEOUT: &str = "grpc-timeout";
 
@@ -36,38 +36,63 @@ const TIMEOUT_UNITS: [(char, u128); 6] = [
 ];
 const TIMEOUT_MAX: u128 = 99_999_999;
 
-/// The fields that are never forwarded.
-static HOP_BY_HOP: [HeaderName; 5] = [
-    CONNECTION,
+/// The fields that are never forwarded. The first [`FRAMING`] of them describe the bodies of an exchange.
+static HOP_BY_HOP: [HeaderName; 6] = [
     TE,
     TRANSFER_ENCODING,
+    CONNECTION,
     HeaderName::from_static("keep-alive"),
     HeaderName::from_static("proxy-connection"),
+    HeaderName::from_static("http2-settings"),
+];
+const FRAMING: usize = 2;
+
+/// The fields that stay although `Connection` names them. A client must not shed its credentials, the framing of its
+/// body, or what proxies in front have recorded about it.
+static PROTECTED: [HeaderName; 7] = [
+    UPGRADE,
+    AUTHORIZATION,
+    FORWARDED,
+    HOST,
+    CONTENT_LENGTH,
+    TE,
+    TRANSFER_ENCODING,
 ];
 
 /// Removes the fields that concern only one connection. With `keeps_upgrade`, the next hop gets the upgrade too.
 pub(super) fn remove_hop_by_hop(headers: &mut HeaderMap, keeps_upgrade: bool) {
+    remove_fields(headers, &HOP_BY_HOP, keeps_upgrade);
+}
+
+/// Does the same as [`remove_hop_by_hop`], but keeps `TE` and `Transfer-Encoding`.
+pub(super) fn remove_connection_options(headers: &mut HeaderMap, keeps_upgrade: bool) {
+    remove_fields(headers, &HOP_BY_HOP[FRAMING..], keeps_upgrade);
+}
+
+fn remove_fields(headers: &mut HeaderMap, always: &[HeaderName], keeps_upgrade: bool) {
     // Most messages have none, and one pass costs less than a lookup for each name.
-    let is_hop_by_hop = |name: &HeaderName| name == UPGRADE || HOP_BY_HOP.contains(name);
-    if !keeps_upgrade && !headers.keys().any(is_hop_by_hop) {
+    let present = headers
+        .keys()
+        .filter(|name| *name == UPGRADE || always.contains(name));
+    let mut names = Vec::from_iter(present.cloned());
+    if !keeps_upgrade && names.is_empty() {
         return;
     }
-    let named = tokens(headers, &CONNECTION).filter_map(|it| HeaderName::try_from(it).ok());
-    for name in named.collect::<Vec<_>>() {
-        // A client must not shed its credentials, or what proxies in front have recorded about it.
-        let is_protected = [UPGRADE, AUTHORIZATION, FORWARDED].contains(&name)
-            || name.as_str().starts_with("x-forwarded-");
-        if !is_protected {
-            headers.remove(name);
-        }
-    }
-    for name in &HOP_BY_HOP {
+    let named =
+        tokens(headers, &CONNECTION).filter(|token| !token.eq_ignore_ascii_case(b"keep-alive"));
+    let named = named.filter_map(|token| HeaderName::try_from(token).ok());
+    names
+        .extend(named.filter(|name| {
+            !PROTECTED.contains(name) && !name.as_str().starts_with("x-forwarded-")
+        }));
+    for name in names
+        .iter()
+        .filter(|name| !keeps_upgrade || *name != UPGRADE)
+    {
         headers.remove(name);
     }
     if keeps_upgrade {
         headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
-    } else {
-        headers.remove(UPGRADE);
     }
 }
 

@@ -23,7 +23,7 @@ use hyper::body::{Body, Frame, SizeHint};
 use hyper::ext::Protocol;
 use hyper::header::{
     CONNECTION, CONTENT_LENGTH, FORWARDED, HOST, HeaderValue, SEC_WEBSOCKET_ACCEPT,
-    SEC_WEBSOCKET_KEY, TE, TRANSFER_ENCODING, UPGRADE,
+    SEC_WEBSOCKET_KEY, TE, UPGRADE,
 };
 use hyper::http::request::Parts;
 use hyper::upgrade::OnUpgrade;
@@ -34,7 +34,7 @@ use tokio::time::{Instant, sleep, timeout};
 pub use super::ending::{until, without_errors};
 use super::multiplexed::{Call, Muxes, Outcome};
 use super::upload::{SMALL_BYTES, Upload};
-use super::{BodyError, REROUTED_GRACE, StreamedBody, WholeBody, fields, is_grpc};
+use super::{BodyError, REROUTED_GRACE, StreamedBody, WholeBody, fields, is_grpc, rules};
 use crate::api::{Problem, ProblemCode};
 use crate::client::{ClientLimits, Download, HttpClient, HttpError};
 use crate::limit::Limit;
@@ -210,6 +210,7 @@ impl Proxy {
         let is_connect = connect_to_upgrade(&mut head);
         let upgrade = head.extensions.remove::<OnUpgrade>();
         let upgrade = upgrade.filter(|_| is_upgrade(&head.headers));
+        let is_chunked = !is_grpc(&head.headers) && rules::is_chunked(&head.headers, &body);
         let upload = Upload::begin(body).await?;
         let is_small = upgrade.is_none() && matches!(upload, Upload::Whole(_));
         let slot = if is_small { None } else { self.slots.take() };
@@ -219,18 +220,16 @@ impl Proxy {
 
         let mut headers = head.headers;
         let accepts_trailers = is_grpc(&headers) || fields::accepts_trailers(&headers);
-        fields::remove_hop_by_hop(&mut headers, upgrade.is_some());
+        let length = upload.length().filter(|_| !is_chunked);
+        rules::prepare_hop(&mut headers, upgrade.is_some(), length.is_none());
         if accepts_trailers {
             headers.insert(TE, HeaderValue::from_static("trailers"));
             headers.append(CONNECTION, HeaderValue::from_static("te"));
         }
-        match upload.length() {
-            Some(0) if !headers.contains_key(CONTENT_LENGTH) => {}
-            Some(length) => drop(headers.insert(CONTENT_LENGTH, length.into())),
-            None => {
-                headers.remove(CONTENT_LENGTH);
-                headers.insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
-            }
+        if let Some(length) =
+            length.filter(|length| *length > 0 || headers.contains_key(CONTENT_LENGTH))
+        {
+            headers.insert(CONTENT_LENGTH, length.into());
         }
         if let Some(host) = authority(&head.uri) {
             headers.entry(HOST).or_insert(host);

@@ -43,7 +43,7 @@ pub(crate) struct OwnershipManager {
     pub(super) clock: Arc<ClusterClock>,
     pub(super) runtimes: Runtimes,
     pub(super) local: Arc<LocalNode>,
-    pub(super) raft: Arc<RaftHandle>,
+    pub(crate) raft: Arc<RaftHandle>,
     pub(super) member: Arc<MemberHandle>,
 }
 

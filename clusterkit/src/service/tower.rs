@@ -26,6 +26,7 @@ use clusterkit_http::client::HttpError;
 use clusterkit_http::headers::{FORWARDED, OWNER, UNSEEN};
 use clusterkit_http::query::unescape;
 use clusterkit_http::tower::proxy::{self, Proxy, Reply};
+use clusterkit_http::tower::rules::{self, EventSource, FromNode, HEAD_MAX_BYTES};
 use clusterkit_http::tower::{
     Body, BodyError, ReceivedUri, StreamedBody, WholeBody, continue_trace, is_grpc, refusal,
 };
@@ -34,7 +35,7 @@ use futures_util::future::BoxFuture;
 use http::header::LOCATION;
 use http::request::Parts;
 use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri};
-use http_body_util::{Either, Limited};
+use http_body_util::{BodyExt as _, Either, Full, Limited};
 use tokio::time::{sleep, timeout};
 use tower_layer::Layer;
 use tower_service::Service;
@@ -73,8 +74,9 @@ type KeyOf = dyn Fn(&Parts) -> Option<Vec<u8>> + Send + Sync;
 
 /// Sends each request to the node that owns its key.
 ///
-/// - On the owner, the request runs under [`ClusterKit::guard`]: a planned change of the owner waits for it, and a
-///   response that comes after the ownership has ended is replaced by status 504. The handler finds the ownership as
+/// - On the owner, the request runs under [`ClusterKit::guard`]: a planned change of the owner waits for it, but for a
+///   `GET` or `HEAD`, which may be a long poll, only up to 1 s. When the ownership has ended, the handler is dropped, and
+///   the client gets status 504. The handler finds the ownership as
 ///   [`OwnedKey`] in the extensions of the request.
 /// - A response of unknown length or an upgraded connection ends with the ownership: see [`OwnedKey::releasing`].
 /// - Another node is a reverse proxy. It forwards the request, and streams bodies and upgraded connections, also
@@ -218,6 +220,38 @@ impl OwnerLayer {
     pub const fn keep_prefix(mut self) -> Self {
         self.keeps_prefix = true;
         self
+    }
+
+    /// Returns whether another node has forwarded `head`.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_forwarded(&self, head: &Parts) -> bool {
+        // Nodes do not authenticate to the port of a service.
+        head.headers.contains_key(&FORWARDED_NAME)
+            && (self.service.is_some() || origin::is_from_member(&self.node.inner.security, head))
+    }
+
+    /// Returns the response to a client's request that is too large to be forwarded. The owner refuses it too.
+    fn refuse_oversized(&self, head: &Parts, buffered_bytes: u64) -> Option<Response<WholeBody>> {
+        let (head_bytes, is_grpc) = (rules::head_bytes(head), is_grpc(&head.headers));
+        if head_bytes > HEAD_MAX_BYTES {
+            let message = format!(
+                "the target and the headers have {head_bytes} bytes, the limit is {HEAD_MAX_BYTES}"
+            );
+            let mut response = self.refuse(is_grpc, ProblemCode::BadRequest, &message);
+            if !is_grpc {
+                *response.status_mut() = StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE;
+            }
+            return Some(response);
+        }
+        (buffered_bytes > BODY_MAX_BYTES as u64).then(|| {
+            let message = format!(
+                "the body has {buffered_bytes} bytes, the limit of `ClusterKit::serve` is {BODY_MAX_BYTES}: `serve_streaming` has none"
+            );
+            self.refuse(false, ProblemCode::BodyTooLarge, &message)
+        })
     }
 
     /// Returns whether the service that gets forwarded requests takes at most [`BODY_MAX_BYTES`].
@@ -427,8 +461,18 @@ impl OwnerLayer {
         message: &dyn fmt::Display,
     ) -> Response<WholeBody> {
         let epoch = self.node.topology().epoch();
-        refusal(is_grpc, &Problem::new(code, message).with_epoch(epoch))
+        let mut response = refusal(is_grpc, &Problem::new(code, message).with_epoch(epoch));
+        response.extensions_mut().insert(FromNode);
+        response
     }
+}
+
+/// Returns whether `response` is a node's temporary refusal, and will reach the client.
+fn is_temporary_refusal<B>(response: &Response<B>, is_forwarded: bool) -> bool {
+    let is_retried = is_forwarded && response.headers().contains_key(UNSEEN);
+    matches!(response.status().as_u16(), 421 | 429 | 503 | 504)
+        && response.extensions().get::<FromNode>().is_some()
+        && !is_retried
 }
 
 /// Returns whether `response` reports a fault of the server. A gRPC status counts only if it is in the head.
@@ -531,18 +575,15 @@ where
             span = tracing::info_span!("request");
             continue_trace(&span, request.headers());
         }
-        async move {
-            let (mut head, body) = request.into_parts();
+        let (mut head, body) = request.into_parts();
+        rules::clean_request(&mut head.headers);
+        let is_forwarded = layer.is_forwarded(&head);
+        if !is_forwarded {
+            head.headers.remove(&FORWARDED_NAME);
+        }
+        let event_source = EventSource::of(&head.method, &head.headers);
+        let routing = async move {
             let (node, arrived_at) = (&layer.node.inner, layer.node.now());
-            let mut is_forwarded = head.headers.contains_key(&FORWARDED_NAME);
-            // Nodes do not authenticate to the port of a service.
-            if is_forwarded
-                && layer.service.is_none()
-                && !origin::is_from_member(&node.security, &head)
-            {
-                head.headers.remove(FORWARDED);
-                is_forwarded = false;
-            }
             // As a forwarding node does, so that the last element is never the client's own.
             let record_client = |head: &mut Parts| {
                 if !is_forwarded {
@@ -560,12 +601,9 @@ where
             let can_abort = layer.unwinds || is_grpc || body::is_axum::<S, B>();
             let length = body.size_hint();
             let is_limited = layer.limits_bodies() && !is_forwarded && !is_grpc;
-            if is_limited && length.lower() > BODY_MAX_BYTES as u64 {
-                let message = format!(
-                    "the body has {} bytes, the limit of `ClusterKit::serve` is {BODY_MAX_BYTES}: `serve_streaming` has none",
-                    length.lower()
-                );
-                return Ok(layer.refuse(false, ProblemCode::BodyTooLarge, &message).map(Either::Right));
+            let buffered_bytes = if is_limited { length.lower() } else { 0 };
+            if !is_forwarded && let Some(refusal) = layer.refuse_oversized(&head, buffered_bytes) {
+                return Ok(refusal.map(Either::Right));
             }
             let is_bounded = length.upper().is_some_and(|it| it <= BODY_MAX_BYTES as u64);
             let mut waiting = Some((head, body));
@@ -575,23 +613,22 @@ where
                 node.meter.add_key(partition, &key);
                 record_client(&mut head);
                 let is_connect = head.method == Method::CONNECT;
+                let only_reads = matches!(head.method, Method::GET | Method::HEAD);
                 head.extensions.insert(layer.streams.key(token));
                 let tunnel = match proxy::can_upgrade(&head) {
                     true => Box::pin(proxy::intercept_upgrade(&mut head)).await,
                     false => None,
                 };
                 let handling = inner.call(Request::from_parts(head, body));
-                let response = if is_bounded {
-                    handling.await
-                } else {
-                    // The request is a stream, which must not outlive the ownership.
-                    tokio::select! {
-                        biased;
-                        response = handling => response,
-                        () = Box::pin(key::superseded(&node.ownership, token)) => return None,
-                    }
+                let response = tokio::select! {
+                    biased;
+                    response = handling => response,
+                    () = key::overdue(&node.ownership, token, only_reads) => return None,
+                    // The request is a stream, which must not outlive the lease either.
+                    () = async { Box::pin(key::superseded(&node.ownership, token)).await }, if !is_bounded => return None,
                 };
-                Some(response.map(|response| {
+                Some(response.map(|mut response| {
+                    rules::clean_response(&mut response);
                     let is_upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS
                         || (is_connect && response.status().is_success());
                     let body = response.body();
@@ -609,11 +646,13 @@ where
                     )
                 }))
             };
-            let guarded = layer.node.guard_checked(partition, handle, |handled| match handled {
-                Some(Ok((response, ..))) => is_server_error(response),
-                Some(Err(_)) => true,
-                None => false,
-            });
+            let guarded = layer
+                .node
+                .guard_checked(partition, handle, |handled| match handled {
+                    Some(Ok((response, ..))) => is_server_error(response),
+                    Some(Err(_)) => true,
+                    None => false,
+                });
             let guarded = guarded.await;
             let response = match (guarded, waiting) {
                 (Ok(Some(handled)), _) => {
@@ -636,15 +675,12 @@ where
                     response.map(|it| Either::Left(proxy::until(body::erase::<S, B>(it), end)))
                 }
                 (_, None) => {
-                    let message = "this node lost the partition while it handled the request";
+                    let message = "this node lost the partition, or had to hand it over, while it handled the request";
                     let refusal = layer.refuse(is_grpc, ProblemCode::OutcomeUnknown, &message);
                     refusal.map(Either::Right)
                 }
                 // A gRPC server of the application may not speak HTTP/1.1, as the connections between nodes do.
-                (_, Some(_))
-                    if is_forwarded
-                        || (layer.service.is_some() && is_grpc) =>
-                {
+                (_, Some(_)) if is_forwarded || (layer.service.is_some() && is_grpc) => {
                     layer.misdirected(partition, is_grpc).map(Either::Right)
                 }
                 (_, Some((mut head, body))) => {
@@ -669,8 +705,15 @@ where
                 Either::Left(stream) => body::restore::<S, B>(stream, is_grpc),
                 Either::Right(whole) => Either::Right(whole),
             }))
-        }
-        .instrument(span)
-        .boxed()
+        };
+        let finish = move |result: Result<Self::Response, S::Error>| match (result, event_source) {
+            (Ok(response), Some(source)) if is_temporary_refusal(&response, is_forwarded) => {
+                Ok(source
+                    .retry()
+                    .map(|text| Either::Right(Full::from(text).boxed_unsync())))
+            }
+            (result, _) => result,
+        };
+        routing.map(finish).instrument(span).boxed()
     }
 }

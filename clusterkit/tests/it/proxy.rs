@@ -202,6 +202,10 @@ fn application(node: &ClusterKit, probe: &Arc<Probe>) -> Router {
             any(async |headers: HeaderMap| format!("{headers:?}")),
         )
         .route("/{key}/port", get(port))
+        .route(
+            "/{key}/relayed",
+            get(([("x-clusterkit-unseen", "1")], "relayed")),
+        )
         .route("/{key}/poll", any(poll))
         .route("/{key}/small", small)
         .route("/{key}/upload", post(upload))
@@ -523,6 +527,20 @@ async fn the_handler_and_the_client_see_the_same_on_every_node() {
         (200, "PROPFIND echo", "depth: 1\r\n", ""),
         (200, "OPTIONS echo", "origin: https://shop.example\r\n", ""),
         (200, "GET rewritten", "x-query: a=b\r\n", ""),
+        (
+            200,
+            "GET echo",
+            "upgrade: h2c\r\nx-clusterkit-from: 9\r\n",
+            "",
+        ),
+        (200, "GET echo", "connection: x-name\r\nx-name: a\r\n", ""),
+        (
+            200,
+            "GET echo",
+            "transfer-encoding: chunked\r\n",
+            "1\r\na\r\n0\r\n\r\n",
+        ),
+        (200, "GET relayed", "", ""),
         (200, "HEAD length", "", ""),
         (200, "HEAD events", "", ""),
         (405, "DELETE length", "", ""),
