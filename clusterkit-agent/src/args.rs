@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use axum::http::uri::{Authority, PathAndQuery};
 use clap::Parser;
-use clusterkit::{NodeArgs, input};
+use clusterkit::{Grant, NodeArgs, Token, input};
 use tokio::net::{TcpListener, lookup_host};
 
 use crate::application::HealthCheck;
@@ -24,7 +24,7 @@ const TOKEN_MIN_BYTES: usize = 16;
 #[command(version)]
 pub(crate) struct Args {
     /// Address for clients; `:port` for every interface, a port alone for 127.0.0.1
-    #[arg(long, env = "PORT", value_name = "HOST:PORT", value_parser = address)]
+    #[arg(long, env = "PORT", value_name = "HOST:PORT", value_parser = listen_address)]
     pub(crate) listen: String,
     /// Address of the application. Default, with a command: a free port, which it finds in PORT
     #[arg(long, value_name = "HOST:PORT", value_parser = address, required_unless_present = "command")]
@@ -48,6 +48,9 @@ pub(crate) struct Args {
     /// How long the application may take to respond for the first time
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = timeout)]
     pub(crate) start_timeout: Duration,
+    /// How long the application may take to begin its response to a request. Default: no limit
+    #[arg(long, value_name = "DURATION", value_parser = timeout)]
+    pub(crate) response_timeout: Option<Duration>,
     /// Directory with the application's data, if a restart keeps it. Default: the data is in memory
     #[arg(long, value_name = "DIR", value_parser = input::path)]
     pub(crate) store: Option<PathBuf>,
@@ -116,6 +119,30 @@ impl Args {
     }
 }
 
+/// Returns the variables that lead to the credentials of the node, with which the application could join the cluster.
+pub(crate) fn node_credentials() -> Vec<OsString> {
+    let is_join_token = |text: &str| {
+        input::clean(text)
+            .parse::<Token>()
+            .is_ok_and(|token| token.grant() == Grant::Join)
+    };
+    let is_credential = |name: &str, value: &str| match name.strip_prefix("CLUSTERKIT_") {
+        Some("ETCD_PASSWORD_FILE" | "ETCD_CERTIFICATE" | "CERTIFICATE") => true,
+        // The application may use these names for a token of its own.
+        short if short.unwrap_or(name) == "TOKEN_FILE" => {
+            let text = input::path(value)
+                .ok()
+                .and_then(|path| std::fs::read_to_string(path).ok());
+            text.is_some_and(|text| is_join_token(&text))
+        }
+        _ => is_join_token(value),
+    };
+    let variables = std::env::vars_os();
+    let credentials = variables
+        .filter(|(name, value)| is_credential(&name.to_string_lossy(), &value.to_string_lossy()));
+    credentials.map(|(name, _)| name).collect()
+}
+
 fn address(text: &str) -> anyhow::Result<String> {
     const FORM: &str = "must be HOST:PORT, :PORT or PORT, with a port up to 65535";
     let is_tls = text.to_ascii_lowercase().contains("https://");
@@ -129,6 +156,16 @@ fn address(text: &str) -> anyhow::Result<String> {
     let parsed = address.parse::<Authority>().ok();
     parsed.and_then(|it| it.port_u16()).context(FORM)?;
     Ok(address)
+}
+
+/// Like [`address`], but keeps `:port`, which means IPv6 too.
+fn listen_address(text: &str) -> anyhow::Result<String> {
+    let (typed, complete) = (input::address(text), address(text)?);
+    Ok(if typed.starts_with(':') {
+        typed
+    } else {
+        complete
+    })
 }
 
 fn path(text: &str) -> Result<String, &'static str> {
@@ -169,6 +206,7 @@ mod tests {
         ] {
             assert_eq!(address(given).unwrap(), expected);
         }
+        assert_eq!(listen_address(" :3000").unwrap(), ":3000");
         for wrong in ["", "app", "app:70000", "https://app:443", "a b:1"] {
             assert!(address(wrong).is_err(), "{wrong}");
         }

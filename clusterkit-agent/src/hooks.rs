@@ -1,6 +1,6 @@
 //! [`HttpHooks`]: the hooks of the application, as HTTP calls. `partitions` decides when, and in which order.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
@@ -24,12 +24,19 @@ const HOOK_TIMEOUT: Duration = Duration::from_secs(10);
 /// How much of the body of an error is logged, in characters.
 const LOGGED_MAX: usize = 300;
 
+/// A wrong path and a hook that the application does not need both have status 404.
+const NO_HOOK_FOUND: &str = "the application has responded with 404 to every hook: if --hooks is mistyped, partitions move \
+    without their data. Respond with 501 to a hook that is not needed";
+const COPY_NOT_FOUND: &str = "the application has responded with 404 to the hook `copy`, so replicas count as in sync without \
+    any data: check --hooks, or respond with 501 if there is nothing to copy";
+
 pub(crate) struct HttpHooks {
+    node: ClusterKit,
     /// The path above all hooks, if the application has any.
     pub(crate) prefix: Option<String>,
     running: Semaphore,
-    /// The hooks of which the log has said that they are missing.
-    missing: Mutex<BTreeSet<&'static str>>,
+    /// The last status of each hook that has succeeded or is missing.
+    statuses: Mutex<BTreeMap<&'static str, StatusCode>>,
 }
 
 /// How the application has responded to a hook.
@@ -59,11 +66,12 @@ impl std::fmt::Display for Failed {
 }
 
 impl HttpHooks {
-    pub(crate) fn new(prefix: Option<String>, at_once: usize) -> Self {
+    pub(crate) fn new(node: &ClusterKit, prefix: Option<String>, at_once: usize) -> Self {
         Self {
+            node: node.clone(),
             prefix,
             running: Semaphore::new(at_once),
-            missing: Mutex::default(),
+            statuses: Mutex::default(),
         }
     }
 
@@ -87,15 +95,12 @@ impl HttpHooks {
         };
         let text = to_bytes(text, 1 << 20).await;
         match head.status {
-            status if status.is_success() => Ok(text.map(|_| Outcome::Done)?),
-            StatusCode::NOT_FOUND | StatusCode::NOT_IMPLEMENTED => {
-                let mut missing = self.missing.lock().unwrap_or_else(PoisonError::into_inner);
-                if missing.insert(name) {
-                    tracing::info!(
-                        "the application has no hook POST {prefix}/{name} ({})",
-                        head.status
-                    );
-                }
+            status if status.is_success() => {
+                self.record(prefix, name, status);
+                Ok(text.map(|_| Outcome::Done)?)
+            }
+            status @ (StatusCode::NOT_FOUND | StatusCode::NOT_IMPLEMENTED) => {
+                self.record(prefix, name, status);
                 Ok(Outcome::Missing)
             }
             status => {
@@ -103,6 +108,29 @@ impl HttpHooks {
                 let text =
                     String::from_iter(String::from_utf8_lossy(&text).chars().take(LOGGED_MAX));
                 Err(anyhow!("POST {prefix}/{name}: {status}: {text:?}").context(Failed))
+            }
+        }
+    }
+
+    /// Shows in the log and in the node's status which hooks the application lacks.
+    fn record(&self, prefix: &str, name: &'static str, status: StatusCode) {
+        let mut statuses = self.statuses.lock().unwrap_or_else(PoisonError::into_inner);
+        if statuses.insert(name, status) == Some(status) {
+            return;
+        }
+        if !status.is_success() {
+            tracing::info!("the application has no hook POST {prefix}/{name} ({status})");
+        }
+        let is_not_found = |status: &StatusCode| *status == StatusCode::NOT_FOUND;
+        for (warning, applies) in [
+            (NO_HOOK_FOUND, statuses.values().all(is_not_found)),
+            (
+                COPY_NOT_FOUND,
+                statuses.get("copy").is_some_and(is_not_found),
+            ),
+        ] {
+            if self.node.set_warning(warning, applies) && applies {
+                tracing::warn!(hooks = prefix, "{warning}");
             }
         }
     }

@@ -4,10 +4,11 @@ use std::borrow::Cow;
 use std::fmt;
 use std::str::FromStr;
 
-use axum::http::header::COOKIE;
+use axum::http::header::{ACCESS_CONTROL_REQUEST_METHOD, COOKIE};
 use axum::http::request::Parts;
-use axum::http::{HeaderName, StatusCode};
+use axum::http::{HeaderName, Method};
 use clusterkit::input;
+use clusterkit::proxy::rules::reads_as;
 use percent_encoding::{percent_decode, percent_decode_str};
 
 use crate::problem::Problem;
@@ -21,7 +22,7 @@ pub(crate) struct Routes {
 }
 
 impl Routes {
-    /// Returns the key of a request, or `None` if its path is local.
+    /// Returns the key of a request, or `None` if every node serves it itself.
     pub(crate) fn key(&self, head: &Parts) -> Result<Option<Vec<u8>>, Problem> {
         let path = head.uri.path();
         self.check_path(path)?;
@@ -33,8 +34,10 @@ impl Routes {
             return Ok(None);
         }
         for source in &self.keys {
-            if let KeySource::Segment(index) = source {
-                check_segments(path, *index)?;
+            match source {
+                KeySource::Segment(index) => check_segments(path, *index)?,
+                KeySource::Header(name) => check_spelling(head, name)?,
+                KeySource::Query(_) | KeySource::Cookie(_) => {}
             }
             let mut values = source.values(head);
             // Frameworks differ in which one they use, so the application could serve a key that it does not own.
@@ -46,6 +49,12 @@ impl Routes {
             if let Some(key) = values.pop().filter(|it| !it.is_empty()) {
                 return Ok(Some(key));
             }
+        }
+        // A browser's CORS preflight has neither custom headers nor cookies.
+        if head.method == Method::OPTIONS
+            && head.headers.contains_key(ACCESS_CONTROL_REQUEST_METHOD)
+        {
+            return Ok(None);
         }
         let sources = Vec::from_iter(self.keys.iter().map(KeySource::to_string)).join(" or ");
         Err(Problem::invalid(format!(
@@ -72,19 +81,33 @@ impl Routes {
                     .is_some_and(|it| it.eq_ignore_ascii_case(name.as_bytes()))
             })
         });
-        match is_hook {
-            true => Err(Problem::new(
-                StatusCode::FORBIDDEN,
-                "forbidden",
-                "only the agent calls hooks",
-            )),
-            false => Ok(()),
+        if is_hook {
+            return Err(Problem::forbidden("only the agent calls hooks"));
         }
+        Ok(())
     }
+}
+
+/// Refuses a request with another header that some servers would merge with the key's header `name`.
+fn check_spelling(head: &Parts, name: &HeaderName) -> Result<(), Problem> {
+    let is_alike = |other: &&HeaderName| *other != name && reads_as(other.as_str(), name.as_str());
+    head.headers.keys().find(is_alike).map_or(Ok(()), |other| {
+        Err(Problem::invalid(format!(
+            "the request has the header `{other}`, must spell it `{name}`"
+        )))
+    })
 }
 
 /// Refuses a path in which a server that decodes or merges slashes would find another key.
 fn check_segments(path: &str, index: usize) -> Result<(), Problem> {
+    // Most servers read `a;b` as `a%3Bb`, which is another key. Only a servlet container adds its session there.
+    let key = segments(path).nth(index).unwrap_or_default();
+    let parameters = &key[without_parameters(key).len()..];
+    if !parameters.is_empty() && !parameters.starts_with(b";jsessionid=") {
+        return Err(Problem::invalid(format!(
+            "the path is `{path}`, must have `%3B` for a `;` in its key"
+        )));
+    }
     let segments = segments(path.trim_end_matches('/'));
     let has_slash = |it: &[u8]| percent_decode(it).any(|byte| is_slash(&byte));
     match segments
@@ -227,6 +250,8 @@ mod tests {
         assert_eq!(route(&["query:id"], "/c?xid=1&%69d=a+%C3%A4", &[]), "a ä");
         let tenant = [("x-tenant", "t%1")];
         assert_eq!(route(&[" Header: X-Tenant "], "/c", &tenant), "t%1");
+        let both = [("x-tenant", "ann"), ("x_tenant", "bob")];
+        assert_eq!(route(&["header:x-tenant"], "/c", &both), "400");
         let cookies = [("cookie", "sid2=a"), ("cookie", "b=ä; sid=\"x=\"")];
         assert_eq!(route(&["cookie:sid"], "/c", &cookies), "x=");
         assert_eq!(route(&["query:id", "segment:0"], "/c?id=", &[]), "c");
@@ -256,6 +281,8 @@ mod tests {
             ("/carts/ann%2Fapple", "400"),
             ("//carts/ann", "400"),
             ("/carts/ann;jsessionid=1/a%2Fb", "ann"),
+            ("/carts/ann;bob", "400"),
+            ("/carts/ann%3Bbob", "ann;bob"),
             ("/my/hooksmith", "hooksmith"),
         ] {
             assert_eq!(route(&["segment:1"], target, &[]), expected, "{target}");

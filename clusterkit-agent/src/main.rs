@@ -1,6 +1,6 @@
 //! `clusterkit-agent`: a node for an application that is another process, in any language. `docs/agent.md` is its manual.
 //!
-//! It uses only the documented API of `clusterkit`. This file starts and stops the parts:
+//! It uses only `clusterkit`, whose proxy rules it shares. This file starts and stops the parts:
 //!
 //! | module | job |
 //! | --- | --- |
@@ -185,6 +185,9 @@ impl Agent {
             .env("PORT", upstream.rsplit(':').next().unwrap_or_default())
             .env(args::API_VARIABLE, api.address().to_string())
             .env(args::TOKEN_VARIABLE, token);
+        for name in args::node_credentials() {
+            command.env_remove(name);
+        }
         let directory = self.settings.directory();
         Ok(Some(Child::spawn(command, &*directory, upstream).await?))
     }
@@ -213,7 +216,7 @@ impl Agent {
             .answer(peers::PROTOCOL, peers::Receiver(Arc::clone(&started)));
         let node = ClusterKit::start(options).await?;
 
-        let hooks = HttpHooks::new(args.hooks.clone(), self.settings.hooks_at_once());
+        let hooks = HttpHooks::new(&node, args.hooks.clone(), self.settings.hooks_at_once());
         let partitions = Arc::new(Partitions::new(&node, application, hooks));
         let _ = started.set(Arc::clone(&partitions));
         let is_sidecar = args.command.is_empty();
@@ -223,7 +226,11 @@ impl Agent {
         let is_volatile = args.store.is_none();
         let watching = health::watch(node.clone(), Arc::clone(application), is_volatile);
         self.tasks.spawn(watching);
-        self.proxy.serve(proxy::start(&partitions, args.routes()));
+        self.proxy.serve(proxy::start(
+            &partitions,
+            args.routes(),
+            args.response_timeout,
+        ));
         if let Some((api, token)) = &self.api {
             let router = api::router(partitions, token);
             api.serve(move |_| {

@@ -4,10 +4,12 @@ use std::convert::Infallible;
 use std::fmt::Display;
 use std::future::ready;
 
-use axum::Json;
-use axum::http::header::{CONTENT_TYPE, RETRY_AFTER};
+use axum::http::header::RETRY_AFTER;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
+use clusterkit::proxy::is_grpc;
+use clusterkit::proxy::rules::FromNode;
 use clusterkit::{NodeError, ProposeError};
 use futures_util::future::BoxFuture;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
@@ -34,6 +36,10 @@ impl Problem {
 
     pub(crate) fn invalid(message: impl Display) -> Self {
         Self::new(StatusCode::BAD_REQUEST, "invalid_argument", message)
+    }
+
+    pub(crate) fn forbidden(message: impl Display) -> Self {
+        Self::new(StatusCode::FORBIDDEN, "forbidden", message)
     }
 
     /// The request had no effect, and a retry can help.
@@ -72,7 +78,13 @@ impl Problem {
             ("grpc-status", status),
             ("grpc-message", &message),
         ];
-        ((status == "14").then_some([UNSEEN]), headers).into_response()
+        (
+            (status == "14").then_some([UNSEEN]),
+            Extension(FromNode),
+            headers,
+            (),
+        )
+            .into_response()
     }
 }
 
@@ -80,7 +92,7 @@ impl IntoResponse for Problem {
     fn into_response(self) -> Response {
         let is_retryable = self.status == StatusCode::SERVICE_UNAVAILABLE;
         let retry = is_retryable.then_some(([UNSEEN], [(RETRY_AFTER, "1")]));
-        (self.status, retry, Json(self)).into_response()
+        (self.status, retry, Extension(FromNode), Json(self)).into_response()
     }
 }
 
@@ -94,11 +106,4 @@ impl From<NodeError> for Problem {
             _ => Self::invalid(error),
         }
     }
-}
-
-/// Returns whether a request is a gRPC call, which needs HTTP/2. gRPC-Web does not.
-pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
-    let kind = headers.get(CONTENT_TYPE);
-    let rest = kind.and_then(|it| it.as_bytes().strip_prefix(b"application/grpc"));
-    rest.is_some_and(|it| matches!(it.first(), None | Some(b'+' | b';')))
 }

@@ -7,24 +7,27 @@ use std::time::Duration;
 
 use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::{ConnectInfo, Request};
-use axum::http::header::{CONNECTION, COOKIE, HOST, TE, TRANSFER_ENCODING, UPGRADE};
+use axum::http::header::{COOKIE, HOST, UPGRADE};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, Version};
 use axum::response::Response;
+use clusterkit::net::Caller;
+use clusterkit::proxy::{is_grpc, rules};
 use clusterkit::{OwnedKey, OwnerLayer, StreamedBody};
 use futures_util::{FutureExt, TryFutureExt};
-use http_body_util::Either;
+use http_body_util::{BodyExt, Either};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use tokio::io::copy_bidirectional;
+use tokio::sync::oneshot;
 use tokio::time::sleep;
 use tokio_util::task::TaskTracker;
 use tower::{Layer, Service as _, service_fn};
 
-use crate::application::{FENCING_TOKEN, HOOK, PARTITION, Run};
+use crate::application::{FENCING_TOKEN, PARTITION, Run};
 use crate::key::Routes;
 use crate::partitions::Partitions;
-use crate::problem::{Problem, is_grpc};
+use crate::problem::Problem;
 use crate::server::Handler;
 
 /// The cluster port has the application's paths below this one, because it reserves `/v1`, `/health` and others.
@@ -32,9 +35,6 @@ const PREFIX: &str = "/app";
 
 /// How long a request waits for the hook `acquired`.
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// How often a request that waits for the application looks at the owner. Longer than the timer of `workers`.
-const OWNER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 
@@ -45,7 +45,7 @@ struct Routed {
     target: Uri,
 }
 
-/// The client of a connection to `--listen`.
+/// The sender of a request that no node has forwarded.
 struct Client {
     address: SocketAddr,
     /// The IP address of `address`, formatted once.
@@ -55,6 +55,8 @@ struct Client {
 struct Proxy {
     partitions: Arc<Partitions>,
     routes: Routes,
+    response_timeout: Option<Duration>,
+    layer: OwnerLayer,
     /// Upgraded connections. The layer closes each when its ownership ends.
     tunnels: TaskTracker,
 }
@@ -63,11 +65,15 @@ struct Proxy {
 pub(crate) fn start(
     partitions: &Arc<Partitions>,
     routes: Routes,
+    response_timeout: Option<Duration>,
 ) -> impl Fn(SocketAddr) -> Handler + use<> {
+    let key = |head: &Parts| head.extensions.get::<Routed>()?.key.clone();
     // It lives as long as the process, and a request then copies only a reference.
     let proxy: &'static Proxy = Box::leak(Box::new(Proxy {
         partitions: Arc::clone(partitions),
         routes,
+        response_timeout,
+        layer: OwnerLayer::by(&partitions.node, key),
         tunnels: TaskTracker::new(),
     }));
     let to_application = service_fn(move |request: Request| async move {
@@ -75,11 +81,9 @@ pub(crate) fn start(
         let delivered = proxy.deliver(request).await;
         Ok::<_, Infallible>(delivered.unwrap_or_else(|it| it.respond(is_grpc)))
     });
-    let key = |head: &Parts| head.extensions.get::<Routed>()?.key.clone();
-    let layer = OwnerLayer::by(&partitions.node, key);
     let make_handler = move |client: Option<Client>| -> Handler {
         // One for each connection, so that threads do not contend for its reference count.
-        let to_owner = layer.layer(to_application);
+        let to_owner = proxy.layer.layer(to_application);
         Box::new(move |request| {
             let (mut head, body) = request.into_parts();
             if let Err(problem) = proxy.prepare(&mut head, client.as_ref()) {
@@ -93,20 +97,22 @@ pub(crate) fn start(
     let from_node = Arc::new(make_handler(None));
     let from_node = move |request: Request<StreamedBody>| from_node(request.map(Body::new));
     partitions.node.serve_streaming(service_fn(from_node));
-    move |address| {
-        let ip = HeaderValue::try_from(address.ip().to_canonical().to_string());
-        let ip = ip.expect("invariant: an IP address has no control characters");
-        make_handler(Some(Client { address, ip }))
-    }
+    move |address| make_handler(Some(Client::new(address)))
 }
 
 impl Proxy {
-    /// Finds the key of a request, and removes the headers that only an agent may set. A request without a `client`
-    /// comes from another node.
+    /// Finds the key of a request. A request without a `client` has arrived on the cluster port.
     fn prepare(&self, head: &mut Parts, client: Option<&Client>) -> Result<(), Problem> {
-        match client {
-            Some(client) => client.adapt(head)?,
-            None => head.uri = without_prefix(&head.uri)?,
+        rules::clean_request(&mut head.headers);
+        if let Some(client) = client {
+            client.adapt(head)?;
+        } else {
+            head.uri = without_prefix(&head.uri)?;
+            if !self.layer.is_forwarded(head)
+                && let Some(caller) = head.extensions.get::<Caller>()
+            {
+                Client::new(caller.address).adapt(head)?;
+            }
         }
         // HTTP/2 has the host in the target.
         if let Some(Ok(host)) = head
@@ -115,16 +121,6 @@ impl Proxy {
             .map(|it| HeaderValue::try_from(it.as_str()))
         {
             head.headers.entry(HOST).or_insert(host);
-        }
-        // CGI and WSGI read `_` as `-`.
-        let is_reserved = |name: &&HeaderName| {
-            name.as_str().get(2..12) == Some("clusterkit")
-                && [PARTITION, FENCING_TOKEN, HOOK]
-                    .iter()
-                    .any(|it| name.as_str().replace('_', "-") == it.as_str())
-        };
-        for name in Vec::from_iter(head.headers.keys().filter(is_reserved).cloned()) {
-            head.headers.remove(name);
         }
         let key = self.routes.key(head)?;
         let target = head.uri.path_and_query();
@@ -145,7 +141,10 @@ impl Proxy {
         let routed = head.extensions.remove::<Routed>();
         head.uri = routed.expect("invariant: `prepare` has seen it").target;
         let client = head.extensions.remove::<OnUpgrade>();
-        remove_hop_by_hop(&mut head.headers, client.is_some());
+        let client = client.filter(|_| head.headers.contains_key(UPGRADE));
+        let is_chunked = rules::is_chunked(&head.headers, &body) && !is_grpc(&head.headers);
+        rules::prepare_hop(&mut head.headers, client.is_some(), is_chunked);
+        rules::clean_foreign_request(&mut head.headers);
         let key = head.extensions.get::<OwnedKey>().copied();
         let run = match key {
             Some(key) => {
@@ -158,15 +157,22 @@ impl Proxy {
             }
             None => self.partitions.application.current()?,
         };
-        let mut response = tokio::select! {
-            biased;
-            response = run.send(Request::from_parts(head, body)) => response?,
-            Some(problem) = self.superseded(key) => return Err(problem),
+        let request = Request::from_parts(head, body);
+        let mut response = match self.response_timeout {
+            Some(limit) => Box::pin(send_within(&run, request, limit)).await?,
+            None => run.send(request).await?,
         };
-        let is_upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS;
-        remove_hop_by_hop(response.headers_mut(), is_upgraded);
+        rules::clean_foreign_response(&mut response);
         *response.version_mut() = Version::default();
-        if let Some(client) = client.filter(|_| is_upgraded) {
+        // A forwarding node would not pass it on.
+        response
+            .extensions_mut()
+            .remove::<hyper::ext::ReasonPhrase>();
+        if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+            let unasked = || {
+                Problem::unknown("the application has accepted an upgrade that was not requested")
+            };
+            let client = client.ok_or_else(unasked)?;
             let application = hyper::upgrade::on(&mut response);
             self.tunnels.spawn(async move {
                 let (client, application) = tokio::try_join!(client, application).ok()?;
@@ -176,19 +182,6 @@ impl Proxy {
             });
         }
         Ok(response)
-    }
-
-    /// Waits until another node is the primary of `key`, so that a response would be refused.
-    async fn superseded(&self, key: Option<OwnedKey>) -> Option<Problem> {
-        let partition = key?.partition();
-        loop {
-            sleep(OWNER_CHECK_INTERVAL).await;
-            if !self.partitions.node.topology().is_primary(partition) {
-                return Some(Problem::unknown(format!(
-                    "this node lost partition {partition} before its application responded"
-                )));
-            }
-        }
     }
 
     /// Waits until the application has acquired the partition of `key`.
@@ -212,7 +205,30 @@ impl Proxy {
     }
 }
 
+/// Sends `request`, and waits for the head of the response until `limit` after the end of the request.
+async fn send_within(run: &Run, request: Request, limit: Duration) -> Result<Response, Problem> {
+    // The connection drops the body when it has sent all of it.
+    let (uploading, uploaded) = oneshot::channel::<Infallible>();
+    let keep_sender = move |error| {
+        let _ = &uploading;
+        error
+    };
+    tokio::select! {
+        biased;
+        response = run.send(request.map(|body| Body::new(body.map_err(keep_sender)))) => response,
+        () = uploaded.then(|_| sleep(limit)) => Err(Problem::unknown(format!(
+            "the application has not responded within --response-timeout {limit:?}"
+        ))),
+    }
+}
+
 impl Client {
+    fn new(address: SocketAddr) -> Self {
+        let ip = HeaderValue::try_from(address.ip().to_canonical().to_string());
+        let ip = ip.expect("invariant: an IP address has no control characters");
+        Self { address, ip }
+    }
+
     /// Names this client in its request, and makes that fit for HTTP/1.1.
     fn adapt(&self, head: &mut Parts) -> Result<(), Problem> {
         head.extensions.insert(ConnectInfo(self.address));
@@ -220,8 +236,8 @@ impl Client {
         if head.headers.append(FORWARDED_FOR, self.ip.clone()) {
             join_lines(&mut head.headers, FORWARDED_FOR, b", ")?;
         }
-        // HTTP/1.1 allows only one line (RFC 9113, section 8.2.3).
-        if head.version == Version::HTTP_2 && head.headers.contains_key(COOKIE) {
+        // HTTP/2 splits the cookies, and HTTP/1.1 allows only one line (RFC 9113, section 8.2.3).
+        if head.headers.get_all(COOKIE).iter().nth(1).is_some() {
             join_lines(&mut head.headers, COOKIE, b"; ")?;
         }
         Ok(())
@@ -255,46 +271,13 @@ fn without_prefix(uri: &Uri) -> Result<Uri, Problem> {
     target.ok_or_else(|| Problem::new(StatusCode::NOT_FOUND, "not_found", message))
 }
 
-/// Removes the headers that concern one connection (RFC 9110, section 7.6.1).
-fn remove_hop_by_hop(headers: &mut HeaderMap, keeps_upgrade: bool) {
-    static ALWAYS: [HeaderName; 5] = [
-        CONNECTION,
-        TE,
-        TRANSFER_ENCODING,
-        UPGRADE,
-        HeaderName::from_static("keep-alive"),
-    ];
-    // Most messages have none, and one pass costs less than a lookup for each name.
-    let mut names = Vec::from_iter(headers.keys().filter(|it| ALWAYS.contains(it)).cloned());
-    if names.is_empty() {
-        return;
-    }
-    let upgrade = headers.get(UPGRADE).filter(|_| keeps_upgrade).cloned();
-    let named = headers.get_all(CONNECTION).iter();
-    let named = named.flat_map(|it| it.as_bytes().split(|byte| *byte == b','));
-    let named = named.filter(|it| !it.eq_ignore_ascii_case(b"keep-alive"));
-    let named = named.filter_map(|it| HeaderName::from_bytes(it.trim_ascii()).ok());
-    // A client must not shed what proxies have recorded about it.
-    names.extend(named.filter(|it| !it.as_str().contains("forwarded")));
-    for name in names {
-        headers.remove(name);
-    }
-    if let Some(upgrade) = upgrade {
-        headers.insert(UPGRADE, upgrade);
-        headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn the_cookies_of_http2_become_one_line() {
-        let client = Client {
-            address: ([127, 0, 0, 1], 1).into(),
-            ip: HeaderValue::from_static("127.0.0.1"),
-        };
+        let client = Client::new(([127, 0, 0, 1], 1).into());
         let request = Request::get("/").version(Version::HTTP_2);
         let request = request.header(COOKIE, "a=1").header(COOKIE, "b=2");
         let (mut head, ()) = request.body(()).unwrap().into_parts();

@@ -1,7 +1,8 @@
 //! [`Server`]: a port of the agent, for HTTP/1.1 and HTTP/2.
 
 use std::convert::Infallible;
-use std::net::SocketAddr;
+use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -10,12 +11,15 @@ use anyhow::Context;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::response::Response;
+use clusterkit::proxy::Limit;
+use clusterkit::proxy::rules::{EventSource, HEAD_MAX_BYTES};
 use futures_util::future::BoxFuture;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
-use tokio::net::{TcpListener, TcpStream};
+use socket2::SockRef;
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
@@ -33,6 +37,18 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 
 /// The delay after a failed `accept`, which would fail again at once.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+
+/// A client that overflows the listen backlog retries only after a second.
+const BACKLOG: u16 = 4_096;
+
+/// The most streams of one HTTP/2 connection. A balancer or a gRPC channel has those of many clients.
+const STREAMS_MAX: u32 = 4_096;
+
+/// The receive window of such a connection. It is 32 times that of a stream, so that a paused upload delays no other.
+const WINDOW_BYTES: u32 = 32 << 20;
+
+/// The longest request line that nginx sends.
+const REQUEST_LINE_BYTES: usize = 8 << 10;
 
 /// Responds to the requests of one connection.
 pub(crate) type Handler =
@@ -56,11 +72,12 @@ impl Server {
         connections: usize,
         runtimes: Vec<Handle>,
     ) -> anyhow::Result<Self> {
-        let listener = TcpListener::bind(address).await;
-        let listener = listener.with_context(|| format!("cannot listen at {flag} {address}"))?;
+        let bound = listen(address).await;
+        let (listener, address) =
+            bound.with_context(|| format!("cannot listen at {flag} {address}"))?;
         clusterkit::net::keep_alive(&listener)?;
         let server = Self {
-            address: listener.local_addr()?,
+            address,
             make_handler: Arc::default(),
             draining: CancellationToken::new(),
             tasks: TaskTracker::new(),
@@ -93,7 +110,8 @@ impl Server {
         let slots = Arc::new(Semaphore::new(connections));
         for runtime in runtimes.iter().cycle() {
             if slots.available_permits() == 0 {
-                tracing::debug!(connections, "no connection slot is free: raise `ulimit -n`");
+                Limit::CONNECTIONS.report(format_args!(
+                    "clients wait at {}: it has {connections} connections, a quarter of the open-file limit (ulimit -n)", self.address));
             }
             let slot = Arc::clone(&slots).acquire_owned().await;
             match listener.accept().await {
@@ -110,7 +128,9 @@ impl Server {
                     self.tasks.spawn_on(serving, runtime);
                 }
                 Err(error) => {
-                    tracing::warn!(address = %self.address, %error, "could not accept a connection");
+                    if !Limit::report_if_out_of_files(&error) {
+                        tracing::warn!(address = %self.address, %error, "could not accept a connection");
+                    }
                     sleep(ACCEPT_BACKOFF).await;
                 }
             }
@@ -120,17 +140,32 @@ impl Server {
     async fn serve_connection(&self, stream: TcpStream, client: SocketAddr) {
         let _ = stream.set_nodelay(true);
         // hyper waits for the first bytes without a timeout.
-        let first_bytes = timeout(IDLE_TIMEOUT, stream.readable());
-        let Some(Ok(Ok(()))) = self.draining.run_until_cancelled(first_bytes).await else {
+        let first_bytes = timeout(IDLE_TIMEOUT, is_http10(&stream));
+        let Some(Ok(Ok(is_http10))) = self.draining.run_until_cancelled(first_bytes).await else {
             return;
         };
+        // HTTP/1.0, the default of nginx, ends a response by closing. Only a reset tells the client that it was cut.
+        let socket = is_http10
+            .then(|| SockRef::from(&stream).try_clone().ok())
+            .flatten();
+        let set_linger = |linger| socket.as_ref().map(|socket| socket.set_linger(linger));
+        set_linger(Some(Duration::ZERO));
+        if self.serve_requests(stream, client).await {
+            set_linger(None);
+        }
+    }
+
+    /// Returns whether the connection has ended without an error.
+    async fn serve_requests(&self, stream: TcpStream, client: SocketAddr) -> bool {
         let handler = OnceLock::new();
         let service = service_fn(|request: Request<Incoming>| {
             let responding = match self.make_handler.get() {
                 Some(make) => handler.get_or_init(|| make(client))(request.map(Body::new)),
-                None => {
-                    Problem::unavailable("the node has not started yet").refuse(request.headers())
-                }
+                None => match EventSource::of(request.method(), request.headers()) {
+                    Some(source) => Box::pin(async { Ok(source.retry().map(Body::from)) }),
+                    None => Problem::unavailable("the node has not started yet")
+                        .refuse(request.headers()),
+                },
             };
             async move {
                 let response = responding.await;
@@ -139,6 +174,11 @@ impl Server {
             }
         });
         let mut builder = auto::Builder::new(TokioExecutor::new());
+        builder
+            .http2()
+            .max_concurrent_streams(STREAMS_MAX)
+            .initial_connection_window_size(WINDOW_BYTES)
+            .max_header_list_size(HEAD_MAX_BYTES.try_into().unwrap_or(u32::MAX));
         let mut http1 = builder.http1();
         http1
             .timer(TokioTimer::new())
@@ -148,11 +188,44 @@ impl Server {
             pin!(builder.serve_connection_with_upgrades(TokioIo::new(stream), service));
         tokio::select! {
             biased;
-            _ = connection.as_mut() => return,
+            ended = connection.as_mut() => return ended.is_ok(),
             // Each connection has its own token, so that they do not contend for one lock.
             () = self.draining.child_token().cancelled_owned() => {}
         }
         connection.as_mut().graceful_shutdown();
-        let _ = connection.await;
+        connection.await.is_ok()
     }
+}
+
+/// Waits for the first bytes of a client, and returns whether they are a request of HTTP/1.0.
+async fn is_http10(stream: &TcpStream) -> io::Result<bool> {
+    let mut start = vec![0; REQUEST_LINE_BYTES];
+    let length = stream.peek(&mut start).await?;
+    let line = start[..length].split(|byte| *byte == b'\n').next();
+    Ok(line.is_some_and(|line| line.ends_with(b" HTTP/1.0\r")))
+}
+
+/// Returns a listener, and the address to announce. `:port` is every interface, with IPv6 if the machine has it.
+async fn listen(address: &str) -> io::Result<(TcpListener, SocketAddr)> {
+    let listener = match address.strip_prefix(':').map(str::parse) {
+        Some(Ok(port)) => match listen_dual_stack(port) {
+            Ok(listener) => {
+                let port = listener.local_addr()?.port();
+                return Ok((listener, (Ipv4Addr::UNSPECIFIED, port).into()));
+            }
+            Err(_) => TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await?,
+        },
+        _ => TcpListener::bind(address).await?,
+    };
+    SockRef::from(&listener).listen(BACKLOG.into())?;
+    let address = listener.local_addr()?;
+    Ok((listener, address))
+}
+
+fn listen_dual_stack(port: u16) -> io::Result<TcpListener> {
+    let socket = TcpSocket::new_v6()?;
+    SockRef::from(&socket).set_only_v6(false)?;
+    socket.set_reuseaddr(true)?;
+    socket.bind((Ipv6Addr::UNSPECIFIED, port).into())?;
+    socket.listen(BACKLOG.into())
 }

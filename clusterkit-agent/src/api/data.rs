@@ -64,6 +64,7 @@ pub(super) async fn put(
     headers: HeaderMap,
     value: Bytes,
 ) -> Result<impl IntoResponse, Problem> {
+    check_writable(&key)?;
     let expected = match (headers.get(IF_NONE_MATCH), headers.get(IF_MATCH)) {
         (None, None) => return Ok(etag(agent.node.set_data(key, &*value).await?)),
         (Some(any), None) if any == "*" => None,
@@ -103,6 +104,7 @@ pub(super) async fn delete(
     Path(key): Path<String>,
     headers: HeaderMap,
 ) -> Result<StatusCode, Problem> {
+    check_writable(&key)?;
     if headers.contains_key(IF_MATCH) {
         return Err(Problem::invalid(
             "the local API has no conditional delete: leave out If-Match",
@@ -110,6 +112,15 @@ pub(super) async fn delete(
     }
     agent.node.delete_data(key).await?;
     Ok(StatusCode::NO_CONTENT)
+}
+
+fn check_writable(key: &str) -> Result<(), Problem> {
+    if key.starts_with("clusterkit:") {
+        return Err(Problem::forbidden(format!(
+            "the key is `{key}`, must not begin with `clusterkit:`, which is reserved"
+        )));
+    }
+    Ok(())
 }
 
 fn etag(version: LogIndex) -> [(axum::http::HeaderName, String); 1] {

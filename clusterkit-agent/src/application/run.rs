@@ -6,14 +6,16 @@
 use std::fmt::Display;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::task::{Context, Poll};
 
 use axum::body::Body;
 use axum::http::header::{Entry, HOST, TE};
 use axum::http::uri::{Authority, Scheme};
 use axum::http::{HeaderName, HeaderValue, Request, Response, Uri, Version};
+use clusterkit::proxy::{Limit, is_grpc, rules};
 use futures_util::future::BoxFuture;
+use http_body_util::BodyExt;
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::net::TcpStream;
@@ -21,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::listener;
 use super::pool::{Checkout, IDLE_TIMEOUT, Pools};
-use crate::problem::{Problem, is_grpc};
+use crate::problem::Problem;
 
 pub(crate) const PARTITION: HeaderName = HeaderName::from_static("x-clusterkit-partition");
 pub(crate) const FENCING_TOKEN: HeaderName = HeaderName::from_static("x-clusterkit-fencing-token");
@@ -30,10 +32,18 @@ pub(crate) const HOOK: HeaderName = HeaderName::from_static("x-clusterkit-hook")
 /// An application may name its process in this header of its responses.
 const INSTANCE: HeaderName = HeaderName::from_static("x-clusterkit-instance");
 
+/// The most gRPC calls on one connection. Servers let calls wait beyond a limit of their own, which is 100 or more.
+const CALLS_MAX: u32 = 64;
+
+/// How much a call may receive that its client has not read. The window of a connection has room for all its calls, so
+/// that paused readers delay no other call.
+const CALL_WINDOW_BYTES: u32 = 1 << 20;
+
 pub(crate) struct Run {
     process: Process,
     http1: Pools,
-    http2: Client<Process, Body>,
+    /// Each has one connection, and a further reference for each of its calls.
+    http2: Mutex<Vec<Arc<Client<Process, Body>>>>,
     instance: OnceLock<HeaderValue>,
     has_responded: AtomicBool,
 }
@@ -54,11 +64,9 @@ impl Run {
             socket: Arc::default(),
             ended,
         };
-        let mut builder = Client::builder(TokioExecutor::new());
-        builder.pool_idle_timeout(IDLE_TIMEOUT);
         Self {
             http1: Pools::default(),
-            http2: builder.http2_only(true).build(process.clone()),
+            http2: Mutex::default(),
             process,
             instance: OnceLock::new(),
             has_responded: AtomicBool::new(false),
@@ -89,7 +97,7 @@ impl Run {
         if self.has_ended() {
             return Err(self.unreachable("it has stopped"));
         }
-        let response = match is_grpc(request.headers()) {
+        let mut response = match is_grpc(request.headers()) {
             true => Box::pin(self.send_grpc(request)).await?,
             false => {
                 *request.version_mut() = Version::HTTP_11;
@@ -104,7 +112,8 @@ impl Run {
                 response.map_err(|it| self.interrupted(&it.into()))?
             }
         };
-        if let Some(instance) = response.headers().get(INSTANCE)
+        // An instance that got this header with a response could relay it as its own.
+        if let Some(instance) = response.headers_mut().remove(INSTANCE)
             && instance != self.instance.get_or_init(|| instance.clone())
         {
             self.process.ended.cancel();
@@ -134,13 +143,42 @@ impl Run {
         request
             .headers_mut()
             .insert(TE, HeaderValue::from_static("trailers"));
-        match self.http2.request(request).await {
-            Ok(response) => Ok(response.map(Body::new)),
+        let client = self.grpc_client();
+        match client.request(request).await {
+            Ok(response) => Ok(response.map(|body| {
+                Body::new(body.map_frame(move |mut frame| {
+                    // The call counts until its response is dropped.
+                    let _ = &client;
+                    if let Some(trailers) = frame.trailers_mut() {
+                        rules::clean_foreign_fields(trailers);
+                    }
+                    frame
+                }))
+            })),
             Err(error) if error.is_connect() => {
                 Err(self.unreachable(anyhow::Error::new(error).root_cause()))
             }
             Err(error) => Err(self.interrupted(&error.into())),
         }
+    }
+
+    /// Returns a client whose connection has room for one more call.
+    fn grpc_client(&self) -> Arc<Client<Process, Body>> {
+        let mut clients = self.http2.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(client) = clients
+            .iter()
+            .find(|client| Arc::strong_count(client) <= CALLS_MAX as usize)
+        {
+            return Arc::clone(client);
+        }
+        let client = Client::builder(TokioExecutor::new())
+            .pool_idle_timeout(IDLE_TIMEOUT)
+            .http2_only(true)
+            .http2_initial_stream_window_size(CALL_WINDOW_BYTES)
+            // A receiver reopens a window only after it has consumed a good part of it.
+            .http2_initial_connection_window_size(2 * CALLS_MAX * CALL_WINDOW_BYTES)
+            .build(self.process.clone());
+        Arc::clone(clients.push_mut(Arc::new(client)))
     }
 
     fn unreachable(&self, cause: impl Display) -> Problem {
@@ -162,6 +200,7 @@ impl Process {
     async fn connect(self) -> io::Result<TokioIo<TcpStream>> {
         let connected = TcpStream::connect(self.address.as_str()).await;
         let stream = connected.inspect_err(|error| {
+            Limit::report_if_out_of_files(error);
             if error.kind() == io::ErrorKind::ConnectionRefused {
                 self.ended.cancel();
             }

@@ -61,8 +61,18 @@ impl OwnAlarms {
 
     /// Shows `text` in the status until the process ends.
     pub(crate) fn warn(&self, text: &'static str) {
-        self.warnings
-            .send_if_modified(|warnings| warnings.insert(text));
+        self.set_warning(text, true);
+    }
+
+    /// Returns whether the status has changed.
+    pub(crate) fn set_warning(&self, text: &'static str, is_shown: bool) -> bool {
+        self.warnings.send_if_modified(|warnings| {
+            if is_shown {
+                warnings.insert(text)
+            } else {
+                warnings.remove(text)
+            }
+        })
     }
 
     /// Returns the warnings, and the alarms that `state` lacks: the cluster may have no quorum, or older members.

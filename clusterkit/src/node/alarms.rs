@@ -20,6 +20,14 @@ impl ClusterKit {
         self.inner.alarms.warn(text);
     }
 
+    /// Shows `text` in the status of this node, or removes it. Returns whether that changes the status.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    pub fn set_warning(&self, text: &'static str, is_shown: bool) -> bool {
+        self.inner.alarms.set_warning(text, is_shown)
+    }
+
     /// Unstable: only for the crates of ClusterKit.
     #[doc(hidden)]
     pub fn raise_alarm(&self, kind: AlarmKind, text: &str, partitions: usize) {
