@@ -116,6 +116,8 @@ class Relay:
 class FakeService(ThreadingHTTPServer):
     """Records requests, and responds by calling `respond` with the handler."""
 
+    request_queue_size = 128
+
     def __init__(self):
         super().__init__(("127.0.0.1", 0), _Handler)
         self.address = f"127.0.0.1:{self.server_port}"
@@ -134,11 +136,22 @@ class FakeService(ThreadingHTTPServer):
 
 class _Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True
 
     def do_PUT(self):
-        body = self.rfile.read(int(self.headers["content-length"]))
+        body = self.rfile.read(int(self.headers.get("content-length", 0)))
         self.server.requests.append((self.client_address, self.path, self.headers, body))
         self.server.respond(self)
+
+    do_GET = do_PUT
+
+    def handle(self):
+        # A client that is cancelled resets its connection.
+        with suppress(ConnectionError):
+            super().handle()
+
+    def log_message(self, *_):
+        pass
 
     def reply(self, status, body, missing=0, headers=()):
         self.send_response(status)

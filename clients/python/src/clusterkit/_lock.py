@@ -4,10 +4,10 @@ import json
 import logging
 import secrets
 import threading
-import time
 from collections.abc import Callable, Mapping
 from time import sleep
 
+from ._clock import monotonic
 from ._errors import CallError, ClosedError, LockHeldError, RefusedError
 from ._http import Response
 
@@ -23,12 +23,6 @@ log = logging.getLogger("clusterkit")
 SLEEP_MAX = 0.25
 
 
-def _now() -> float:
-    """Returns a monotonic time that counts suspends. `time.monotonic` leaves them out on Linux and macOS."""
-    clock = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
-    return time.monotonic() if clock is None else time.clock_gettime(clock)
-
-
 def _ask(send: Send, action: str, params: Mapping[str, str], wait: float, deadline: float) -> int | None:
     """Returns the token, or `None` if this client does not have the lock."""
     try:
@@ -41,26 +35,26 @@ def _ask(send: Send, action: str, params: Mapping[str, str], wait: float, deadli
 
 
 def acquire(send: Send, ttl: float, wait: float | None) -> "LockGuard":
-    until = float("inf") if wait is None else _now() + wait
+    until = float("inf") if wait is None else monotonic() + wait
     holder = {"holder": secrets.token_hex(16), "ttl_ms": str(int(ttl * 1000))}
     was_granted = False
     while True:
-        sent = _now()
+        sent = monotonic()
         poll = max(0, min(until - sent, POLL))
         params = {**holder, "wait_ms": str(int(poll * 1000))}
         try:
             token = _ask(send, "acquire", params, poll, poll + RESPONSE_TIMEOUT + 2 * POLL)
         except CallError as error:
-            if isinstance(error, RefusedError) or _now() >= until:
+            if isinstance(error, RefusedError) or monotonic() >= until:
                 raise
             was_granted = False
             sleep(RETRY_BACKOFF)
             continue
         # The time to live counts from the request, so after a wait the holder asks again.
-        if token is not None and (was_granted or _now() - sent < ttl / 3):
+        if token is not None and (was_granted or monotonic() - sent < ttl / 3):
             return LockGuard(send, token, ttl, sent)
         was_granted = token is not None
-        if token is None and _now() >= until:
+        if token is None and monotonic() >= until:
             raise LockHeldError("the lock has another holder")
 
 
@@ -92,8 +86,8 @@ class LockGuard:
 
     def wait_lost(self, timeout: float | None = None) -> bool:
         """Waits until the lock may be lost, or was released. Returns false after `timeout` seconds."""
-        until = float("inf") if timeout is None else _now() + timeout
-        while self.is_held and (left := until - _now()) > 0:
+        until = float("inf") if timeout is None else monotonic() + timeout
+        while self.is_held and (left := until - monotonic()) > 0:
             self._ended.wait(min(left, self._remaining(), SLEEP_MAX))
         return not self.is_held
 
@@ -109,16 +103,16 @@ class LockGuard:
 
     def _remaining(self) -> float:
         # The margin is for clocks that drift.
-        return 0 if self._ended.is_set() else self._renewed + 0.9 * self._ttl - _now()
+        return 0 if self._ended.is_set() else self._renewed + 0.9 * self._ttl - monotonic()
 
     def _renew(self) -> None:
         params = {"token": str(self.token), "ttl_ms": str(int(self._ttl * 1000))}
         try:
             while self.is_held:
-                if (pause := self._renewed + self._ttl / 3 - _now()) > 0:
+                if (pause := self._renewed + self._ttl / 3 - monotonic()) > 0:
                     self._ended.wait(min(pause, SLEEP_MAX))
                     continue
-                sent = _now()
+                sent = monotonic()
                 try:
                     token = _ask(self._send, "renew", params, 0, max(self._remaining(), 0.001))
                 except CallError:

@@ -1,4 +1,4 @@
-"""For ASGI behind `clusterkit-agent`: hooks, owned jobs and the local API. It needs the extra `asyncio`."""
+"""For ASGI behind `clusterkit-agent`: hooks, owned jobs and the local API."""
 
 from ._api import Placement
 from ._asgi import Agent, Copy, Release

@@ -2,10 +2,9 @@
 
 import json
 import os
-from collections.abc import AsyncIterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from functools import cached_property
-from time import monotonic
 from typing import Any, TypeVar
 from urllib.parse import quote
 
@@ -20,21 +19,24 @@ T = TypeVar("T")
 # A little more than the agent waits for another node.
 TIMEOUT = 35.0
 
-# The agent sends a line four times a second.
-STREAM_TIMEOUT = 5.0
-
 ERRORS = {Outcome.FATAL: RefusedError, Outcome.UNKNOWN: UnknownOutcomeError}
 
 
 @dataclass(frozen=True, slots=True)
 class Placement:
-    """The ids of the nodes of a partition, and in `node` that of this node. Writes must reach the `write_set`."""
+    """The ids of the nodes of a partition, and in `node` that of this node. Writes must reach the `write_set`.
+
+    Acknowledge a write only if `in_sync`, which includes the primary, has at least `min_in_sync` nodes. With an agent
+    that reports neither, they are empty and 0.
+    """
 
     partition: int
     node: str
     primary: str | None
     replicas: list[str]
     write_set: list[str]
+    in_sync: list[str] = field(default_factory=list)
+    min_in_sync: int = 0
 
 
 class LocalApi(AsyncData):
@@ -63,20 +65,6 @@ class LocalApi(AsyncData):
     async def to_primary(self, partition: int, path: str, document: Any = None, *, timeout: float = TIMEOUT) -> Any:
         """Does the same with the application that owns `partition`. It succeeds only if that owned it throughout."""
         return await self._post(f"/v1/partitions/{partition}/primary/{path}", document, timeout)
-
-    async def _leases(self) -> AsyncIterator[tuple[float, Mapping[str, int]]]:
-        """Yields a time on the monotonic clock, and the tokens of the partitions that this process owns until then."""
-        address, headers = self._agent
-        asked_at = monotonic()
-        response = await self._http.open(address, "GET", "/v1/owned", None, headers, STREAM_TIMEOUT)
-        try:
-            if response.status_code != 200:
-                raise AttemptError.from_http(response.status_code, await response.aread())
-            async for line in response.aiter_lines():
-                lease = json.loads(line)
-                yield asked_at + lease["until_ms"] / 1000, lease["partitions"]
-        finally:
-            await response.aclose()
 
     @cached_property
     def _agent(self) -> tuple[str, dict[str, str]]:
@@ -116,7 +104,6 @@ class LocalApi(AsyncData):
 
 def _placement(response: Response) -> Placement:
     found = json.loads(response.body)
-    replicas, write_set = ([node["id"] for node in found[name]] for name in ("replicas", "write_set"))
-    return Placement(
-        found["partition"], found["node"], found["primary"] and found["primary"]["id"], replicas, write_set
-    )
+    nodes = {name: [node["id"] for node in found.get(name, ())] for name in ("replicas", "write_set", "in_sync")}
+    primary = found["primary"] and found["primary"]["id"]
+    return Placement(found["partition"], found["node"], primary, min_in_sync=found.get("min_in_sync", 0), **nodes)

@@ -2,13 +2,18 @@
 
 import asyncio
 import json
+import os
 import secrets
+import threading
+import time
 from collections.abc import Awaitable, Callable, MutableMapping
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
+from .._outcome import NO_EFFECT_HEADER
 from ._api import LocalApi
-from ._jobs import Owned, cancel, log, supervise
+from ._jobs import Owned, cancel, join_threads, log, supervise
+from ._leases import leases
 
 Message = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Message]]
@@ -18,7 +23,10 @@ App = Callable[[Message, Receive, Send], Awaitable[None]]
 T = TypeVar("T")
 Hook = Callable[[T], Awaitable[None]]
 
-RECONNECT_DELAY = 0.2
+RECONNECT_DELAY = 0.05
+
+# How long the application's shutdown waits for the threads of jobs: half of the agent's time from SIGTERM to SIGKILL.
+SHUTDOWN_TIMEOUT = 5.0
 
 # The close code of a WebSocket.
 TRY_AGAIN_LATER = 1013
@@ -54,7 +62,12 @@ class Agent(LocalApi):
         self._owned: dict[int, Owned] = {}
         self._calls: dict[int, asyncio.Task[None]] = {}
         self._jobs: dict[int, asyncio.Task[None]] = {}
-        self._following: asyncio.Task[None] | None = None
+        # The last ownership of each partition, whose threads may still run.
+        self._released: dict[int, Owned] = {}
+        # The event loop for whose jobs a thread renews the leases.
+        self._following: asyncio.AbstractEventLoop | None = None
+        self._is_shut_down = False
+        self._nonce = secrets.token_hex(8).encode()
 
     def on_acquired(self, hook: Hook[Owned]) -> Hook[Owned]:
         """Runs before the partition gets requests, and before its job."""
@@ -78,12 +91,15 @@ class Agent(LocalApi):
 
     def wrap(self, app: App) -> App:
         """Returns `app` with the hooks."""
-        # By a change of this header, the agent notices a new worker process behind the same socket.
-        instance = (b"x-clusterkit-instance", secrets.token_hex(8).encode())
 
         async def wrapped(scope: Message, receive: Receive, send: Send) -> None:
+            if scope["type"] == "lifespan":
+                return await app(scope, lambda: self._receive_lifespan(receive), send)
             if scope["type"] not in ("http", "websocket"):
                 return await app(scope, receive, send)
+            # By a change of this header, the agent notices a new worker behind the same socket. Workers that were
+            # forked after the import share the nonce.
+            instance = (b"x-clusterkit-instance", b"%s-%d" % (self._nonce, os.getpid()))
 
             async def send_marked(message: Message) -> None:
                 if message["type"] in ("http.response.start", "websocket.accept"):
@@ -102,9 +118,19 @@ class Agent(LocalApi):
                 await send({"type": "websocket.close", "code": TRY_AGAIN_LATER})
             else:
                 text = f"this process has not acquired partition {int(partition)}: does the agent run with --hooks?"
-                await _respond(send_marked, 503, text)
+                await _respond(send_marked, 503, text, (NO_EFFECT_HEADER.encode(), b"1"))
 
         return wrapped
+
+    async def _receive_lifespan(self, receive: Receive) -> Message:
+        """Stops the jobs before the application closes what they use."""
+        message = await receive()
+        self._is_shut_down = message["type"] == "lifespan.shutdown"
+        if self._is_shut_down:
+            self._following = None
+            await asyncio.gather(*map(self._stop_job, self._owned))
+            await join_threads([*self._owned.values(), *self._released.values()], SHUTDOWN_TIMEOUT)
+        return message
 
     def _register(self, name: str, hook: Hook[T]) -> Hook[T]:
         if self._hooks.setdefault(name, hook) is not hook:
@@ -137,37 +163,51 @@ class Agent(LocalApi):
             await self._stop_job(partition)
             # A new agent releases every partition.
             if owned := self._owned.get(partition):
-                owned._until = 0
                 await hook(Release(partition, owned.token, body["lost"]))
-                del self._owned[partition]
+                self._released[partition] = self._owned.pop(partition)
+            # After the hook, which may be what ends the threads. The next owner waits for the response, but after a
+            # loss only until the end of the lease.
+            if owned := self._released.get(partition):
+                await join_threads([owned], owned._remaining() if body["lost"] else None)
         else:
             await self._stop_job(partition)
             owned = self._owned[partition] = Owned(partition, body["token"])
             await hook(owned)
-            if job := self._hooks.get("job"):
-                _ = self._agent  # Fails without the local API.
-                self._following = self._following or asyncio.create_task(self._follow())
+            if (job := self._hooks.get("job")) and not self._is_shut_down:
+                if self._following is not (loop := asyncio.get_running_loop()):
+                    arguments = (loop, *self._agent)  # Fails without the local API.
+                    self._following = loop
+                    threading.Thread(target=self._follow, args=arguments, name="clusterkit-leases", daemon=True).start()
                 self._jobs[partition] = asyncio.create_task(supervise(job, owned))
 
     async def _stop_job(self, partition: int) -> None:
-        if job := self._jobs.pop(partition, None):
+        if job := self._jobs.get(partition):
             await cancel(job)
+            self._jobs.pop(partition, None)
+        if owned := self._owned.get(partition):
+            owned._is_released = True
 
-    async def _follow(self) -> None:
-        """Renews the ownerships that have a job."""
+    def _follow(self, loop: asyncio.AbstractEventLoop, address: str, headers: dict[str, str]) -> None:
+        """Renews the ownerships, in a thread."""
+
+        def is_needed() -> bool:
+            return self._following is loop and not loop.is_closed()
+
         is_logged = False
-        while True:
+        while is_needed():
             try:
-                async for until, tokens in self._leases():
+                for until, tokens in leases(address, headers):
+                    if not is_needed():
+                        return
                     is_logged = False
-                    for partition in self._jobs:
-                        if tokens.get(str(partition)) == self._owned[partition].token:
-                            self._owned[partition]._renew(until)
+                    for partition, owned in self._owned.copy().items():
+                        if tokens.get(str(partition)) == owned.token:
+                            owned._renew(until)
             except Exception as error:
                 if not is_logged:
                     log.warning("jobs will stop, because the agent does not renew their ownership: %r", error)
                 is_logged = True
-            await asyncio.sleep(RECONNECT_DELAY)
+            time.sleep(RECONNECT_DELAY)
 
 
 async def _nothing(_: object) -> None:
@@ -182,8 +222,8 @@ async def _read_json(receive: Receive) -> Any:
     return json.loads(body)
 
 
-async def _respond(send: Send, status: int, text: str) -> None:
+async def _respond(send: Send, status: int, text: str, *extra: tuple[bytes, bytes]) -> None:
     body = text.encode()
-    headers = [(b"content-type", b"text/plain; charset=utf-8"), (b"content-length", b"%d" % len(body))]
+    headers = [(b"content-type", b"text/plain; charset=utf-8"), (b"content-length", b"%d" % len(body)), *extra]
     await send({"type": "http.response.start", "status": status, "headers": headers})
     await send({"type": "http.response.body", "body": body})

@@ -2,10 +2,11 @@
 
 import asyncio
 import logging
-import types
-from collections.abc import Awaitable, Callable, Generator
-from time import monotonic
-from typing import Any
+from collections.abc import Awaitable, Callable, Iterable
+from concurrent.futures import Future
+
+from .._clock import monotonic
+from ._scope import Scope
 
 log = logging.getLogger("clusterkit")
 
@@ -22,32 +23,50 @@ class Owned:
     def __init__(self, partition: int, token: int) -> None:
         self.partition, self.token = partition, token
         self._until, self._renewed = 0.0, asyncio.Event()
+        self._is_released = False
+        self._threads: set[Future[None]] = set()
+        # The event loop of the supervisor, while that waits for a lease.
+        self._waiting: asyncio.AbstractEventLoop | None = None
 
     @property
     def is_valid(self) -> bool:
         """Whether no other node can own the partition now. Only an application with a job keeps that up to date."""
-        return self._remaining() > 0
+        return not self._is_released and self._remaining() > 0
 
     def _remaining(self) -> float:
         return self._until - MARGIN - monotonic()
 
     def _renew(self, until: float) -> None:
+        """Any thread may call it."""
         self._until = max(self._until, until)
-        self._renewed.set()
+        if loop := self._waiting:
+            loop.call_soon_threadsafe(self._renewed.set)
+
+    async def _wait_until_valid(self) -> None:
+        # Set before the check, so that no renewal is missed.
+        self._waiting = asyncio.get_running_loop()
+        while not self.is_valid:
+            self._renewed.clear()
+            await self._renewed.wait()
+        self._waiting = None
 
 
 async def supervise(job: Callable[[Owned], Awaitable[None]], owned: Owned) -> None:
     """Runs `job` whenever `owned` is valid. After a cancellation, it ends when the job has."""
+
+    async def run() -> None:
+        await job(owned)
+
     while True:
-        while not owned.is_valid:
-            owned._renewed.clear()
-            await owned._renewed.wait()
-        task = asyncio.create_task(_run(job, owned))
+        await owned._wait_until_valid()
+        scope = Scope(run(), owned._remaining, owned._threads)
+        task = scope.task
         try:
             while owned.is_valid and not task.done():
                 await asyncio.wait([task], timeout=owned._remaining())
         finally:
-            await cancel(task)
+            scope.stop()
+            await _join(task)
         error = None if task.cancelled() else task.exception()
         if error:
             log.error("the job of partition %d has failed", owned.partition, exc_info=error)
@@ -57,6 +76,10 @@ async def supervise(job: Callable[[Owned], Awaitable[None]], owned: Owned) -> No
 async def cancel(task: asyncio.Task[None]) -> None:
     """Cancels `task` and waits for its end, even if the caller is cancelled meanwhile."""
     task.cancel()
+    await _join(task)
+
+
+async def _join(task: asyncio.Task[None]) -> None:
     interrupted = None
     while not task.done():
         try:
@@ -67,26 +90,8 @@ async def cancel(task: asyncio.Task[None]) -> None:
         raise interrupted
 
 
-async def _run(job: Callable[[Owned], Awaitable[None]], owned: Owned) -> None:
-    if owned.is_valid:
-        await _while_valid(job(owned).__await__(), owned)
-
-
-@types.coroutine
-def _while_valid(steps: Generator[Any, Any, None], owned: Owned) -> Generator[Any, Any, None]:
-    """Checks the clock before each step. After a pause, the job's timers fire before the supervisor's."""
-    thrown: BaseException | None = None
-    is_cancelled = False
-    while True:
-        try:
-            awaited = steps.throw(thrown) if thrown else steps.send(None)
-        except StopIteration:
-            return
-        try:
-            yield awaited
-            thrown = None
-        except BaseException as error:
-            thrown = error
-        # Not any `CancelledError`: a timeout within the job raises one, too.
-        if not is_cancelled and not owned.is_valid and not isinstance(thrown, GeneratorExit):
-            thrown, is_cancelled = asyncio.CancelledError(), True
+async def join_threads(ownerships: Iterable[Owned], timeout: float | None) -> None:
+    """Waits for the calls in executors that the jobs of `ownerships` were waiting for when they were cancelled."""
+    calls = [asyncio.wrap_future(call) for owned in ownerships for call in owned._threads.copy()]
+    if calls:
+        await asyncio.wait([asyncio.gather(*calls, return_exceptions=True)], timeout=timeout)
