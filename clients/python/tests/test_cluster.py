@@ -184,6 +184,45 @@ def test_nothing_is_sent_to_a_server_that_cannot_be_verified(cluster, tmp_path):
         assert raised.value.outcome is clusterkit.Outcome.UNAVAILABLE
 
 
+@pytest.mark.parametrize("algorithm", ["xxh3_64", "md5"])
+def test_a_client_follows_nodes_without_grpc(tmp_path, caplog, algorithm):
+    with ExitStack() as stack:
+        first = Kv(stack, tmp_path, "node-1", CLUSTERKIT_GRPC="false", CLUSTERKIT_HASH=algorithm)
+        client = stack.enter_context(connect(first.address, wait_for_seeds=LIMIT))
+        second = Kv(stack, tmp_path, "node-2", JOIN_ADDR=first.address, CLUSTERKIT_HASH=algorithm)
+        assert client.wait_until(lambda topology: len({row.primary for row in topology.rows}) == 2, LIMIT)
+
+        def fetched(node):
+            with connect(node.address, wait_for_seeds=LIMIT) as other:
+                return other.topology.nodes, other.topology.rows
+
+        # The deltas and the document of HTTP give what gRPC does.
+        eventually(lambda: (client.topology.nodes, client.topology.rows) == fetched(first) == fetched(second))
+        assert "unusable update" not in caplog.text
+
+
+def test_a_client_outlives_a_rotation_of_the_ca(tmp_path):
+    with ExitStack() as stack:
+        node = Kv(stack, tmp_path, "node-1", SECURE="true")
+        ca_file, token = node.file("ca.pem"), node.file("operator").read_text()
+        before, headers = ca_file.read_text(), {"content-type": "application/json"}
+        with connect(node.address, token=token, ca_file=ca_file, wait_for_seeds=LIMIT) as operator:
+            created = operator.request("a", "POST", "/v1/tokens", body=b'{"name":"a","grant":"data"}', headers=headers)
+            token = json.loads(created.body)["token"]
+            client = stack.enter_context(connect(node.address, token=token, ca_file=ca_file, wait_for_seeds=LIMIT))
+            operator.request("a", "POST", "/v1/authority/rotate", body=b'{"overlap_s":0}', headers=headers)
+        eventually(lambda: before not in ca_file.read_text())
+        # The restart ends all connections.
+        node.kill()
+        Kv(stack, tmp_path, "node-1", SECURE="true", HTTP_ADDR=node.address)
+        assert client.get_data("a") is None
+
+        def attempt(target, timeout):
+            return rpc(client, target.node.address, "GetStatus", pb.GetStatusRequest(), pb.GetStatusResponse, timeout)
+
+        assert client.call("a", attempt, idempotent=True).nodes.total == 1
+
+
 def increment(client, key, **options):
     response = client.request(key, "POST", "/kv/incr", params={"key": key}, deduplicated=True, **options)
     return json.loads(response.body)["value"]

@@ -1,67 +1,300 @@
-"""Single HTTP requests on asyncio, with the outcomes of `_http`. It needs the extra `asyncio`."""
+"""Single HTTP requests on asyncio, with the outcomes of `_http`. A request costs the same with any number of tasks."""
 
-import ssl
-from collections.abc import Mapping
+import asyncio
+import selectors
+from collections import deque
+from collections.abc import Awaitable, Generator, Mapping
+from http.client import HTTPException
+from time import monotonic
+from typing import TypeVar, cast
 
-from ._http import CONNECT_TIMEOUT, IDLE_MAX, IDLE_TIMEOUT, OWNER_HEADER, RESPONSE_MAX_BYTES, Response
+from ._http import (
+    CONNECT_TIMEOUT,
+    IDLE_MAX,
+    IDLE_TIMEOUT,
+    OWNER_HEADER,
+    NoTlsError,
+    Response,
+    Tls,
+    connect_error,
+    split_address,
+    tls_context,
+)
+from ._http1 import Decoder, encode
 from ._outcome import AttemptError, Outcome
 
-try:
-    import httpx
-except ImportError as error:
-    raise ImportError("this module needs httpx: install `clusterkit[asyncio]`") from error
+T = TypeVar("T")
+
+# A new connection costs more than a request, so a burst shares this many connections to a server at first.
+SLOTS = 16
+
+# While requests wait for a slot, the number of slots grows by so many at this interval.
+GROWTH, GROWTH_INTERVAL = 4, 0.1
+
+_Selector = getattr(selectors, "PollSelector", selectors.SelectSelector)
 
 
 class AsyncHttpPool:
     """Sends requests. With `tls`, it sends nothing before it has verified the server's certificate."""
 
-    def __init__(self, tls: ssl.SSLContext | None) -> None:
-        self._scheme = "https" if tls else "http"
-        limits = httpx.Limits(max_connections=None, max_keepalive_connections=IDLE_MAX, keepalive_expiry=IDLE_TIMEOUT)
-        # Without `tls`, a context that trusts nothing is never used, and saves loading the certificates of the system.
-        verify = tls or ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        # Not a client: it would log each request, and keep cookies.
-        self._transport = httpx.AsyncHTTPTransport(verify=verify, limits=limits, trust_env=False)
+    def __init__(self, tls: Tls) -> None:
+        self._tls, self._is_closed = tls, False
+        self._servers: dict[tuple[asyncio.AbstractEventLoop, str], _Server] = {}
 
     async def send(
-        self, address: str, method: str, path: str, body: bytes | None, headers: Mapping[str, str], timeout: float
+        self,
+        address: str,
+        method: str,
+        path: str,
+        body: bytes | None,
+        headers: Mapping[str, str],
+        timeout: float,
+        deadline: float | None = None,
     ) -> Response:
-        """Returns a success, or raises `AttemptError`. Follows one redirect to the owner of the key."""
-        response = await self._exchange(address, method, path, body, headers, timeout)
+        """Returns a success, or raises `AttemptError`. Follows one redirect to the owner of the key.
+
+        With a `deadline` on the monotonic clock, `timeout` leaves out the wait for a slot while the server responds to
+        others. Otherwise a burst would time out in its own queue, and its retries would add to the load.
+        """
+        deadline, method = deadline or monotonic() + timeout, method.upper()
+        request = encode(address, method, path, body, headers)
+        response = await self._exchange(address, method, request, timeout, deadline)
         if response.status == 307 and (owner := response.headers.get(OWNER_HEADER)):
-            response = await self._exchange(owner, method, path, body, headers, timeout)
+            request = encode(owner, method, path, body, headers)
+            response = await self._exchange(owner, method, request, timeout, deadline)
         if not 200 <= response.status < 300:
             raise AttemptError.from_http(response.status, response.body, response.headers)
         return response
 
-    async def open(
-        self, address: str, method: str, path: str, body: bytes | None, headers: Mapping[str, str], timeout: float
-    ) -> httpx.Response:
-        """Returns a response whose body has not been read. The caller closes it."""
-        # The connect must fail before the caller's own timeout, which would be an unknown outcome.
-        timeouts = httpx.Timeout(timeout, connect=min(timeout * 0.9, CONNECT_TIMEOUT)).as_dict()
-        url = f"{self._scheme}://{address}{path}"
-        request = httpx.Request(method, url, content=body, headers=headers, extensions={"timeout": timeouts})
-        return await self._transport.handle_async_request(request)
-
-    async def _exchange(
-        self, address: str, method: str, path: str, body: bytes | None, headers: Mapping[str, str], timeout: float
-    ) -> Response:
-        try:
-            response, content = await self.open(address, method, path, body, headers, timeout), bytearray()
-            try:
-                async for chunk in response.aiter_raw():
-                    content += chunk
-                    if len(content) > RESPONSE_MAX_BYTES:
-                        raise AttemptError(f"the response has more than {RESPONSE_MAX_BYTES} bytes")
-            finally:
-                await response.aclose()
-        except (httpx.ConnectError, httpx.ConnectTimeout) as error:
-            message = f"cannot connect to {address}: {error!r}"
-            raise AttemptError(message, Outcome.UNAVAILABLE, unreachable=True) from error
-        except httpx.TransportError as error:
-            raise AttemptError(repr(error), unreachable=isinstance(error, httpx.TimeoutException)) from error
-        return Response(response.status_code, dict(response.headers), bytes(content))
-
     async def close(self) -> None:
-        await self._transport.aclose()
+        self._is_closed = True
+        for (loop, _), server in self._servers.items():
+            if not loop.is_closed():
+                server.close_idle(keep=0)
+                for connection in server.busy:
+                    connection.transport.abort()
+        # Transports close their sockets in the next iteration.
+        await asyncio.sleep(0)
+
+    async def _exchange(self, address: str, method: str, request: bytes, timeout: float, deadline: float) -> Response:
+        server = self._server(address)
+        if not await server.acquire(timeout, deadline):
+            raise AttemptError(f"no connection to {address} was free", Outcome.UNAVAILABLE, unreachable=True)
+        try:
+            if (now := monotonic()) >= deadline:
+                raise AttemptError("the timeout expired before the request was sent", Outcome.UNAVAILABLE)
+            if server.no_tls:
+                raise NoTlsError(server.no_tls, Outcome.UNAVAILABLE)
+            until = min(now + timeout, deadline)
+            return await server.exchange(server.reuse() or await self._connect(address, until), method, request, until)
+        except NoTlsError as error:
+            server.no_tls = str(error)
+            raise
+        except (OSError, HTTPException) as error:
+            # If the server has vanished, each of its idle connections would cost another attempt.
+            if server.responded_at < now:
+                server.close_idle(keep=0)
+            raise AttemptError(repr(error), unreachable=isinstance(error, TimeoutError)) from error
+        finally:
+            server.release()
+            if self._is_closed:
+                server.close_idle(keep=0)
+
+    def _server(self, address: str) -> "_Server":
+        loop = asyncio.get_running_loop()
+        if (loop, address) not in self._servers:
+            for key, server in list(self._servers.items()):
+                if key[0].is_closed() or (key[0] is loop and server.is_unused()):
+                    self._servers.pop(key, None)
+            self._servers[loop, address] = _Server()
+        return self._servers[loop, address]
+
+    async def _connect(self, address: str, until: float) -> "_Connection":
+        try:
+            if self._is_closed:
+                raise ConnectionAbortedError("the client is closed")
+            (host, port), tls = split_address(address, self._tls), tls_context(self._tls)
+            connecting = asyncio.get_running_loop().create_connection(_Connection, host, port, ssl=tls)
+            # TCP and TLS each have the timeout.
+            return (await within(min(until - monotonic(), CONNECT_TIMEOUT * (2 if tls else 1)), connecting))[1]
+        except OSError as error:
+            raise connect_error(address, error) from error
+
+
+class _Server:
+    """The connections to one address, and the queue of the requests that wait for a slot."""
+
+    def __init__(self) -> None:
+        self.busy: set[_Connection] = set()
+        self.responded_at = 0.0
+        # The message of a `NoTlsError`, which saves the rest of the queue its handshakes.
+        self.no_tls: str | None = None
+        # With the time of the last use; oldest first.
+        self._idle: deque[tuple[_Connection, float]] = deque()
+        self._queue: deque[asyncio.Future[None]] = deque()
+        self._slots, self._taken = SLOTS, 0
+        self._growth: asyncio.TimerHandle | None = None
+
+    async def acquire(self, timeout: float, deadline: float) -> bool:
+        """Waits for a slot. Returns false at the `deadline`, or when the server has been silent for `timeout`."""
+        if self._taken < self._slots:
+            self._taken += 1
+            return True
+        self._queue.append(turn := asyncio.get_running_loop().create_future())
+        self._admit()
+        until = monotonic() + timeout
+        try:
+            while not turn.done() and (remaining := min(until, deadline) - monotonic()) > 0:
+                await asyncio.wait([turn], timeout=remaining)
+                until = max(until, self.responded_at + timeout)
+        except asyncio.CancelledError:
+            if not turn.cancel():
+                self.release()
+            raise
+        return not turn.cancel()
+
+    def release(self) -> None:
+        self._taken -= 1
+        self._admit()
+        if not self._taken:
+            self.close_idle(keep=IDLE_MAX)
+            self._slots, self.no_tls = max(SLOTS, len(self._idle)), None
+
+    def _admit(self) -> None:
+        while self._queue and self._taken < self._slots:
+            if not (turn := self._queue.popleft()).done():
+                self._taken += 1
+                turn.set_result(None)
+        if self._queue and not self._growth:
+            self._growth = asyncio.get_running_loop().call_later(GROWTH_INTERVAL, self._grow)
+
+    def _grow(self) -> None:
+        """Adds a few slots. If no request has ended, it triples those in use, so that long polls block nobody."""
+        self._growth, since = None, monotonic() - GROWTH_INTERVAL
+        connecting = self._taken - len(self.busy)
+        if self._queue and connecting < GROWTH:
+            self._slots += GROWTH
+            # More connections do not help a server that is merely busy.
+            if self.responded_at < since:
+                self._slots += 2 * sum(connection.is_waiting() for connection in self.busy)
+        self._admit()
+
+    def reuse(self) -> "_Connection | None":
+        self.close_idle(keep=len(self._idle))
+        while self._idle:
+            connection, _ = self._idle.pop()
+            if connection.is_quiet():
+                return connection
+            connection.transport.abort()
+        return None
+
+    async def exchange(self, connection: "_Connection", method: str, request: bytes, until: float) -> Response:
+        self.busy.add(connection)
+        try:
+            response = await _before(until, connection.send(method, request))
+        except BaseException:
+            connection.transport.abort()
+            raise
+        finally:
+            self.busy.remove(connection)
+        self.responded_at = monotonic()
+        self._idle.append((connection, self.responded_at))
+        return response
+
+    def close_idle(self, keep: int) -> None:
+        """Closes the idle connections that have expired, and all but the latest `keep`."""
+        while self._idle and (len(self._idle) > keep or self._idle[0][1] + IDLE_TIMEOUT < monotonic()):
+            self._idle.popleft()[0].transport.abort()
+
+    def is_unused(self) -> bool:
+        self.close_idle(keep=len(self._idle))
+        return not self._taken and not self._idle
+
+
+class _Connection(asyncio.Protocol):
+    """Has one request at a time, and closes itself when it cannot have another."""
+
+    def __init__(self) -> None:
+        self._decoder = Decoder()
+        self._pending: tuple[Generator[None, None, Response], asyncio.Future[Response]] | None = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast(asyncio.Transport, transport)
+
+    def send(self, method: str, request: bytes) -> asyncio.Future[Response]:
+        if self._is_closed():
+            raise ConnectionResetError("the server has closed the connection")
+        self._pending = self._decoder.response(method), asyncio.get_running_loop().create_future()
+        self.transport.write(request)
+        return self._pending[1]
+
+    def is_waiting(self) -> bool:
+        return self._pending is not None and not self._pending[1].done()
+
+    def is_quiet(self) -> bool:
+        """Whether the connection is open. A busy event loop may not have noticed yet that the server has closed it."""
+        if self._is_closed() or (socket := self.transport.get_extra_info("socket")) is None:
+            return False
+        with _Selector() as selector:
+            selector.register(socket.fileno(), selectors.EVENT_READ)
+            return not selector.select(0)
+
+    def _is_closed(self) -> bool:
+        return self._decoder.is_at_eof or self.transport.is_closing()
+
+    def data_received(self, data: bytes) -> None:
+        if self._pending and self.is_waiting():
+            decoder, (steps, response) = self._decoder, self._pending
+            decoder.buffer += data
+            try:
+                return next(steps)
+            except HTTPException as error:
+                response.set_exception(error)
+            except StopIteration as end:
+                response.set_result(end.value)
+                self._pending = None
+                # A server may respond before it has read the whole request.
+                is_reusable = decoder.keeps_alive and not decoder.buffer and not self._is_closed()
+                if is_reusable and not self.transport.get_write_buffer_size():
+                    return
+        self.transport.abort()
+
+    def eof_received(self) -> None:
+        self._decoder.is_at_eof = True
+        self.data_received(b"")
+        self.connection_lost(None)
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._decoder.is_at_eof = True
+        if self._pending:
+            _fail(self._pending[1], error or HTTPException("the connection was closed before the end of the response"))
+
+
+async def within(timeout: float, awaitable: Awaitable[T]) -> T:
+    """Does what `asyncio.wait_for` does from Python 3.12 on. Before, that can swallow a cancellation."""
+    task = asyncio.ensure_future(awaitable)
+    try:
+        await asyncio.wait([task], timeout=timeout)
+    finally:
+        if is_late := task.cancel():
+            await asyncio.wait([task])
+        error = None if task.cancelled() else task.exception()
+    if (is_late and task.cancelled()) or isinstance(error, asyncio.TimeoutError):
+        raise TimeoutError(f"no response within {timeout:.3f} s")
+    return task.result()
+
+
+async def _before(until: float, future: asyncio.Future[T]) -> T:
+    timeout = until - monotonic()
+    timer = future.get_loop().call_later(
+        timeout, lambda: _fail(future, TimeoutError(f"no response within {timeout:.3f} s"))
+    )
+    try:
+        return await future
+    finally:
+        timer.cancel()
+
+
+def _fail(future: asyncio.Future[T], error: Exception) -> None:
+    if not future.done():
+        future.set_exception(error)

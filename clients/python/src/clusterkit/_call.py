@@ -72,15 +72,13 @@ class Call:
         return result
 
     async def send_async(self, attempt: Callable[[Target, float], Awaitable[T]], threads: Executor) -> T:
-        """Only a call that waits for a new route takes one of the `threads`."""
+        """`attempt` applies its timeout. Only a call that waits for a new route takes one of the `threads`."""
         for step in self._steps():
             if not isinstance(step, Attempt):
                 await asyncio.get_running_loop().run_in_executor(threads, step)
                 continue
             try:
-                result = await asyncio.wait_for(attempt(step.target, step.timeout), step.timeout)
-            except asyncio.TimeoutError:
-                step.fail(TimeoutError(f"no response within {step.timeout:.3f} s"))
+                result = await attempt(step.target, step.timeout)
             except Exception as error:
                 step.fail(error)
         return result

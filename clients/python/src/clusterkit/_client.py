@@ -15,11 +15,11 @@ from ._call import Call
 from ._data import DataRequest, DataValue, delete, get, list_keys, put, put_if
 from ._errors import CallError, ClosedError, ForkedError, NoTargetError, RefusedError, UnservedError
 from ._follower import Follower
-from ._http import HttpPool, Response, with_query
+from ._http import HttpPool, NoTlsError, Response, with_query
 from ._limits import CircuitBreaker, RetryBudget
 from ._lock import LockGuard, acquire
 from ._outcome import EPOCH_HEADER, AttemptError, Outcome
-from ._settings import check_seconds, load_ca, parse_seeds, parse_token
+from ._settings import CaFile, check_seconds, parse_seeds, parse_token
 from ._topology import ReadFrom, Target, Topology
 
 T = TypeVar("T")
@@ -29,6 +29,9 @@ DEDUPLICATED_MAX = 30
 
 # From this feature level on, nodes know request ids.
 REQUEST_ID_LEVEL = 7
+
+# An agent announces `--listen` as this service, and serves the same requests below this path of its cluster port.
+AGENT_SERVICE, AGENT_PREFIX = "app", "/app/"
 
 
 class Client:
@@ -54,7 +57,7 @@ class Client:
 
         Args:
             token: The bearer token for a secured cluster. It needs `ca_file`.
-            ca_file: The `ca.pem` of a secured cluster. With it, all connections use TLS.
+            ca_file: The `ca.pem` of a secured cluster. With it, all connections use TLS. It may be replaced.
             deadline: The seconds that a call may take, including its retries.
             attempt_timeout: The seconds that one attempt of an idempotent call may take.
             wait_for_seeds: The seconds for which seeds are retried. With 0, each is tried once.
@@ -74,21 +77,19 @@ class Client:
         self._pid = os.getpid()
         self._deadline, self._attempt_timeout = deadline, attempt_timeout
         self._authorization: dict[str, str] = {}
-        credentials, tls = None, None
-        if ca_file is not None:
-            pem, tls = load_ca(ca_file)
-            credentials = grpc.ssl_channel_credentials(pem)
+        tls = None if ca_file is None else CaFile(ca_file)
         if token is not None:
-            if credentials is None:
+            if tls is None:
                 raise ValueError("token needs ca_file, the cluster's `ca.pem`: it is sent only to verified nodes")
             token = parse_token(token)
-            credentials = grpc.composite_channel_credentials(credentials, grpc.access_token_call_credentials(token))
             self._authorization["authorization"] = f"Bearer {token}"
         self._tls = tls
         self._http, self._budget, self._breaker = HttpPool(tls), RetryBudget(), CircuitBreaker()
         self._has_request_ids = False
+        # The Raft ids of the nodes whose service `app` has no TLS.
+        self._agents: set[int] = set()
         self._turns = itertools.count(random.getrandbits(32))
-        self._follower = Follower(parse_seeds(seeds), credentials, request_timeout)
+        self._follower = Follower(parse_seeds(seeds), tls, request_timeout, token)
         try:
             self._follower.start(wait_for_seeds, idle_timeout, verify_interval)
         except BaseException:
@@ -191,7 +192,8 @@ class Client:
 
         It goes to the address that the node announces as `service`, or without one to the node's own port. `params`
         are added to the query string. A status such as 404 raises `RefusedError`, which has it in `status`. Of all
-        redirects, only that of a node to the owner of the key is followed.
+        redirects, only that of a node to the owner of the key is followed. The service `app` of an agent has no TLS,
+        so in a secured cluster its requests go to the agent's own port.
 
         `deduplicated` declares that the route applies a request only once for each `Idempotency-Key`. The request then
         gets a random id, unless `headers` have one, and is retried like an idempotent one, for at most 30 s. That has
@@ -284,11 +286,28 @@ class Client:
         path = with_query(path, params)
 
         def attempt(target: Target, timeout: float) -> Response:
-            return self._http.send(
-                address_of(target, service), method, path, body, self._headers(target, given), timeout
-            )
+            until = monotonic() + timeout
+            address, full_path = self._destination(target, service, path)
+            try:
+                return self._http.send(address, method, full_path, body, self._headers(target, given), timeout)
+            except NoTlsError:
+                if not self._detect_agent(target, service, address):
+                    raise
+            return attempt(target, until - monotonic())
 
         return attempt
+
+    def _destination(self, target: Target, service: str | None, path: str) -> tuple[str, str]:
+        if service == AGENT_SERVICE and target.node.raft_id in self._agents:
+            return target.node.address, AGENT_PREFIX + path.removeprefix("/")
+        return address_of(target, service), path
+
+    def _detect_agent(self, target: Target, service: str | None, address: str) -> bool:
+        """Records that `address` has no TLS. Returns whether the request has another destination now."""
+        is_agent = service == AGENT_SERVICE and address != target.node.address
+        if is_agent:
+            self._agents.add(target.node.raft_id)
+        return is_agent
 
     def _headers(self, target: Target, given: Mapping[str, str]) -> dict[str, str]:
         return {**self._authorization, EPOCH_HEADER: str(target.epoch), **given}

@@ -6,14 +6,18 @@ import queue
 import random
 import threading
 from collections.abc import Callable, Iterable
+from functools import partial
 from time import monotonic, sleep
 from typing import Any
 
 import grpc
 
 from ._errors import ClosedError, ConnectError, TopologyError
+from ._http import HttpPool, in_thread
+from ._http_topology import Watch, fetch
 from ._limits import backoff
-from ._outcome import classify
+from ._outcome import AttemptError, classify
+from ._settings import CaFile
 from ._topology import Topology, apply, parse
 from .v1 import clusterkit_pb2 as pb
 
@@ -33,6 +37,9 @@ PING_TIMEOUT = 10.0
 SERVICE_PING_INTERVAL = 330.0
 
 _GRPC_OFF = " (is CLUSTERKIT_GRPC set?)"
+
+# What a node without gRPC causes, depending on its build.
+_TRY_HTTP = (grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.INTERNAL)
 
 _CHANNEL_OPTIONS = [
     ("grpc.enable_http_proxy", 0),
@@ -65,9 +72,13 @@ class Follower:
 
     topology: Topology
 
-    def __init__(self, seeds: list[str], credentials: grpc.ChannelCredentials | None, request_timeout: float) -> None:
+    def __init__(self, seeds: list[str], ca: CaFile | None, request_timeout: float, token: str | None = None) -> None:
         self.is_closed = False
-        self._seeds, self._credentials, self._request_timeout = seeds, credentials, request_timeout
+        self._seeds, self._request_timeout = seeds, request_timeout
+        self._ca, self._pem, self._token = ca, b"", token
+        self._http, self._headers = HttpPool(ca), {"authorization": f"Bearer {token}"} if token else {}
+        # Set once a node has responded over HTTP only. Every node serves HTTP.
+        self._uses_http = False
         # Guards the topology, the channels and `is_closed`. An RPC starts under it, so never on a closed channel.
         self._changed = threading.Condition()
         self._channels: dict[str, grpc.Channel] = {}
@@ -80,7 +91,7 @@ class Follower:
         """Fetches the first topology, and starts to watch."""
         until, delays = monotonic() + wait_for_seeds, backoff(0.02, 0.5)
         while failures := self._query(self._seeds, None, 0, math.inf):
-            # Waiting does not help a seed that runs without gRPC.
+            # Waiting does not help a gRPC server that has the topology in neither protocol.
             if monotonic() + (delay := next(delays)) >= until or all(it.endswith(_GRPC_OFF) for it in failures):
                 raise ConnectError(f"no seed responded: {'; '.join(failures)}")
             sleep(delay)
@@ -97,6 +108,7 @@ class Follower:
             stream.cancel()
         for channel in channels.values():
             channel.close()
+        self._http.close()
         if self._thread is not None:
             self._thread.join()
 
@@ -104,16 +116,24 @@ class Follower:
         with self._changed:
             if self.is_closed:
                 raise ClosedError("the client is closed")
+            if self._ca and (pem := self._ca.load()[0]) != self._pem:
+                self._pem, self._channels = pem, {}
             if address not in self._channels:
                 # Without the scheme, grpcio would take a host named `unix` for one.
                 target = f"dns:///{address}"
                 is_node = address in self._seeds or any(it.address == address for it in self.topology.nodes.values())
                 options = _channel_options(is_node)
-                if self._credentials is None:
+                if self._ca is None:
                     self._channels[address] = grpc.insecure_channel(target, options)
                 else:
-                    self._channels[address] = grpc.secure_channel(target, self._credentials, options)
+                    self._channels[address] = grpc.secure_channel(target, self._credentials(), options)
             return self._channels[address]
+
+    def _credentials(self) -> grpc.ChannelCredentials:
+        tls = grpc.ssl_channel_credentials(self._pem)
+        if self._token is None:
+            return tls
+        return grpc.composite_channel_credentials(tls, grpc.access_token_call_credentials(self._token))
 
     def wait_until(self, condition: Callable[[Topology], bool], timeout: float | None) -> bool:
         """Waits for `condition`, the timeout or `close`. Returns whether the condition holds."""
@@ -141,9 +161,9 @@ class Follower:
 
     def _query(self, addresses: list[str], known: Topology | None, epoch: int, until: float) -> list[str]:
         """Queries nodes until the topology has at least `epoch`. Returns nothing then, and otherwise the failures."""
-        request = pb.GetTopologyRequest(known_epoch=known.epoch if known else 0)
-        waiting, failures = list(addresses), []
-        running: dict[Any, str] = {}
+        waiting = [(address, self._uses_http) for address in addresses]
+        failures: dict[str, str] = {}
+        running: dict[Any, tuple[str, bool]] = {}
         done: queue.SimpleQueue[Any] = queue.SimpleQueue()
         try:
             while (waiting or running) and (remaining := until - monotonic()) > 0:
@@ -151,39 +171,52 @@ class Follower:
                     if self.is_closed:
                         break
                     if waiting:
-                        method = self.channel(waiting[0]).unary_unary(
-                            "/clusterkit.v1.Cluster/GetTopology",
-                            pb.GetTopologyRequest.SerializeToString,
-                            pb.GetTopologyResponse.FromString,
-                        )
-                        future = method.future(request, timeout=self._request_timeout)
+                        future = self._fetch(*waiting[0], known.epoch if known else 0)
                         running[future] = waiting.pop(0)
                         future.add_done_callback(done.put)
                 try:
                     future = done.get(timeout=min(remaining, STAGGER))
                 except queue.Empty:
                     continue
-                address = running.pop(future)
+                address, is_http = running.pop(future)
                 try:
                     response = future.result()
                     if known is None:
                         self.topology = parse(response.topology)
                     elif response.HasField("topology"):
                         self._publish(parse(response.topology))
+                    self._uses_http |= is_http
                     if self.topology.epoch >= epoch:
                         return []
                 except grpc.RpcError as error:
                     hint = _GRPC_OFF if error.code() is grpc.StatusCode.UNIMPLEMENTED else ""
-                    failures.append(f"{address}: {classify(error)}{hint}")
+                    failures[address] = f"{classify(error)}{hint}"
+                    if error.code() in _TRY_HTTP:
+                        waiting.append((address, True))
+                except AttemptError as error:
+                    # Without a response over HTTP, the error of gRPC says as much.
+                    if error.status or address not in failures:
+                        failures[address] = str(error)
                 except TopologyError as error:
                     # Every node publishes the same, so another seed cannot help.
                     if known is None:
                         raise TopologyError(f"the topology of {address} cannot be used: {error}") from None
-                    failures.append(f"{address}: {error}")
+                    failures[address] = str(error)
         finally:
             for future in running:
                 future.cancel()
-        return failures or [f"no node has epoch {epoch}"]
+        return [f"{address}: {cause}" for address, cause in failures.items()] or [f"no node has epoch {epoch}"]
+
+    def _fetch(self, address: str, is_http: bool, known_epoch: int) -> Any:
+        """Returns the future of a `GetTopologyResponse`."""
+        if is_http:
+            return in_thread(partial(fetch, self._http, address, self._headers, known_epoch, self._request_timeout))
+        method = self.channel(address).unary_unary(
+            "/clusterkit.v1.Cluster/GetTopology",
+            pb.GetTopologyRequest.SerializeToString,
+            pb.GetTopologyResponse.FromString,
+        )
+        return method.future(pb.GetTopologyRequest(known_epoch=known_epoch), timeout=self._request_timeout)
 
     def _publish(self, new: Topology) -> None:
         with self._changed:
@@ -211,6 +244,8 @@ class Follower:
                     left, delays = address, backoff(0.05, 5)
                     break
             else:
+                # The nodes may have restarted without gRPC.
+                self.refresh(self._request_timeout)
                 with self._changed:
                     self._changed.wait_for(lambda: self.is_closed, next(delays))
 
@@ -218,10 +253,7 @@ class Follower:
         """Watches one node until it fails, is silent, or lags behind another."""
         with self._changed:
             base = self.topology
-            method = self.channel(address).unary_stream(
-                "/clusterkit.v1.Cluster/Watch", pb.WatchRequest.SerializeToString, pb.WatchResponse.FromString
-            )
-            self._stream = stream = method(pb.WatchRequest(after_epoch=base.epoch))
+            self._stream = stream = self._open_watch(address, base.epoch)
         self._heard, verify_at = monotonic(), monotonic() + verify_interval
         # A read from the stream has no timeout, so it needs its own thread.
         reader = threading.Thread(target=self.read, args=(address, stream, base), name="clusterkit-watch", daemon=True)
@@ -242,6 +274,16 @@ class Follower:
         stream.cancel()
         reader.join()
 
+    def _open_watch(self, address: str, after: int) -> Any:
+        if self.is_closed:
+            raise ClosedError("the client is closed")
+        if self._uses_http:
+            return Watch(self._http, address, self._headers, after, self._request_timeout)
+        method = self.channel(address).unary_stream(
+            "/clusterkit.v1.Cluster/Watch", pb.WatchRequest.SerializeToString, pb.WatchResponse.FromString
+        )
+        return method(pb.WatchRequest(after_epoch=after))
+
     def read(self, address: str, messages: Iterable[pb.WatchResponse], base: Topology) -> None:
         """Publishes the updates of a stream until it ends, or until one of them cannot be used."""
         try:
@@ -258,3 +300,6 @@ class Follower:
             log.log(
                 logging.WARNING if is_denied else logging.INFO, "the watch of %s ended: %s", address, classify(error)
             )
+        except AttemptError as error:
+            level = logging.WARNING if error.status in (401, 403) else logging.INFO
+            log.log(level, "the watch of %s ended: %s", address, error)

@@ -67,12 +67,16 @@ class AttemptError(ClusterKitError):
         """
         error = cls(f"status {status}: {body[:300].decode(errors='replace').strip()!r}")
         error.status, document = status, _error_document(body)
-        if status == 421 or (status == 307 and document.get("code") == "stale_route"):
+        marks = {name.lower(): value for name, value in (headers or {}).items()}
+        if marks.get(NO_EFFECT_HEADER) == "0":
+            # An agent marks its application's response so. The body may be a node's that the application relays.
+            error.outcome = Outcome.UNKNOWN if status == 429 or status >= 500 else Outcome.FATAL
+        elif status == 421 or (status == 307 and document.get("code") == "stale_route"):
             error.outcome = Outcome.MOVED
             error.epoch = epoch if isinstance(epoch := document.get("epoch"), int) else 0
         elif status in (429, 503):
-            marks = [it for name, it in (headers or {}).items() if name.lower() in (NO_EFFECT_HEADER, UNSEEN_HEADER)]
-            if "1" in marks or document.get("code") in _NO_EFFECT_CODES:
+            is_marked = "1" in (marks.get(NO_EFFECT_HEADER), marks.get(UNSEEN_HEADER))
+            if is_marked or document.get("code") in _NO_EFFECT_CODES:
                 error.outcome = Outcome.UNAVAILABLE
         elif status < 500:
             error.outcome = Outcome.FATAL
@@ -110,7 +114,8 @@ def _classify_grpc(error: grpc.RpcError) -> AttemptError:
         return AttemptError(message, Outcome.MOVED, epoch=int(epoch) if epoch.isdecimal() else 0)
     # A trailer shows that the status is neither a proxy's nor that of a broken connection.
     is_ours = bool(epoch) or trailers.get(NO_EFFECT_HEADER) == "1"
-    if code == "UNAVAILABLE" and (is_ours or details.startswith(_NOT_CONNECTED)):
+    is_denied = trailers.get(NO_EFFECT_HEADER) == "0"
+    if code == "UNAVAILABLE" and not is_denied and (is_ours or details.startswith(_NOT_CONNECTED)):
         return AttemptError(message, Outcome.UNAVAILABLE, unreachable=not is_ours)
     outcome = Outcome.UNKNOWN if code in _MAYBE_EXECUTED else Outcome.FATAL
     return AttemptError(message, outcome, unreachable=code == "DEADLINE_EXCEEDED")

@@ -6,6 +6,7 @@ import re
 import ssl
 import threading
 from collections.abc import Iterable
+from contextlib import suppress
 from os import PathLike
 from pathlib import Path
 
@@ -46,6 +47,26 @@ def load_ca(ca_file: str | PathLike[str]) -> tuple[bytes, ssl.SSLContext]:
     except (ssl.SSLError, ValueError):
         raise ValueError(f"ca_file is {str(ca_file)!r}, must contain certificates in PEM") from None
     return pem, context
+
+
+class CaFile:
+    """A `ca.pem` that is loaded again when it has changed, so that a client outlives a rotation of the CA."""
+
+    def __init__(self, path: str | PathLike[str]) -> None:
+        self._path, self._lock = Path(path).expanduser().absolute(), threading.Lock()
+        self._version, self._loaded = self._stat(), load_ca(path)
+
+    def load(self) -> tuple[bytes, ssl.SSLContext]:
+        """Returns what `load_ca` does. While the file is missing or invalid, its last certificates stay in use."""
+        with self._lock, suppress(OSError, ValueError):
+            # A pipe can be read only once.
+            if (version := self._stat()) != self._version and self._path.is_file():
+                self._version, self._loaded = version, load_ca(self._path)
+        return self._loaded
+
+    def _stat(self) -> tuple[int, int, int]:
+        stat = self._path.stat()
+        return stat.st_ino, stat.st_size, stat.st_ctime_ns
 
 
 def check_seconds(least: float, **durations: float) -> None:

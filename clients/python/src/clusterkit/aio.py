@@ -1,15 +1,15 @@
-"""`AsyncClient`: the client for asyncio. It needs the extra `asyncio`, and shares all rules with `Client`."""
+"""`AsyncClient`: the client for asyncio. It shares all rules with `Client`."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar
 
-from ._async_http import AsyncHttpPool
-from ._client import Client, address_of
+from ._async_http import AsyncHttpPool, within
+from ._client import Client
 from ._data import AsyncData, DataRequest
 from ._errors import RefusedError
-from ._http import Response, with_query
+from ._http import NoTlsError, Response, with_query
 from ._topology import ReadFrom, Target, Topology
 
 __all__ = ["AsyncClient"]
@@ -67,7 +67,7 @@ class AsyncClient(AsyncData):
     ) -> T:
         """Awaits `attempt(target, timeout)`, and cancels it after `timeout`. A cancelled call may have taken effect."""
         call = self._client._start(key, idempotent, read_from, deadline, self._client._attempt_timeout)
-        return await call.send_async(attempt, self._threads)
+        return await call.send_async(lambda target, timeout: within(timeout, attempt(target, timeout)), self._threads)
 
     async def request(
         self,
@@ -90,22 +90,29 @@ class AsyncClient(AsyncData):
             client._deduplicate(key, call, given)
         elif deduplicated:
             await asyncio.get_running_loop().run_in_executor(self._threads, client._deduplicate, key, call, given)
-        attempt = self._http_attempt(method, with_query(path, params), body, given, service)
+        attempt = self._http_attempt(method, with_query(path, params), body, given, service, call.until)
         return await call.send_async(attempt, self._threads)
 
     async def _data(self, request: DataRequest[T]) -> T:
-        attempt = self._http_attempt(request.method, request.path, request.body, request.headers, None)
+        call = self._client._start_data(request)
+        attempt = self._http_attempt(request.method, request.path, request.body, request.headers, None, call.until)
         try:
-            return request.read(await self._client._start_data(request).send_async(attempt, self._threads))
+            return request.read(await call.send_async(attempt, self._threads))
         except RefusedError as error:
             return request.recover(error)
 
     def _http_attempt(
-        self, method: str, path: str, body: bytes | None, given: Mapping[str, str], service: str | None
+        self, method: str, path: str, body: bytes | None, given: Mapping[str, str], service: str | None, deadline: float
     ) -> Callable[[Target, float], Awaitable[Response]]:
         async def attempt(target: Target, timeout: float) -> Response:
-            headers = self._client._headers(target, given)
-            return await self._http.send(address_of(target, service), method, path, body, headers, timeout)
+            client, headers = self._client, self._client._headers(target, given)
+            address, full_path = client._destination(target, service, path)
+            try:
+                return await self._http.send(address, method, full_path, body, headers, timeout, deadline)
+            except NoTlsError:
+                if not client._detect_agent(target, service, address):
+                    raise
+            return await attempt(target, timeout)
 
         return attempt
 
