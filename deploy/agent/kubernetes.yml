@@ -74,6 +74,21 @@ spec:
             - { name: CLUSTERKIT_AGENT_API, value: "127.0.0.1:7302" }
             - name: CLUSTERKIT_AGENT_TOKEN
               valueFrom: { secretKeyRef: { name: my-app, key: api } }
+          # Restarts an application that hangs. `httpGet` cannot reach 127.0.0.1. Only a timeout fails this probe, not a
+          # refused connection. It needs `sh`, and `wget` or `bash`: replace it if the image has neither.
+          livenessProbe:
+            exec:
+              command:
+                - sh
+                - -c
+                - |
+                  wget -q -O /dev/null "http://127.0.0.1:$PORT/clusterkit-health" ||
+                    bash -c 'exec 3<>/dev/tcp/127.0.0.1/$PORT && printf "GET /clusterkit-health HTTP/1.0\r\n\r\n" >&3 && cat <&3' ||
+                    true
+            timeoutSeconds: 5
+            periodSeconds: 10
+            failureThreshold: 6
+            terminationGracePeriodSeconds: 10
       containers:
         - name: agent
           image: REGISTRY/clusterkit-agent:1
