@@ -8,7 +8,7 @@ import threading
 from pathlib import Path
 
 import pytest
-from cluster import AGENT, CLI, LIMIT, eventually, request
+from cluster import AGENT, CLI, LIMIT, eventually, request, send
 
 EXAMPLES = Path(__file__).parent.parent / "examples"
 
@@ -70,3 +70,30 @@ def test_carts_survive_a_join_a_drain_and_a_kill(cluster, language, command, por
         writer.join()
     stored = {int(item) for user in range(100) for item in request(port + 54, f"/carts/user-{user}")[1]}
     assert set(acknowledged) <= stored
+
+
+@pytest.mark.parametrize("language", ["python", pytest.param("go", marks=pytest.mark.go)])
+def test_no_write_is_acknowledged_below_min_in_sync(cluster, language):
+    command = [sys.executable, EXAMPLES / "python/app.py"]
+    if language == "go":
+        command = [cluster.directory / "carts"]
+        subprocess.run(["go", "build", "-o", *command], cwd=EXAMPLES / "go", check=True)
+    cluster.is_sidecar, cluster.variables["CLUSTERKIT_MIN_IN_SYNC"] = True, "2"
+    cluster.flags = ["--key", "segment:1", "--hooks", "/clusterkit", "--health-timeout", "2s"]
+    owner, *others = cluster.start(command, command, command)
+    (user,) = eventually(owner.keys)
+
+    def add(item):
+        return request(owner.listen, f"/carts/{user}/{item}", "POST")[0]
+
+    eventually(lambda: add("apple") == 200)
+    for node in others:
+        send(node.sidecar_app.pid, "STOP")
+    # The replicas leave the write set while this write waits for them.
+    assert add("pear") != 200
+    eventually(lambda: len(owner.api(f"/v1/locate?key={user}")[1]["in_sync"]) < 2)
+    eventually(lambda: add("plum") == 503)
+    for node in others:
+        send(node.sidecar_app.pid, "CONT")
+    eventually(lambda: add("fig") == 200)
+    eventually(lambda: set(request(owner.listen, f"/carts/{user}")[1]) - {"pear"} == {"apple", "fig"})

@@ -5,13 +5,14 @@
 //	curl 127.0.0.1:28052/carts/ann
 //
 // The owner of a cart sends each change to the other nodes of its partition. A node that is new to the partition copies
-// it from the owner.
+// it from the owner. No change is acknowledged while fewer than min_in_sync replicas are in sync.
 package main
 
 import (
 	"bytes"
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 	"log"
@@ -39,6 +40,17 @@ type cart struct {
 // carts has the cart of each user.
 type carts map[string]cart
 
+// placement has the nodes of a partition, and in Node the id of this node.
+type placement struct {
+	Node      string
+	WriteSet  []struct{ ID string } `json:"write_set"`
+	InSync    []struct{ ID string } `json:"in_sync"`
+	MinInSync int                   `json:"min_in_sync"`
+}
+
+// errNoEffect marks an error after which the client may retry.
+var errNoEffect = errors.New("nothing was stored")
+
 var (
 	mutex      sync.Mutex
 	partitions = map[string]carts{}
@@ -47,11 +59,18 @@ var (
 func main() {
 	http.Handle("GET /carts/{user}", handler(read))
 	http.Handle("POST /carts/{user}/{item}", handler(add))
+	http.HandleFunc("POST /clusterkit/acquired", notNeeded)
+	http.HandleFunc("POST /clusterkit/release", notNeeded)
 	http.Handle("POST /clusterkit/copy", handler(copyPartition))
 	http.Handle("POST /clusterkit/delete", handler(deletePartition))
 	http.Handle("POST /clusterkit/peer/merge/{partition}", handler(receive))
 	http.Handle("POST /clusterkit/peer/page", handler(page))
 	log.Fatal(http.ListenAndServe("127.0.0.1:"+os.Getenv("PORT"), nil))
+}
+
+// notNeeded tells the agent that a hook is missing on purpose. A 404 could also be a mistyped --hooks.
+func notNeeded(w http.ResponseWriter, _ *http.Request) {
+	w.WriteHeader(http.StatusNotImplemented)
 }
 
 func read(r *http.Request) (any, error) {
@@ -65,6 +84,9 @@ func add(r *http.Request) (any, error) {
 	token, err := strconv.ParseUint(r.Header.Get("x-clusterkit-fencing-token"), 10, 64)
 	if err != nil {
 		return nil, err
+	}
+	if _, err := writablePlacement(r.Context(), partition); err != nil {
+		return nil, fmt.Errorf("%w: %w", errNoEffect, err)
 	}
 	mutex.Lock()
 	before := partitions[partition][user]
@@ -87,11 +109,9 @@ func add(r *http.Request) (any, error) {
 func replicate(ctx context.Context, partition string, write carts) error {
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
 	defer cancel()
-	var placement struct {
-		Node     string
-		WriteSet []struct{ ID string } `json:"write_set"`
-	}
-	if err := agent(ctx, "GET", "/v1/partitions/"+partition, nil, &placement); err != nil {
+	// The write set may have shrunk to this node alone since the first check.
+	placement, err := writablePlacement(ctx, partition)
+	if err != nil {
 		return err
 	}
 	for _, node := range placement.WriteSet {
@@ -103,6 +123,16 @@ func replicate(ctx context.Context, partition string, write carts) error {
 		}
 	}
 	return nil
+}
+
+// writablePlacement returns the nodes of a partition, or an error if too few of them are in sync for a write.
+func writablePlacement(ctx context.Context, partition string) (placement, error) {
+	var found placement
+	err := agent(ctx, "GET", "/v1/partitions/"+partition, nil, &found)
+	if err == nil && len(found.InSync) < found.MinInSync {
+		err = fmt.Errorf("in_sync has %d replicas, must have %d", len(found.InSync), found.MinInSync)
+	}
+	return found, err
 }
 
 // merge keeps the newer version of each cart. The caller holds the mutex.
@@ -204,7 +234,7 @@ func agent(ctx context.Context, method, path string, document, result any) error
 	return json.Unmarshal(body, result)
 }
 
-// handler responds with JSON. An error is a 500: 503 would tell the client that nothing has happened.
+// handler responds with JSON. Any error but errNoEffect is a 500, which is an unknown outcome.
 type handler func(*http.Request) (any, error)
 
 func (handle handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
@@ -214,6 +244,11 @@ func (handle handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	result, err := handle(r)
+	if errors.Is(err, errNoEffect) {
+		w.Header().Set("x-clusterkit-no-effect", "1")
+		http.Error(w, err.Error(), http.StatusServiceUnavailable)
+		return
+	}
 	if err != nil {
 		http.Error(w, err.Error(), http.StatusInternalServerError)
 		return

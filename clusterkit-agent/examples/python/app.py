@@ -5,7 +5,7 @@
     curl 127.0.0.1:28052/carts/ann
 
 The owner of a cart sends each change to the other nodes of its partition. A node that is new to the partition copies
-it from the owner.
+it from the owner. No change is acknowledged while fewer than `min_in_sync` replicas are in sync.
 """
 
 import asyncio
@@ -46,6 +46,11 @@ async def read(user: str, partition: Partition) -> list[str]:
 
 @app.post("/carts/{user}/{item}")
 async def add(user: str, item: str, partition: Partition, token: Token) -> list[str]:
+    placement = await agent.placement(partition)
+    if len(placement.in_sync) < placement.min_in_sync:
+        # Nothing is stored yet, so the client may retry.
+        message = f"in_sync has {len(placement.in_sync)} replicas, must have {placement.min_in_sync}"
+        raise HTTPException(503, message, headers={"x-clusterkit-no-effect": "1"})
     before = partitions[partition].get(user, Cart())
     cart = Cart(version=(token, before.version[1] + 1), items=[*before.items, item])
     await merge(partition, {user: cart})
@@ -63,10 +68,13 @@ async def replicate(partition: int, carts: object) -> None:
             await asyncio.gather(*(agent.to_node(node, f"merge/{partition}", carts, timeout=2) for node in others))
         except CallError:
             await asyncio.sleep(0.2)
-        else:
+            continue
+        # The write set may have shrunk to this node alone.
+        if len(placement.in_sync) >= placement.min_in_sync:
             return
-    # Not 503, which would tell the client that nothing has happened.
-    raise HTTPException(504, "the item may not be on every replica")
+        break
+    # The write is stored here, so its outcome is unknown.
+    raise HTTPException(504, "the item may not be on enough replicas")
 
 
 @app.post("/clusterkit/peer/merge/{partition}")
