@@ -6,13 +6,14 @@ import threading
 import time
 from contextlib import asynccontextmanager, closing, suppress
 
+import h11
 import pytest
 from fakes import LIMIT
 
 from clusterkit import AttemptError, Outcome, _async_http
 from clusterkit._async_http import AsyncHttpPool, within
 from clusterkit._http import HttpPool
-from clusterkit._http1 import Decoder, encode
+from clusterkit._http1 import prepare, receive
 
 OK = b"HTTP/1.1 200 OK\r\n"
 CHUNKED = OK + b"Transfer-Encoding: chunked\r\n\r\n"
@@ -73,22 +74,23 @@ def test_both_pools_read_responses_alike(service, dead_address, send):
 
 
 def test_a_response_may_arrive_byte_by_byte():
-    decoder = Decoder()
     for raw, body in RESPONSES[:3]:
-        steps = decoder.response("GET")
+        http = h11.Connection(h11.CLIENT)
+        http.send(prepare("a:1", "GET", "/", None, {})[0])
+        steps = receive(http)
         for byte in raw:
             next(steps)
-            decoder.buffer.append(byte)
+            http.receive_data(bytes([byte]))
         with pytest.raises(StopIteration) as end:
             next(steps)
-        assert (end.value.value.body, decoder.buffer, decoder.keeps_alive) == (body, b"", True)
+        assert (end.value.value.body, http.trailing_data[0], http.their_state) == (body, b"", h11.DONE)
 
 
 def test_no_argument_can_add_a_line_to_a_request():
-    assert encode("a:1", "GET", "/ä b%2F\n?c", None, {}) == b"GET /%C3%A4%20b%2F%0A?c HTTP/1.1\r\nhost: a:1\r\n\r\n"
+    assert prepare("a:1", "GET", "/ä b%2F\n?c", None, {})[0].target == b"/%C3%A4%20b%2F%0A?c"
     for method, headers in [("GET /", {}), ("GET", {"a\n": "b"}), ("GET", {"a": "b\r\nc: d"})]:
         with pytest.raises(ValueError, match="must"):
-            encode("a:1", method, "/", None, headers)
+            prepare("a:1", method, "/", None, headers)
 
 
 @pytest.mark.parametrize("send", [send_plain, send_async])

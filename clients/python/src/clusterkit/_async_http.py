@@ -8,6 +8,8 @@ from http.client import HTTPException
 from time import monotonic
 from typing import TypeVar, cast
 
+import h11
+
 from ._http import (
     CONNECT_TIMEOUT,
     IDLE_MAX,
@@ -20,7 +22,7 @@ from ._http import (
     split_address,
     tls_context,
 )
-from ._http1 import Decoder, encode
+from ._http1 import HEAD_MAX_BYTES, Request, prepare, receive
 from ._outcome import AttemptError, Outcome
 
 T = TypeVar("T")
@@ -57,11 +59,11 @@ class AsyncHttpPool:
         others. Otherwise a burst would time out in its own queue, and its retries would add to the load.
         """
         deadline, method = deadline or monotonic() + timeout, method.upper()
-        request = encode(address, method, path, body, headers)
-        response = await self._exchange(address, method, request, timeout, deadline)
+        request = prepare(address, method, path, body, headers)
+        response = await self._exchange(address, request, timeout, deadline)
         if response.status == 307 and (owner := response.headers.get(OWNER_HEADER)):
-            request = encode(owner, method, path, body, headers)
-            response = await self._exchange(owner, method, request, timeout, deadline)
+            request = prepare(owner, method, path, body, headers)
+            response = await self._exchange(owner, request, timeout, deadline)
         if not 200 <= response.status < 300:
             raise AttemptError.from_http(response.status, response.body, response.headers)
         return response
@@ -76,7 +78,7 @@ class AsyncHttpPool:
         # Transports close their sockets in the next iteration.
         await asyncio.sleep(0)
 
-    async def _exchange(self, address: str, method: str, request: bytes, timeout: float, deadline: float) -> Response:
+    async def _exchange(self, address: str, request: Request, timeout: float, deadline: float) -> Response:
         server = self._server(address)
         if not await server.acquire(timeout, deadline):
             raise AttemptError(f"no connection to {address} was free", Outcome.UNAVAILABLE, unreachable=True)
@@ -86,7 +88,7 @@ class AsyncHttpPool:
             if server.no_tls:
                 raise NoTlsError(server.no_tls, Outcome.UNAVAILABLE)
             until = min(now + timeout, deadline)
-            return await server.exchange(server.reuse() or await self._connect(address, until), method, request, until)
+            return await server.exchange(server.reuse() or await self._connect(address, until), request, until)
         except NoTlsError as error:
             server.no_tls = str(error)
             raise
@@ -188,10 +190,10 @@ class _Server:
             connection.transport.abort()
         return None
 
-    async def exchange(self, connection: "_Connection", method: str, request: bytes, until: float) -> Response:
+    async def exchange(self, connection: "_Connection", request: Request, until: float) -> Response:
         self.busy.add(connection)
         try:
-            response = await _before(until, connection.send(method, request))
+            response = await _before(until, connection.send(request))
         except BaseException:
             connection.transport.abort()
             raise
@@ -215,17 +217,17 @@ class _Connection(asyncio.Protocol):
     """Has one request at a time, and closes itself when it cannot have another."""
 
     def __init__(self) -> None:
-        self._decoder = Decoder()
+        self._http, self._is_at_eof = h11.Connection(h11.CLIENT, HEAD_MAX_BYTES), False
         self._pending: tuple[Generator[None, None, Response], asyncio.Future[Response]] | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
 
-    def send(self, method: str, request: bytes) -> asyncio.Future[Response]:
+    def send(self, request: Request) -> asyncio.Future[Response]:
         if self._is_closed():
             raise ConnectionResetError("the server has closed the connection")
-        self._pending = self._decoder.response(method), asyncio.get_running_loop().create_future()
-        self.transport.write(request)
+        self._pending = receive(self._http), asyncio.get_running_loop().create_future()
+        self.transport.write(b"".join(self._http.send(event) or b"" for event in request))
         return self._pending[1]
 
     def is_waiting(self) -> bool:
@@ -240,32 +242,32 @@ class _Connection(asyncio.Protocol):
             return not selector.select(0)
 
     def _is_closed(self) -> bool:
-        return self._decoder.is_at_eof or self.transport.is_closing()
+        return self._is_at_eof or self.transport.is_closing()
 
     def data_received(self, data: bytes) -> None:
         if self._pending and self.is_waiting():
-            decoder, (steps, response) = self._decoder, self._pending
-            decoder.buffer += data
+            http, (steps, response) = self._http, self._pending
+            http.receive_data(data)
             try:
                 return next(steps)
-            except HTTPException as error:
-                response.set_exception(error)
+            except (HTTPException, h11.RemoteProtocolError) as error:
+                response.set_exception(HTTPException(str(error)))
             except StopIteration as end:
                 response.set_result(end.value)
                 self._pending = None
                 # A server may respond before it has read the whole request.
-                is_reusable = decoder.keeps_alive and not decoder.buffer and not self._is_closed()
+                is_reusable = http.our_state is http.their_state is h11.DONE and not any(http.trailing_data)
                 if is_reusable and not self.transport.get_write_buffer_size():
-                    return
+                    return http.start_next_cycle()
         self.transport.abort()
 
     def eof_received(self) -> None:
-        self._decoder.is_at_eof = True
+        self._is_at_eof = True
         self.data_received(b"")
         self.connection_lost(None)
 
     def connection_lost(self, error: Exception | None) -> None:
-        self._decoder.is_at_eof = True
+        self._is_at_eof = True
         if self._pending:
             _fail(self._pending[1], error or HTTPException("the connection was closed before the end of the response"))
 
