@@ -100,7 +100,7 @@ pub(crate) struct Frame {
 
 /// Encoded frames.
 #[derive(Debug, Default)]
-pub(crate) struct Frames(BytesMut);
+pub(crate) struct Frames(pub(crate) BytesMut);
 
 impl Frames {
     /// Adds a frame without a payload.
@@ -264,7 +264,7 @@ impl Link {
     ) -> io::Result<Frame> {
         poll_fn(|cx| {
             loop {
-                if let Some(frame) = self.take_frame(limit, &mut has_room)? {
+                if let Some(frame) = take_frame(&mut self.input, limit, &mut has_room)? {
                     return Poll::Ready(Ok(frame));
                 }
                 if self.poll_flush(cx)?.is_pending() && self.output.0.len() > UNSENT_MAX_BYTES {
@@ -296,36 +296,37 @@ impl Link {
         }
         Pin::new(&mut self.stream).poll_flush(cx)
     }
+}
 
-    fn take_frame(
-        &mut self,
-        limit: usize,
-        has_room: impl FnOnce(usize) -> bool,
-    ) -> io::Result<Option<Frame>> {
-        let Some((mut header, rest)) = self.input.split_at_checked(HEADER_BYTES) else {
-            return Ok(None);
-        };
-        let (code, id, length) = (header.get_u8(), header.get_u32(), header.get_u32() as usize);
-        let kind = Kind::ALL.into_iter().find(|kind| *kind as u8 == code);
-        let kind = kind.ok_or_else(invalid)?;
-        if length > limit {
-            let message = format!("a frame has {length} bytes, must be at most {limit}");
-            return Err(io::Error::new(io::ErrorKind::InvalidData, message));
-        }
-        if !has_room(length.min(rest.len())) {
-            return Err(io::ErrorKind::OutOfMemory.into());
-        }
-        let Some((payload, later)) = rest.split_at_checked(length) else {
-            return Ok(None);
-        };
-        // A copy, so that a value that the application keeps does not hold the whole buffer.
-        let payload = Bytes::copy_from_slice(payload);
-        match length > KEPT_BYTES {
-            true => self.input = later.into(),
-            false => self.input.advance(HEADER_BYTES + length),
-        }
-        Ok(Some(Frame { kind, id, payload }))
+/// Takes the first frame from `input`, if all of it has arrived. [`Link::next`] describes the arguments.
+pub(crate) fn take_frame(
+    input: &mut BytesMut,
+    limit: usize,
+    has_room: impl FnOnce(usize) -> bool,
+) -> io::Result<Option<Frame>> {
+    let Some((mut header, rest)) = input.split_at_checked(HEADER_BYTES) else {
+        return Ok(None);
+    };
+    let (code, id, length) = (header.get_u8(), header.get_u32(), header.get_u32() as usize);
+    let kind = Kind::ALL.into_iter().find(|kind| *kind as u8 == code);
+    let kind = kind.ok_or_else(invalid)?;
+    if length > limit {
+        let message = format!("a frame has {length} bytes, must be at most {limit}");
+        return Err(io::Error::new(io::ErrorKind::InvalidData, message));
     }
+    if !has_room(length.min(rest.len())) {
+        return Err(io::ErrorKind::OutOfMemory.into());
+    }
+    let Some((payload, later)) = rest.split_at_checked(length) else {
+        return Ok(None);
+    };
+    // A copy, so that a value that the application keeps does not hold the whole buffer.
+    let payload = Bytes::copy_from_slice(payload);
+    match length > KEPT_BYTES {
+        true => *input = later.into(),
+        false => input.advance(HEADER_BYTES + length),
+    }
+    Ok(Some(Frame { kind, id, payload }))
 }
 
 #[cfg(test)]
