@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use axum::extract::{Path, Query, State};
 use axum::http::{HeaderMap, StatusCode};
+use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
 use axum::{Json, Router};
 use clusterkit::client::http::{HttpClient, HttpRequest};
@@ -21,7 +22,7 @@ use clusterkit::{
     ChangeStage, ClusterKit, Epoch, HookResult, Hooks, Node, Options, PartitionChange, PartitionId,
     Role, Volatile,
 };
-use clusterkit_http::headers::EPOCH;
+use clusterkit_http::headers::{EPOCH, NO_EFFECT};
 use clusterkit_http::query::escape;
 use serde::Deserialize;
 use tokio::sync::RwLock;
@@ -121,7 +122,7 @@ async fn write(
     Query(params): Query<Params>,
     headers: HeaderMap,
     Json(version): Json<Version<String>>,
-) -> StatusCode {
+) -> Response {
     let client_epoch = headers
         .get(EPOCH)
         .and_then(|value| value.to_str().ok()?.parse().ok())
@@ -131,6 +132,16 @@ async fn write(
     let topology = service.node.wait_for_epoch(client_epoch).await;
     let me = service.node.node_id();
     let is_replica = topology.write_set(partition).any(|node| node.id == *me);
+    let min_in_sync = service.node.log_view().state.config().min_in_sync as usize;
+    let needed = min_in_sync.min(topology.members(partition).count());
+    let in_sync = topology.in_sync(partition).count();
+    // A forwarded write is acknowledged already.
+    if in_sync < needed && !params.passed {
+        let message = format!(
+            "partition {partition} has {in_sync} in-sync replicas, must have {needed} (min_in_sync)\n"
+        );
+        return (StatusCode::SERVICE_UNAVAILABLE, [(NO_EFFECT, "1")], message).into_response();
+    }
     let is_written = service.replicas.with(partition, |data| {
         let is_current = params.passed || client_epoch >= data.min_epoch;
         if is_replica && is_current {
@@ -139,7 +150,7 @@ async fn write(
         is_replica && is_current
     });
     if !is_written {
-        return StatusCode::MISDIRECTED_REQUEST;
+        return StatusCode::MISDIRECTED_REQUEST.into_response();
     }
     if params.pass_on {
         let forwarders = Arc::clone(&service.replicas.forwarders);
@@ -148,7 +159,7 @@ async fn write(
         while forwarders.try_join_next().is_some() {}
         forwarders.spawn(forward(service, partition, params.key, version));
     }
-    StatusCode::OK
+    StatusCode::OK.into_response()
 }
 
 /// Returns one record, or the whole partition for a new replica.

@@ -21,10 +21,11 @@ use axum::http::StatusCode;
 use axum::routing::get;
 use clusterkit::{ClusterKit, Options, OwnedKey, OwnerLayer};
 
-use replication::{PROTOCOL, Service};
+use replication::{PROTOCOL, Service, check_min_in_sync};
 use storage::Storage;
 
 const VALUE_MAX_BYTES: usize = 64 << 10;
+const NO_EFFECT: &str = "x-clusterkit-no-effect";
 
 type Failure = (StatusCode, String);
 
@@ -33,11 +34,20 @@ async fn write(
     owned: OwnedKey,
     Path(key): Path<String>,
     value: String,
-) -> Result<(), Failure> {
+) -> axum::response::Result<()> {
+    let node = service.node.wait().await;
+    // Nothing is stored yet, and the header tells clients that they may retry.
+    check_min_in_sync(node, &node.topology(), owned.partition()).map_err(|error| {
+        (
+            StatusCode::SERVICE_UNAVAILABLE,
+            [(NO_EFFECT, "1")],
+            format!("{error}\n"),
+        )
+    })?;
     let written = service.write(owned.partition(), owned.epoch(), key, value);
     // Some replicas may have the write, so its outcome is unknown.
     let unknown = |error| (StatusCode::GATEWAY_TIMEOUT, format!("{error:#}\n"));
-    written.await.map_err(unknown)
+    Ok(written.await.map_err(unknown)?)
 }
 
 async fn read(

@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use async_trait::async_trait;
 use bytes::Bytes;
-use clusterkit::{Answerer, ClusterKit, Epoch, PartitionChange, PartitionId, RaftId};
+use clusterkit::{Answerer, ClusterKit, Epoch, PartitionChange, PartitionId, RaftId, Topology};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::sync::SetOnce;
@@ -77,7 +77,7 @@ impl Service {
         };
         self.storage.merge(partition, vec![record.clone()]).await?;
         let replicated = timeout(WRITE_TIMEOUT, replicate(node, partition, record)).await;
-        replicated.context("a replica has not acknowledged the write")
+        replicated.context("a replica has not acknowledged the write")?
     }
 
     /// Copies the partition of `change` from its primary. Writes that arrive meanwhile are merged with the pages.
@@ -127,13 +127,39 @@ impl Service {
     }
 }
 
+/// Fails if fewer replicas of `partition` are in sync than a write needs.
+pub(crate) fn check_min_in_sync(
+    node: &ClusterKit,
+    topology: &Topology,
+    partition: PartitionId,
+) -> anyhow::Result<()> {
+    let min_in_sync = node.log_view().state.config().min_in_sync as usize;
+    let needed = min_in_sync.min(topology.members(partition).count());
+    let in_sync = topology
+        .in_sync(partition)
+        .filter(|replica| replica.status.is_live())
+        .count();
+    anyhow::ensure!(
+        in_sync >= needed,
+        "partition {partition} has {in_sync} in-sync replicas, must have {needed} (min_in_sync)"
+    );
+    Ok(())
+}
+
 /// Sends `record` until every other node of the current write set has it.
-async fn replicate(node: &ClusterKit, partition: PartitionId, record: Record) {
+async fn replicate(
+    node: &ClusterKit,
+    partition: PartitionId,
+    record: Record,
+) -> anyhow::Result<()> {
     let request = Request::Store(partition, record);
     let mut acknowledged = BTreeSet::new();
     loop {
+        // The write set shrinks when a replica fails during the write. So both must come from the same topology.
+        let topology = node.topology();
+        check_min_in_sync(node, &topology, partition)?;
         // Not `replicas`, which lacks the nodes that are still copying.
-        let mut lacking = node.write_set(partition);
+        let mut lacking: Vec<_> = topology.write_set(partition).collect();
         lacking.retain(|it| it.id != *node.node_id() && !acknowledged.contains(&it.raft_id));
         let responses = join_all(lacking.iter().map(|it| send(node, it.raft_id, &request))).await;
         for (replica, response) in lacking.iter().zip(responses) {
@@ -143,7 +169,7 @@ async fn replicate(node: &ClusterKit, partition: PartitionId, record: Record) {
             }
         }
         if lacking.iter().all(|it| acknowledged.contains(&it.raft_id)) {
-            return;
+            return Ok(());
         }
         sleep(RETRY_BACKOFF).await;
     }

@@ -168,6 +168,45 @@ async fn no_acknowledged_key_is_lost_while_a_node_is_added_and_another_restarts(
     cluster.shutdown().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_write_is_acknowledged_below_min_in_sync() {
+    let start = async |_, options: Options| {
+        let (service, options) = crate::open(options.partitions(1).min_in_sync(3))?;
+        anyhow::Ok(Instance(crate::start(&service, options).await?, service))
+    };
+    let mut cluster = TestCluster::start_application(3, start).await.unwrap();
+    settled(&cluster).await;
+    let primary = cluster.primary(b"key").await;
+    let (node, service) = (
+        cluster.node(primary).clone(),
+        cluster.application(primary).1.clone(),
+    );
+    let (writer, partition) = (Writer::default(), PartitionId(0));
+
+    cluster.kill(primary % 3 + 1).await;
+    // This write waits for the dead replica, until that leaves the write set.
+    let in_flight = service.write(
+        partition,
+        node.topology().epoch(),
+        "early".into(),
+        String::new(),
+    );
+    in_flight.await.unwrap_err();
+    cluster.settled().await;
+    let request = HttpRequest::new(Method::Put, "/keys/late").within(LIMIT);
+    let response = writer.http.send(node.address(), request).await.unwrap();
+    assert_eq!(response.status(), 503);
+    assert_eq!(
+        service.storage.get(partition, "late".into()).await.unwrap(),
+        None
+    );
+
+    cluster.restart(primary % 3 + 1).await.unwrap();
+    let client = node.client().connect().await.unwrap();
+    writer.write(&client, writer.new_key()).await;
+    cluster.shutdown().await;
+}
+
 #[tokio::test]
 async fn the_newest_version_survives_a_torn_append_and_pages_have_every_record() {
     const ID: PartitionId = PartitionId(3);
