@@ -1,4 +1,4 @@
-//! Opens the WAL for the target `wal` in `fuzz/`. Not part of the public interface.
+//! Opens the WAL and the text of cursors for the targets in `fuzz/`. Not part of the public interface.
 
 use std::sync::Arc;
 
@@ -6,6 +6,8 @@ use clusterkit::Execution;
 use clusterkit::disk::Directory;
 use clusterkit::storage::StorageError;
 
+use crate::error::Error;
+use crate::feed::cursor::{Bookmark, checksum};
 use crate::persist::wal::{self, Wal};
 use crate::persist::writer::Disk;
 
@@ -35,4 +37,21 @@ pub fn records(directory: &Arc<dyn Directory>) -> Result<Vec<Vec<u8>>, StorageEr
 /// Opens the WAL as a node does at startup.
 pub fn replay(directory: &Arc<dyn Directory>) -> Result<(), StorageError> {
     Disk::open(directory, Execution::Inline, &|_| Ok(())).map(drop)
+}
+
+/// Returns `content` with a valid checksum, as the text of a cursor or of a bookmark's key.
+///
+/// Unstable: only for the crates of ClusterKit.
+#[doc(hidden)]
+#[must_use]
+pub fn seal(content: &[u8]) -> String {
+    data_encoding::BASE64URL_NOPAD.encode(&[content, &checksum(content)].concat())
+}
+
+/// Parses a bookmark, and returns its text again.
+///
+/// Unstable: only for the crates of ClusterKit.
+#[doc(hidden)]
+pub fn rewrite_bookmark(text: &str) -> Result<String, Error> {
+    Ok(text.parse::<Bookmark>()?.to_string())
 }

@@ -35,6 +35,9 @@ impl Engine {
                 None => expect_empty(&machine, partitions).map(|()| BTreeMap::new())?,
             };
             disk.load_suspects(&machine)?;
+            if let Err(error) = disk.load_bases(&machine.bases) {
+                tracing::warn!(%error, "could not read the file of bookmarks");
+            }
             Ok((machine, disk, replicas, unclean))
         });
         let (machine, disk, mut replicas, unclean) =
@@ -141,6 +144,8 @@ impl Engine {
         tasks.spawn(Arc::clone(&self.partitions).watch_time());
         tasks.spawn(Arc::clone(&self.monitor).report_sizes());
         tasks.spawn(Arc::clone(&self.backups).align_replicas());
+        tasks.spawn(Arc::clone(&self.feeds).refill_histories());
+        tasks.spawn(Arc::clone(&self.feeds).hand_over_bases());
     }
 
     /// Writes the WAL, and tells the replicas what is durable. Stops the node when the disk fails.

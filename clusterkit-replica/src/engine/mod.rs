@@ -66,7 +66,7 @@ impl Engine {
         });
         Self {
             backups: Backups::new(&machine, &host, &partitions, &replication),
-            feeds: Feeds::new(&machine, &host, &peers, &partitions),
+            feeds: Feeds::new(&machine, disk.as_ref(), &host, &peers, &partitions),
             machine,
             disk,
             host,

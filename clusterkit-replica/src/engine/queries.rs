@@ -26,6 +26,9 @@ impl Engine {
             Query::Version(name, seen) => {
                 QueryReply::Version(Feeds::await_change(machine.history(&name)?, seen).await)
             }
+            Query::Older(name, starts) => QueryReply::Older(machine.history(&name)?.older(starts)),
+            Query::KeepBases(segments) => QueryReply::Kept(self.feeds.keep_bases(segments).await),
+            Query::Base(key) => QueryReply::Base(machine.bases.chain(key)?),
             Query::Outcomes(partition, entry) => {
                 let can_read = entry.is_some_and(|entry| machine.can_read(&entry));
                 QueryReply::Outcomes(machine.halts.outcomes(partition), can_read)

@@ -1,13 +1,15 @@
-//! [`Cursor`]: where a subscriber stands in each partition, and its text.
+//! [`Cursor`]: where a subscriber stands in each partition, and its text. [`Bookmark`] is the text that `bookmarks` makes.
 
 use std::fmt;
 use std::str::FromStr;
 
+use bytes::Buf as _;
 use clusterkit::{Epoch, PartitionId};
 use data_encoding::BASE64URL_NOPAD;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::error::Error;
+use crate::machine::bases::BaseKey;
 use crate::position::Position;
 
 const VERSION: u8 = 1;
@@ -41,6 +43,27 @@ impl Cursor {
     #[must_use]
     pub fn get(&self, partition: PartitionId) -> Option<Position> {
         Some(self.positions[self.index(partition).ok()?].1)
+    }
+
+    /// Returns the positions that differ from those of `base`. `None`: more than `max` do, or the partitions differ.
+    pub(super) fn changed_since(&self, base: &Self, max: usize) -> Option<Self> {
+        let mut changed = Self::default();
+        for (own, other) in self.positions.iter().zip(&base.positions) {
+            if own != other {
+                if own.0 != other.0 || changed.positions.len() == max {
+                    return None;
+                }
+                changed.positions.push(*own);
+            }
+        }
+        (self.positions.len() == base.positions.len()).then_some(changed)
+    }
+
+    /// Takes over the positions of `changed`.
+    pub(super) fn update(&mut self, changed: &Self) {
+        for &(partition, position) in &changed.positions {
+            self.set(partition, position);
+        }
     }
 
     fn index(&self, partition: PartitionId) -> Result<usize, usize> {
@@ -110,7 +133,68 @@ impl FromStr for Cursor {
     }
 }
 
-fn checksum(content: &[u8]) -> [u8; 4] {
+/// A cursor that the cluster keeps.
+pub(super) struct Base {
+    pub(super) key: BaseKey,
+    pub(super) cursor: Cursor,
+}
+
+/// A cursor, relative to a base that the cluster keeps. Its text is the key of the base, a dot, and the text of `changed`.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Bookmark {
+    /// `None`: `changed` is the whole cursor, and the whole text.
+    pub(super) base: Option<BaseKey>,
+    pub(super) changed: Cursor,
+}
+
+impl fmt::Display for Bookmark {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(key) = self.base {
+            let mut bytes = key.stamp.to_be_bytes().to_vec();
+            bytes.extend(key.home.value().to_be_bytes());
+            bytes.extend(key.hash.to_be_bytes());
+            bytes.extend(checksum(&bytes));
+            write!(f, "{}.", BASE64URL_NOPAD.encode(&bytes))?;
+        }
+        self.changed.fmt(f)
+    }
+}
+
+impl FromStr for Bookmark {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self, Error> {
+        let Some((key, changed)) = text.trim().split_once('.') else {
+            let changed = text.parse()?;
+            return Ok(Self {
+                base: None,
+                changed,
+            });
+        };
+        match (decode_key(key), changed.parse()) {
+            (base @ Some(_), Ok(changed)) => Ok(Self { base, changed }),
+            _ => Err(Error::invalid(
+                "bookmark",
+                text,
+                "the whole text of a bookmark of this change feed",
+            )),
+        }
+    }
+}
+
+fn decode_key(text: &str) -> Option<BaseKey> {
+    let bytes = BASE64URL_NOPAD.decode(text.as_bytes()).ok()?;
+    let (content, sum) = bytes.split_last_chunk()?;
+    let mut rest = content;
+    let key = BaseKey {
+        stamp: rest.try_get_u64().ok()?,
+        home: PartitionId(rest.try_get_u32().ok()?),
+        hash: rest.try_get_u64().ok()?,
+    };
+    (rest.is_empty() && checksum(content) == *sum).then_some(key)
+}
+
+pub(crate) fn checksum(content: &[u8]) -> [u8; 4] {
     let [.., a, b, c, d] = xxh3_64(content).to_be_bytes();
     [a, b, c, d]
 }
@@ -140,6 +224,30 @@ fn take_number(bytes: &mut &[u8]) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_stored_bookmark_is_read_and_a_damaged_one_is_refused() {
+        let mut changed = Cursor::default();
+        changed.set(PartitionId(9), Position::START);
+        let base = Some(BaseKey {
+            stamp: 1,
+            home: PartitionId(2),
+            hash: 3,
+        });
+        let bookmark = Bookmark { base, changed };
+        let stored = "AAAAAAAAAAEAAAACAAAAAAAAAAMoGoVr.AQAJAQAAkYTRWQ";
+        assert_eq!(bookmark.to_string(), stored);
+        assert_eq!(stored.parse::<Bookmark>().unwrap(), bookmark);
+        for at in 0..stored.len() {
+            let changed = format!("{}7{}", &stored[..at], &stored[at + 1..]);
+            for damaged in [&stored[..at], &changed] {
+                assert!(
+                    damaged == stored || damaged.parse::<Bookmark>().is_err(),
+                    "{damaged}"
+                );
+            }
+        }
+    }
 
     #[test]
     fn a_stored_cursor_is_read_and_a_damaged_one_is_refused() {

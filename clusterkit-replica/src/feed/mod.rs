@@ -8,32 +8,42 @@
 //! [`Replica::feed`]: crate::Replica::feed
 //! [`Error::CursorExpired`]: crate::Error::CursorExpired
 
-mod cursor;
+mod bookmarks;
+pub(crate) mod cursor;
+mod refill;
 mod sources;
 mod subscriber;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use clusterkit::RaftId;
+use clusterkit_raft::disk::wal::Tail;
 use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 
+use self::cursor::Base;
 pub use self::cursor::Cursor;
 pub use self::subscriber::{ChangeEvent, Feed};
 use crate::host::Host;
 use crate::machine::Machine;
 use crate::net::Peers;
 use crate::partitions::Partitions;
+use crate::persist::writer::Disk;
 
 /// How many requests for changes may be in flight. Each takes a connection.
 const FETCHES_MAX: usize = 8;
 
+/// The pause before a node that has not responded is asked again.
+const RETRY_BACKOFF: Duration = Duration::from_millis(250);
+
 /// Owns what the subscribers of a node share, so that their number does not multiply its connections.
 ///
-/// This folder only reads: the histories of the machine, the positions of the replicas, and those of peers by queries.
+/// This folder changes no log and no store. It uses the histories and the bases of the machine, and those of peers by queries.
 pub(crate) struct Feeds {
     machine: Arc<Machine>,
+    disk: Option<Arc<Disk>>,
     host: Arc<Host>,
     peers: Arc<Peers>,
     partitions: Arc<Partitions>,
@@ -41,23 +51,31 @@ pub(crate) struct Feeds {
     subscribers: Arc<()>,
     fetches: Semaphore,
     watches: Mutex<BTreeMap<(RaftId, usize), Arc<Watch>>>,
+    /// The last bases of bookmarks that this node has replicated, the newest first.
+    recent_bases: AsyncMutex<VecDeque<Arc<Base>>>,
+    /// The end of the file of bases, once this process has written it.
+    bases_file: Arc<AsyncMutex<Option<Tail>>>,
 }
 
 impl Feeds {
     pub(crate) fn new(
         machine: &Arc<Machine>,
+        disk: Option<&Arc<Disk>>,
         host: &Arc<Host>,
         peers: &Arc<Peers>,
         partitions: &Arc<Partitions>,
     ) -> Arc<Self> {
         Arc::new(Self {
             machine: Arc::clone(machine),
+            disk: disk.cloned(),
             host: Arc::clone(host),
             peers: Arc::clone(peers),
             partitions: Arc::clone(partitions),
             subscribers: Arc::default(),
             fetches: Semaphore::new(FETCHES_MAX),
             watches: Mutex::default(),
+            recent_bases: AsyncMutex::default(),
+            bases_file: Arc::default(),
         })
     }
 

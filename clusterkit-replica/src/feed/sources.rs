@@ -16,7 +16,7 @@ use crate::machine::history::{Found, History, Record, Wanted};
 use crate::net::queries::{Query, QueryReply};
 use crate::position::Position;
 
-const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a node waits for a change before it responds that there is none.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(10);

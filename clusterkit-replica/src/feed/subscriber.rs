@@ -12,6 +12,7 @@ use clusterkit_raft::codec::{self, CodecError};
 use serde::de::DeserializeOwned;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::cursor::Base;
 use super::sources::{Round, Seen};
 use super::{Cursor, Feeds};
 use crate::error::Error;
@@ -110,6 +111,27 @@ where
     pub const fn cursor(&self) -> &Cursor {
         &self.subscriber.cursor
     }
+
+    /// Returns a text for [`Self::cursor`] that fits into a header or a URL, however many partitions there are.
+    /// [`Replica::resolve_bookmark`](crate::Replica::resolve_bookmark) reads it on any node.
+    ///
+    /// The text has at most `max_len` characters, or 64 if that is more. It is the cursor's own text if that fits, and in
+    /// any case below feature level 9. Otherwise it refers to a cursor that the cluster keeps in bounded memory.
+    ///
+    /// # Errors
+    /// [`Error::TooOld`] when that cursor could not be replicated within 5 s, or before this node stopped.
+    ///
+    /// # Cancel safety
+    /// Dropping the future does not move the cursor.
+    pub async fn bookmark(&mut self, max_len: usize) -> Result<String, Error> {
+        let Subscriber {
+            feeds,
+            cursor,
+            base,
+            ..
+        } = &mut self.subscriber;
+        feeds.bookmark(cursor, base, max_len).await
+    }
 }
 
 fn decode<Op, Answer>(
@@ -144,6 +166,8 @@ struct Subscriber {
     all: Arc<()>,
     state: usize,
     cursor: Cursor,
+    /// What the last bookmark refers to.
+    base: Option<Arc<Base>>,
     keeps: Option<Filter>,
     /// The changes that the last round has found, and the positions after all of them.
     ready: VecDeque<(PartitionId, Arc<Record>)>,
@@ -290,6 +314,7 @@ impl Feeds {
             all: Arc::clone(&self.subscribers),
             state,
             cursor,
+            base: None,
             keeps: None,
             ready: VecDeque::new(),
             reached: Vec::new(),

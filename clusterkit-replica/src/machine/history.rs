@@ -28,6 +28,12 @@ const EPOCHS_MAX: usize = 256;
 /// A partition, and the position after which its changes are wanted. `None`: only its newest position is.
 pub(crate) type Wanted = (PartitionId, Option<Position>);
 
+/// The order of eviction: a time, and the version of the history as the tie-breaker.
+///
+/// A new record gets the highest time so far, so that records from the future do not displace all later ones. A restored
+/// record keeps its own: snapshots arrive by partition, and the newest records of the first one must not leave first.
+type Arrival = (UnixMillis, u64);
+
 /// An applied operation.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Record {
@@ -65,9 +71,9 @@ pub(crate) struct Slice {
     /// The last position of each earlier epoch. It tells the positions of this log from those of a lost one.
     pub(crate) ends: Vec<Position>,
     pub(crate) records: VecDeque<Arc<Record>>,
-    /// The number of each record in the order of their arrival on this node.
+    /// The arrival of each record on this node.
     #[serde(skip)]
-    pub(crate) arrivals: VecDeque<u64>,
+    pub(crate) arrivals: VecDeque<Arrival>,
 }
 
 /// What a replica has after a position.
@@ -95,17 +101,47 @@ impl Slice {
         self.head = position;
     }
 
+    /// Returns whether `position`, which is not before the base, is in this log.
+    fn contains(&self, position: Position) -> bool {
+        let mut ends = self.ends.iter().chain([&self.head]);
+        ends.any(|end| end.epoch == position.epoch && position.seq <= end.seq)
+    }
+
+    /// Returns the last operations up to `head`, while there is `room` for them.
+    fn up_to(&self, head: Position, room: &mut usize) -> Option<Self> {
+        if *room == 0 || head <= self.base || !self.contains(head) {
+            return None;
+        }
+        let end = self.records.partition_point(|record| record.at <= head);
+        let (mut older, mut records) = (self.records.range(..end), VecDeque::new());
+        while *room > 0
+            && let Some(record) = older.next_back()
+        {
+            *room = room.saturating_sub(record.size());
+            records.push_front(Arc::clone(record));
+        }
+        let base = older.next_back().map_or(self.base, |record| record.at);
+        let mut ends = self.ends.clone();
+        ends.retain(|end| (base.epoch..head.epoch).contains(&end.epoch));
+        Some(Self {
+            base,
+            head,
+            ends,
+            records,
+            arrivals: VecDeque::new(),
+        })
+    }
+
     /// Returns the operations after `after`, while there is `room` for them. `None`: the position is the newest one.
     fn read(&self, after: Position, room: &mut usize) -> Option<Found> {
         planted!(FeedSkipsEvicted => let after = after.max(self.base));
-        let mut ends = self.ends.iter().chain([&self.head]);
         if after == self.head {
             return None;
         } else if after > self.head {
             return Some(Found::Behind);
         } else if after < self.base {
             return Some(Found::Evicted);
-        } else if !ends.any(|end| end.epoch == after.epoch && after.seq <= end.seq) {
+        } else if !self.contains(after) {
             return Some(Found::Foreign);
         }
         // Most subscribers are close to the end, and each step of a search is a cache miss.
@@ -137,8 +173,10 @@ pub(crate) struct History {
 #[derive(Default)]
 struct Inner {
     slices: BTreeMap<PartitionId, Slice>,
-    /// The arrival of the first record of each slice. By timestamps, records from the future would displace all others.
-    oldest: BTreeSet<(u64, PartitionId)>,
+    /// The arrival of the first record of each slice.
+    oldest: BTreeSet<(Arrival, PartitionId)>,
+    /// The highest time of any record so far.
+    latest: UnixMillis,
     bytes: usize,
     /// Rises with every change that a subscriber must see.
     version: u64,
@@ -157,6 +195,10 @@ impl History {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    pub(crate) const fn max_bytes(&self) -> usize {
+        self.max_bytes
+    }
+
     pub(crate) fn bytes(&self) -> usize {
         self.inner().bytes
     }
@@ -169,7 +211,12 @@ impl History {
             |slice: &Slice, partition| slice.arrivals.front().map(|arrival| (*arrival, partition));
         let slice = inner.slices.entry(partition).or_default();
         let (before, (added, removed)) = (first(slice, partition), change(slice));
-        slice.arrivals.resize(slice.records.len(), inner.version);
+        if let Some(newest) = slice.records.back() {
+            inner.latest = inner.latest.max(newest.time);
+        }
+        slice
+            .arrivals
+            .resize(slice.records.len(), (inner.latest, inner.version));
         if before != first(slice, partition) {
             before.map(|it| inner.oldest.remove(&it));
             inner.oldest.extend(first(slice, partition));
@@ -257,7 +304,31 @@ impl History {
         }
     }
 
-    /// Extends the history of `partition` into the past, by the next one of [`Self::slices`].
+    /// Returns the position after which the history of each partition begins.
+    pub(crate) fn starts(&self) -> BTreeMap<PartitionId, Position> {
+        let slices = &self.inner().slices;
+        slices
+            .iter()
+            .map(|(partition, slice)| (*partition, slice.base))
+            .collect()
+    }
+
+    /// Returns a page of what precedes the [`Self::starts`] of another node.
+    pub(crate) fn older(
+        &self,
+        starts: BTreeMap<PartitionId, Position>,
+    ) -> Vec<(PartitionId, Slice)> {
+        let (inner, mut room) = (self.inner(), PAGE_BYTES);
+        let older = starts.into_iter().filter_map(|(partition, start)| {
+            Some((
+                partition,
+                inner.slices.get(&partition)?.up_to(start, &mut room)?,
+            ))
+        });
+        older.collect()
+    }
+
+    /// Extends the history of `partition` into the past, by the next one of [`Self::slices`] or [`Self::older`].
     pub(crate) fn restore(&self, partition: PartitionId, older: Slice) {
         self.change(partition, |slice| {
             // An eviction since the last one has left a gap.
@@ -267,7 +338,10 @@ impl History {
             let size = older.records.iter().map(|it| it.size()).sum();
             slice.base = older.base;
             slice.ends.extend(older.ends);
+            slice.ends.sort_unstable();
+            slice.ends.dedup();
             for record in older.records.into_iter().rev() {
+                slice.arrivals.push_front((record.time, 0));
                 slice.records.push_front(record);
             }
             (size, 0)
@@ -357,6 +431,39 @@ mod tests {
         assert_eq!(read(&history, P, Position::START), "Evicted");
         history.advance(P, at(2, 2));
         assert_eq!(read(&history, P, at(1, 1)), "", "nothing was missed");
+    }
+
+    #[test]
+    fn a_restored_history_evicts_its_oldest_operations_first() {
+        let (history, copy) = (History::new(4_000), History::new(4_000));
+        for (partition, seq) in [(P, 1), (Q, 2), (Q, 3), (P, 4)] {
+            push(&history, partition, at(1, seq), 1_000);
+        }
+        for partition in [P, Q] {
+            let slice = history.slices(partition, usize::MAX, true).remove(0);
+            copy.reset(partition, slice.head);
+            copy.restore(partition, slice);
+        }
+        push(&copy, Q, at(1, 5), 2_000);
+        assert_eq!(read(&copy, P, at(1, 1)), "1.4 ");
+        assert_eq!(read(&copy, Q, at(1, 2)), "1.3 1.5 ");
+    }
+
+    #[test]
+    fn a_history_is_refilled_in_pages_and_only_from_the_same_log() {
+        let (history, copy) = (History::new(usize::MAX), History::new(usize::MAX));
+        for position in [at(1, 1), at(1, 2), at(3, 3), at(4, 4), at(4, 5)] {
+            push(&history, P, position, PAGE_BYTES / 2);
+        }
+        copy.reset(P, at(1, 3));
+        assert!(history.older(copy.starts()).is_empty());
+        copy.reset(P, at(4, 4));
+        while let Some((partition, slice)) = history.older(copy.starts()).pop() {
+            copy.restore(partition, slice);
+        }
+        assert_eq!(read(&copy, P, Position::START), "1.1 1.2 3.3 4.4 ");
+        assert_eq!(read(&copy, P, at(3, 3)), "4.4 ");
+        assert_eq!(read(&copy, P, at(1, 3)), "Foreign");
     }
 
     #[test]

@@ -8,6 +8,7 @@
 //! does not order the calls of a store: `partitions` does.
 
 pub(crate) mod adapter;
+pub(crate) mod bases;
 pub(crate) mod chunks;
 pub(crate) mod drift;
 mod due;
@@ -30,6 +31,7 @@ use tokio::sync::{Notify, Semaphore};
 use xxhash_rust::xxh3::xxh3_64;
 
 use self::adapter::{AnyStore, Unreadable};
+use self::bases::Bases;
 use self::drift::Drift;
 use self::due::Action;
 pub(crate) use self::due::{AnyAnswer, Due};
@@ -61,8 +63,9 @@ pub(crate) struct Machine {
     pub(crate) drift: Drift,
     /// The entries that an operator has given up.
     pub(crate) skipped: Vec<(PartitionId, Epoch, u64)>,
-    /// Whether the next start could have an operation to replay.
+    /// Whether the next start could have an operation to replay, or lack a part of a history.
     pub(crate) has_applied: AtomicBool,
+    pub(crate) bases: Bases,
     pub(crate) calls: Arc<Calls>,
     is_blocking: bool,
     execution: Execution,
@@ -129,6 +132,8 @@ pub(crate) struct MissingState(String);
 
 impl Machine {
     pub(crate) fn new(states: Vec<NamedState>, limits: IdLimits, calls: Arc<Calls>) -> Self {
+        let histories = states.iter().filter_map(|state| state.history.as_ref());
+        let history_bytes = histories.map(History::max_bytes).max().unwrap_or(0);
         Self {
             is_blocking: states.iter().any(|state| state.store.is_blocking()),
             states,
@@ -137,6 +142,7 @@ impl Machine {
             drift: Drift::default(),
             skipped: Vec::new(),
             has_applied: AtomicBool::new(false),
+            bases: Bases::new(history_bytes),
             calls,
             execution: Execution::Inline,
             store_failure: OnceLock::new(),

@@ -3,6 +3,7 @@
 //! The pages of the default state are unchanged, as in every earlier build. Any other page has a tag before it.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::{Buf as _, Bytes};
 use clusterkit::{PartitionId, describe};
@@ -29,9 +30,6 @@ const DRIFT: u8 = 6;
 /// How much of a state's change feed the snapshots in the WAL have, for all partitions together, in bytes.
 const LOGGED_CHANGES_BYTES: usize = 1 << 20;
 
-/// The same at a shutdown, which should not cost subscribers the changes that the log had.
-const LAST_CHANGES_BYTES: usize = 32 << 20;
-
 /// What a snapshot is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
@@ -43,7 +41,7 @@ pub(crate) enum Purpose {
     Transfer,
     /// It has the newest changes of the feed.
     Compaction,
-    /// It has more of them.
+    /// It has all of them, so that a restart expires no cursor.
     Shutdown,
 }
 
@@ -186,16 +184,19 @@ impl Machine {
             let Some(history) = &state.history else {
                 continue;
             };
-            let total = if purpose == Purpose::Shutdown {
-                LAST_CHANGES_BYTES
-            } else {
-                LOGGED_CHANGES_BYTES
-            };
-            let newest_bytes = total / count as usize;
-            let (name, has_all) = (state.name.clone(), purpose == Purpose::Transfer);
+            let newest_bytes = LOGGED_CHANGES_BYTES / count as usize;
+            let (name, has_all) = (state.name.clone(), purpose != Purpose::Compaction);
+            if !has_all && history.bytes() > 0 {
+                self.has_applied.store(true, Ordering::Relaxed);
+            }
             let slices = history.slices(partition, newest_bytes, has_all);
             let pages = slices.into_iter().enumerate().map(move |(number, slice)| {
-                let kind = [NEWEST_CHANGES, OLDER_CHANGES][number.min(1)];
+                let is_logged = number == 0 || purpose == Purpose::Shutdown;
+                let kind = if is_logged {
+                    NEWEST_CHANGES
+                } else {
+                    OLDER_CHANGES
+                };
                 Ok(tag(kind, &name, &codec::encode("changes", &slice)?))
             });
             parts.push(Box::new(pages));
@@ -306,9 +307,11 @@ impl Machine {
             }
             (IDS, _, body) => self.ids.restore(partition, &body),
             // This node may keep no feed of the state.
-            (_, name, body) => {
+            (kind, name, body) => {
                 if let Some(history) = self.history(name) {
                     history.restore(partition, codec::decode_own("changes", &body)?);
+                    self.has_applied
+                        .fetch_or(kind == OLDER_CHANGES, Ordering::Relaxed);
                 }
                 Ok(())
             }

@@ -1,7 +1,8 @@
-//! Questions to another node that change nothing: about its states, its change feeds and the answers that it
+//! Questions to another node that change no replica: about its states, its change feeds and the answers that it
 //! remembers. Their encoding is pinned by golden files: see `protocol::formats`.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,10 +10,12 @@ use clusterkit::{PartitionId, RaftId};
 use clusterkit_raft::codec;
 use serde::{Deserialize, Serialize};
 
+use crate::machine::bases::{BaseKey, Segment};
 use crate::machine::halts::Outcomes;
-use crate::machine::history::{Found, Wanted};
+use crate::machine::history::{Found, Slice, Wanted};
 use crate::machine::ids::{IdHash, Remembered};
 use crate::net::Peers;
+use crate::position::Position;
 
 /// The name under which members exchange these messages. Builds below feature level 7 refuse it.
 pub(crate) const PROTOCOL: &str = "replica-query-1";
@@ -29,6 +32,12 @@ pub(crate) enum Query {
     Write(PartitionId, IdHash),
     /// How the entries of this partition have ended, and whether the node reads this entry. Sent from feature level 9 on.
     Outcomes(PartitionId, Option<Bytes>),
+    /// The changes of the state with this name up to these positions. Sent from feature level 9 on, like the next two.
+    Older(String, BTreeMap<PartitionId, Position>),
+    /// Keep these bases of bookmarks.
+    KeepBases(Vec<Arc<Segment>>),
+    /// The chain of this base.
+    Base(BaseKey),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -39,9 +48,13 @@ pub(crate) enum QueryReply {
     Changes(BTreeMap<PartitionId, Found>, bool),
     Version(u64),
     Write(Remembered),
-    /// The node has no such state, feed or write.
+    /// The node has no such state, feed, write or base.
     Missing,
     Outcomes(Outcomes, bool),
+    Older(Vec<(PartitionId, Slice)>),
+    /// Whether the node has the whole chain of the last segment.
+    Kept(bool),
+    Base(Vec<Arc<Segment>>),
 }
 
 impl Peers {

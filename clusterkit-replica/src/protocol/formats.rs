@@ -2,6 +2,7 @@
 
 use std::fmt::Debug;
 use std::path::Path;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use clusterkit::{Epoch, PartitionId, RaftId, StageId, UnixMillis};
@@ -11,6 +12,7 @@ use serde::de::DeserializeOwned;
 
 use super::log::Entry;
 use super::{Append, Checkpoint, NotFollowed, Quorum, Reply};
+use crate::machine::bases::{BaseKey, Segment};
 use crate::machine::halts::Outcomes;
 use crate::machine::history::{Found, Record, Slice};
 use crate::machine::ids::Remembered;
@@ -188,12 +190,25 @@ fn queries_and_pages_of_every_level_are_read() {
         answer: Some(answer),
         is_pending: false,
     };
+    let key = BaseKey {
+        stamp: 7,
+        home: P,
+        hash: 2,
+    };
+    let segment = Arc::new(Segment {
+        key,
+        parent: Some(BaseKey { hash: 1, ..key }),
+        text: "cursor".into(),
+    });
     let queries = [
         Query::State(name()),
         Query::Changes(name(), vec![(P, Some(AT)), (P, None)]),
         Query::Version(name(), 9),
         Query::Write(P, [1, 2]),
         Query::Outcomes(P, Some("op".into())),
+        Query::Older(name(), [(P, AT)].into()),
+        Query::KeepBases(vec![Arc::clone(&segment)]),
+        Query::Base(key),
     ];
     check("query", &queries);
     let changes = Found::Changes(AT, vec![record.clone()]);
@@ -205,6 +220,9 @@ fn queries_and_pages_of_every_level_are_read() {
         QueryReply::Write(write.clone()),
         QueryReply::Missing,
         QueryReply::Outcomes(Outcomes::default(), true),
+        QueryReply::Older(vec![(P, Slice::default())]),
+        QueryReply::Kept(true),
+        QueryReply::Base(vec![segment]),
     ];
     check("query-reply", &replies);
     check("ids", &[vec![write]]);

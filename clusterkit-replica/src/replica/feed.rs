@@ -18,6 +18,18 @@ impl<S: Store> Replica<S> {
         Box::pin(self.0.engine.feeds().current_cursor(self.0.state)).await
     }
 
+    /// Returns the cursor for a text from [`Feed::bookmark`], or for the text of a [`Cursor`].
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] when the text is damaged. [`Error::CursorExpired`] when the cluster no longer keeps the cursor
+    /// that it refers to, and [`Error::TooOld`] when a node that may have that cursor has not responded.
+    ///
+    /// # Cancel safety
+    /// Dropping the future changes nothing.
+    pub async fn resolve_bookmark(&self, bookmark: &str) -> Result<Cursor, Error> {
+        Box::pin(self.0.engine.feeds().resolve_bookmark(bookmark)).await
+    }
+
     /// Subscribes to the changes of this state after `cursor`, in the partitions that it has. They need no replica on
     /// this node. The changes of one partition come in the order of its log; partitions are not ordered among each other.
     ///

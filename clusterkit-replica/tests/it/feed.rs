@@ -6,9 +6,9 @@ use clusterkit_replica::feed::{Cursor, Feed};
 use clusterkit_replica::{Error, Fresh, InMemory, OnDisk, PartitionId, Position, Replica};
 use tokio::time::timeout;
 
-use crate::faulty::LIMIT;
+use crate::faulty::{LIMIT, until};
 use crate::tally::{
-    Cluster, Op, P, Tally, TallyStore, ask, cluster, compact, drain, primary, restart_all,
+    Cluster, Op, P, Tally, TallyStore, ask, cluster, compact, drain, metric, primary, restart_all,
 };
 
 /// The position and the answer of each write, by partition.
@@ -153,5 +153,87 @@ async fn an_expired_cursor_is_refused_and_a_read_gives_a_position_to_continue_at
     let other = crate::tally::cluster(1, start).await;
     let foreign = other.application(1).cursor().await.unwrap();
     assert!(is_expired(node.feed(foreign).await.unwrap_err()));
+    tokio::join!(cluster.shutdown(), other.shutdown());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_history_survives_a_compaction_and_then_graceful_restarts_or_crashes_in_turn() {
+    for (count, crashes) in [(1, false), (3, true)] {
+        let mut cluster = cluster(count, |_, options| {
+            let builder = Replica::builder(options, InMemory::<Tally>::default());
+            builder.feed(256 << 20).start()
+        })
+        .await;
+        cluster.settled().await;
+        let cursor = ask(&cluster, Replica::cursor).await.unwrap();
+        let written = write(&cluster, 2).await;
+        compact(&cluster).await;
+        for number in 1..=count {
+            let size = async |cluster: &Cluster<_>| {
+                metric(
+                    cluster.application(number),
+                    r#"feed_bytes{state="default"}"#,
+                )
+                .await
+            };
+            let before = size(&cluster).await;
+            if crashes {
+                cluster.kill(number).await;
+            } else {
+                cluster.stop(number).await;
+            }
+            cluster.restart(number).await.unwrap();
+            cluster.settled().await;
+            until("the history is back", async || {
+                size(&cluster).await >= before
+            })
+            .await;
+        }
+        let feed = cluster.application(1).feed(cursor).await.unwrap();
+        let mut feed = feed.filter(|change| change.op == Op::Add(1));
+        assert_eq!(read(&mut feed, 8).await, written);
+        cluster.shutdown().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn short_bookmarks_survive_a_crash_and_move_with_the_partitions() {
+    let start = |_, options: clusterkit::Options| {
+        let options = options.partitions(64).replication_factor(1);
+        let builder = Replica::builder(options, InMemory::<Tally>::default());
+        builder.feed(1 << 20).start()
+    };
+    let mut cluster = cluster(1, start).await;
+    let cursor = ask(&cluster, Replica::cursor).await.unwrap();
+    let mut feed = cluster.application(1).feed(cursor.clone()).await.unwrap();
+    assert_eq!(feed.bookmark(4_096).await.unwrap(), cursor.to_string());
+    let mut bookmarks = vec![(cursor.to_string(), cursor)];
+    for partition in (0..150).map(|number| PartitionId(number * 7 % 64)) {
+        ask(&cluster, async |node| {
+            node.write(partition, Op::Add(1)).await
+        })
+        .await
+        .unwrap();
+        read(&mut feed, 1).await;
+        let bookmark = feed.bookmark(64).await.unwrap();
+        assert!(bookmark.len() <= 64, "{bookmark}");
+        bookmarks.push((bookmark, feed.cursor().clone()));
+    }
+    drop(feed);
+    restart_all(&mut cluster).await;
+    cluster.add().await.unwrap();
+    drain(&cluster, 1).await;
+    for (bookmark, cursor) in &bookmarks {
+        // The drained node is no holder any more, and is not asked.
+        let resolve = || cluster.application(2).resolve_bookmark(bookmark);
+        until("the base has moved", async || resolve().await.is_ok()).await;
+        assert_eq!(resolve().await.unwrap(), *cursor);
+    }
+
+    let other = crate::tally::cluster(1, start).await;
+    let foreign = ask(&other, async |node| {
+        node.resolve_bookmark(&bookmarks[1].0).await
+    });
+    assert_eq!(foreign.await.unwrap_err().status(), 410);
     tokio::join!(cluster.shutdown(), other.shutdown());
 }
