@@ -72,6 +72,9 @@ const OCTET_STREAM: &str = "application/octet-stream";
 const ANY_STALENESS: Fresh = Fresh::After(Position::START);
 
 fn router<S: KvStore>(replica: Replica<S>, limits: KvLimits) -> Result<Router, Error> {
+    let watch = move |extract::State(replica), uri, headers| {
+        watch::watch::<S>(replica, limits, uri, headers)
+    };
     let router = Router::new()
         .route("/kv/set", post(set_value).put(set_value))
         .route("/kv/get", get(get_value))
@@ -89,7 +92,7 @@ fn router<S: KvStore>(replica: Replica<S>, limits: KvLimits) -> Result<Router, E
             from_fn_with_state((replica.cluster().clone(), limits), translate),
             OwnerLayer::by(replica.cluster(), routing_key),
         ))
-        .route("/kv/watch", get(watch::watch))
+        .route("/kv/watch", get(watch))
         .merge(locks::routes(&replica)?);
     Ok(router.with_state(replica))
 }
@@ -496,6 +499,11 @@ pub struct KvLimits {
     pub connections_max: usize,
     /// The memory for the history of `/kv/watch`, in bytes. Default 32 MiB; 0 turns the feed off.
     pub feed_bytes: usize,
+    /// The longest id of an event of `/kv/watch`. The default is half of the 8 KiB that proxies allow for a header.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    pub event_id_max_len: usize,
 }
 
 impl Default for KvLimits {
@@ -504,6 +512,7 @@ impl Default for KvLimits {
             value_max_bytes: VALUE_MAX_BYTES,
             connections_max: ServerLimits::default().connections,
             feed_bytes: 32 << 20,
+            event_id_max_len: 4_096,
         }
     }
 }

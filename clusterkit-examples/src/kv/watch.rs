@@ -1,20 +1,23 @@
 //! `GET /kv/watch`: the change feed as server-sent events.
 
 use std::convert::Infallible;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use axum::body::{Body, Bytes};
-use axum::extract::State;
-use axum::http::{HeaderMap, Uri, header};
+use axum::http::{HeaderMap, StatusCode, Uri, header};
 use axum::response::{IntoResponse as _, Response};
 use clusterkit::{ClusterKit, ConfigError};
+use clusterkit_http::headers::NO_EFFECT;
+use clusterkit_http::query::Query;
 use clusterkit_replica::feed::{ChangeEvent, Feed};
 use clusterkit_replica::{Error, Replica};
-use futures_util::{StreamExt as _, stream};
+use futures_util::{FutureExt as _, StreamExt as _, stream};
 use serde_json::json;
+use tokio::time::timeout;
 
-use super::query_parameter;
 use super::records::{KvStore, Op};
+use super::{KvLimits, query_parameter};
 
 /// How often a stream without events sends its cursor, which passes the changes of other keys.
 const HEARTBEAT: Duration = Duration::from_secs(5);
@@ -25,70 +28,196 @@ const BATCH_MAX: usize = 64;
 /// After so many heartbeats on a node that is not ready, the client had better ask another one.
 const UNREADY_MAX: u32 = 3;
 
+/// A stream also sends its cursor so many times while other keys fill the history once, which can take less than a heartbeat.
+const CURSORS_PER_HISTORY: usize = 8;
+
+/// What the history counts for a change besides its key and its value, in bytes.
+const CHANGE_BYTES: usize = 200;
+
+const EVENT_STREAM: &str = "text/event-stream";
+
+const HEAD: [(&str, &str); 3] = [
+    ("content-type", EVENT_STREAM),
+    ("cache-control", "no-cache"),
+    // nginx would hold the events back until its buffer is full.
+    ("x-accel-buffering", "no"),
+];
+
+type Change = ChangeEvent<Op, Option<i64>>;
+
 pub(super) async fn watch<S: KvStore>(
-    State(replica): State<Replica<S>>,
+    replica: Replica<S>,
+    limits: KvLimits,
     uri: Uri,
     headers: HeaderMap,
-) -> Result<Response, Error> {
-    let last_id = headers.get("last-event-id").filter(|it| !it.is_empty());
-    let cursor = match last_id.map(|it| String::from_utf8_lossy(it.as_bytes())) {
-        None => replica.cursor().await?,
-        Some(text) => text.parse().map_err(|_| {
-            let limit = "the whole id of an event of /kv/watch, which is a cursor";
-            Error::Invalid(ConfigError::new("Last-Event-ID", text, limit))
-        })?,
+) -> Response {
+    let opened = tokio::select! {
+        biased;
+        () = replica.cluster().left() => return unavailable(&headers, "this node has stopped"),
+        opened = Watcher::open(&replica, limits, &uri, &headers) => opened,
     };
-    let prefix = query_parameter(&uri, "prefix").into_owned();
-    let feed = replica.feed(cursor).await?;
-    let watcher = Watcher {
-        feed: feed.filter(move |it| parts(&it.op).1.starts_with(&prefix)),
-        cluster: replica.cluster().clone(),
-        unready: 0,
+    let (watcher, first) = match opened {
+        Ok(opened) => opened,
+        Err(error) if error.status() == 503 => return unavailable(&headers, &error.to_string()),
+        Err(error) => return error.into_response(),
     };
-    let first = stream::iter([watcher.heartbeat()]);
     let events = stream::unfold(watcher, async |mut it| Some((it.next().await?, it)));
     // One system call for the events that are ready together.
-    let batches = first.chain(events).ready_chunks(BATCH_MAX);
+    let batches = stream::iter([first]).chain(events).ready_chunks(BATCH_MAX);
     let body = Body::from_stream(batches.map(|it| Ok::<_, Infallible>(it.concat())));
-    let head = [
-        (header::CONTENT_TYPE, "text/event-stream"),
-        (header::CACHE_CONTROL, "no-cache"),
-    ];
-    Ok((head, body).into_response())
+    (HEAD, body).into_response()
+}
+
+/// Tells the client to try again. An `EventSource` gives up after any status but 200, so it gets an empty stream.
+fn unavailable(headers: &HeaderMap, reason: &str) -> Response {
+    if is_event_source(headers) {
+        return (HEAD, format!(": {reason}\nretry: 1000\n")).into_response();
+    }
+    let head = [(NO_EFFECT, "1"), ("retry-after", "1")];
+    (StatusCode::SERVICE_UNAVAILABLE, head, reason.to_owned()).into_response()
+}
+
+fn is_event_source(headers: &HeaderMap) -> bool {
+    let accept = headers
+        .get(header::ACCEPT)
+        .and_then(|value| value.to_str().ok());
+    accept.is_some_and(|types| types.contains(EVENT_STREAM))
+}
+
+/// Subscribes after the event with this `id`, which the request has in `field`.
+async fn resume<S: KvStore>(
+    replica: &Replica<S>,
+    field: &str,
+    id: &str,
+) -> Result<Feed<Op, Option<i64>>, Error> {
+    match replica.resolve_bookmark(id).await {
+        Err(Error::Invalid(_)) => {
+            let limit = "the whole id of an event of /kv/watch";
+            Err(Error::Invalid(ConfigError::new(field, id, limit)))
+        }
+        cursor => replica.feed(cursor?).await,
+    }
+}
+
+/// Returns a filter that passes the keys with `prefix`, and one other change after every `skipped_max` bytes of them.
+fn filter(prefix: String, skipped_max: usize) -> impl Fn(&Change) -> bool {
+    let skipped = AtomicUsize::new(0);
+    move |change| {
+        let (_, key, value) = parts(&change.op);
+        if key.starts_with(&prefix) {
+            return true;
+        }
+        let size = CHANGE_BYTES + key.len() + value.map_or(0, Bytes::len);
+        let total = skipped.load(Ordering::Relaxed) + size;
+        let is_due = total >= skipped_max;
+        skipped.store(if is_due { 0 } else { total }, Ordering::Relaxed);
+        is_due
+    }
 }
 
 struct Watcher {
     feed: Feed<Op, Option<i64>>,
     cluster: ClusterKit,
+    prefix: String,
+    id_max_len: usize,
+    /// Whether the client gets the events `reset` and `cursor`. A page sees neither a status nor an id without an event.
+    is_page: bool,
     /// The number of heartbeats in a row at which the node was not ready.
     unready: u32,
+    has_ended: bool,
 }
 
 impl Watcher {
-    /// Returns the next part of the stream. After its end, the client connects again, and learns the reason.
-    async fn next(&mut self) -> Option<String> {
-        let next_event = async {
-            loop {
-                let change = self.feed.next().await.ok()??;
-                if let Some(data) = describe(&change) {
-                    return Some(format!("id: {}\ndata: {data}\n\n", self.feed.cursor()));
-                }
+    /// Also returns the first part of the stream.
+    async fn open<S: KvStore>(
+        replica: &Replica<S>,
+        limits: KvLimits,
+        uri: &Uri,
+        headers: &HeaderMap,
+    ) -> Result<(Self, String), Error> {
+        let parameter = Query::new(uri.query().unwrap_or_default()).text("cursor");
+        let is_page = parameter.is_some() && is_event_source(headers);
+        // An `EventSource` reconnects with its first URL, so the header is newer.
+        let (field, id) = match headers.get("last-event-id").filter(|id| !id.is_empty()) {
+            Some(id) => ("Last-Event-ID", String::from_utf8_lossy(id.as_bytes())),
+            None => ("cursor", parameter.unwrap_or_default()),
+        };
+        let from_now = async || replica.feed(replica.cursor().await?).await;
+        let (feed, reset) = if id.is_empty() {
+            (from_now().await?, is_page.then_some("start"))
+        } else {
+            match resume(replica, field, &id).await {
+                Err(Error::CursorExpired { .. }) if is_page => (from_now().await?, Some("expired")),
+                feed => (feed?, None),
             }
         };
-        if let Ok(event) = tokio::time::timeout(HEARTBEAT, next_event).await {
-            return event;
-        }
-        self.unready = if self.cluster.is_ready() {
-            0
-        } else {
-            self.unready + 1
+        let prefix = query_parameter(uri, "prefix").into_owned();
+        let mut watcher = Self {
+            feed: feed.filter(filter(
+                prefix.clone(),
+                limits.feed_bytes / CURSORS_PER_HISTORY,
+            )),
+            cluster: replica.cluster().clone(),
+            prefix,
+            id_max_len: limits.event_id_max_len,
+            is_page,
+            unready: 0,
+            has_ended: false,
         };
-        (self.unready < UNREADY_MAX).then(|| self.heartbeat())
+        let first = match reset.map(|reason| json!({"reason": reason})) {
+            Some(data) => {
+                watcher
+                    .with_id(&format!("event: reset\ndata: {data}\n"))
+                    .await?
+            }
+            None => watcher.heartbeat().await?,
+        };
+        Ok((watcher, first))
+    }
+
+    /// Returns the next part of the stream. After its end, the client connects again, and learns the reason.
+    async fn next(&mut self) -> Option<String> {
+        if self.has_ended {
+            return None;
+        }
+        let mut has_skipped = false;
+        let mut next = timeout(HEARTBEAT, self.feed.next()).await.ok();
+        while let Some(result) = next {
+            let Some(change) = result.ok()? else {
+                self.has_ended = true;
+                break;
+            };
+            if parts(&change.op).1.starts_with(&self.prefix)
+                && let Some(data) = describe(&change)
+            {
+                return self.with_id(&format!("data: {data}\n")).await.ok();
+            }
+            // The cursor passes the filtered changes of a batch only at its end.
+            next = self.feed.next().now_or_never();
+            has_skipped = true;
+        }
+        if self.cluster.is_ready() {
+            self.unready = 0;
+        } else if !has_skipped {
+            self.unready += 1;
+        }
+        self.has_ended |= self.unready == UNREADY_MAX;
+        self.heartbeat().await.ok()
     }
 
     /// Without data, this sets the client's `Last-Event-ID`, but is no event.
-    fn heartbeat(&self) -> String {
-        format!("id: {}\n\n", self.feed.cursor())
+    async fn heartbeat(&mut self) -> Result<String, Error> {
+        let fields = if self.is_page {
+            "event: cursor\ndata: {}\n"
+        } else {
+            ""
+        };
+        self.with_id(fields).await
+    }
+
+    async fn with_id(&mut self, fields: &str) -> Result<String, Error> {
+        let id = self.feed.bookmark(self.id_max_len).await?;
+        Ok(format!("id: {id}\n{fields}\n"))
     }
 }
 
@@ -103,7 +232,7 @@ const fn parts(op: &Op) -> (&'static str, &String, Option<&Bytes>) {
 }
 
 /// Returns the JSON of `change`, if it has changed its key.
-fn describe(change: &ChangeEvent<Op, Option<i64>>) -> Option<serde_json::Value> {
+fn describe(change: &Change) -> Option<serde_json::Value> {
     let (name, key, value) = parts(&change.op);
     let value = match change.op {
         Op::Increment(_) => Some(change.answer??.to_string().into()),

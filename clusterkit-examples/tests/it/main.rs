@@ -19,6 +19,7 @@ mod releases;
 mod services;
 mod signals;
 mod stores;
+mod watch;
 
 use std::path::Path;
 use std::time::Duration;
