@@ -79,6 +79,8 @@ struct Shape {
     repair_delay: Duration,
     medium: Medium,
     feed_bytes: usize,
+    /// Whether the ids of events refer to bases, as they do with thousands of partitions.
+    has_short_ids: bool,
     balance: BalanceMode,
     scrub_interval: Duration,
 }
@@ -92,6 +94,7 @@ pub(super) fn cast(rng: &mut Rng, nodes: u32) -> Cast {
         repair_delay: rng.duration(Duration::from_millis(500)..=Duration::from_secs(4)),
         medium: MEDIA[rng.split("medium").index(MEDIA.len())],
         feed_bytes: FEED_BYTES[rng.split("feed").index(FEED_BYTES.len())],
+        has_short_ids: rng.split("ids").chance(500),
         scrub_interval: Duration::from_secs(rng.split("scrub").below(2)),
         balance: MODES[rng.split("balance").index(MODES.len())],
     };
@@ -138,6 +141,9 @@ impl Program for Kv {
         };
         let mut limits = KvLimits::default();
         limits.feed_bytes = self.shape.feed_bytes;
+        if self.shape.has_short_ids {
+            limits.event_id_max_len = 0;
+        }
         let node = KvNode::start_with(options, &address, None, self.shape.medium, limits)
             .await
             .map_err(|error| format!("{error:#}"))?;

@@ -196,24 +196,32 @@ impl Caller<'_> {
         let Some(node) = topology.nodes().iter().cycle().nth(node) else {
             return;
         };
-        let mut request = HttpRequest::get("/kv/watch?prefix=s-").within(CALL_LIMIT);
-        if let Some(id) = self
+        let last_id = self
             .services
             .seen()
             .subscription(subscriber)
             .last_id
             .clone()
-        {
-            request = request.header("last-event-id", id);
-        }
+            .unwrap_or_default();
+        // The second subscriber is a page, which also resumes at the ids between events.
+        let request = match subscriber {
+            0 => HttpRequest::get("/kv/watch?prefix=s-").header("last-event-id", last_id),
+            _ => HttpRequest::get(format!("/kv/watch?prefix=s-&cursor={last_id}")),
+        };
+        let request = request.within(CALL_LIMIT);
         match self.http.events(&node.address, request, CATCH_UP_MAX).await {
             Ok(mut events) => {
-                while let Ok(Some(ServerEvent { id, data, .. })) = events.next().await {
+                while let Ok(Some(ServerEvent { kind, id, data, .. })) = events.next().await {
                     let mut seen = self.services.seen();
+                    if kind == "reset" && data.contains("expired") {
+                        seen.subscription(subscriber).expired_at = Some(self.me.true_time());
+                    }
                     let subscription = seen.subscription(subscriber);
                     subscription.last_id = id;
-                    let event = Event::read(self.me.true_time(), &data);
-                    subscription.events.push(event);
+                    if kind.is_empty() {
+                        let event = Event::read(self.me.true_time(), &data);
+                        subscription.events.push(event);
+                    }
                 }
             }
             Err(HttpError::Status { status: 410, .. }) => {
