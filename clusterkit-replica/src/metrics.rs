@@ -10,12 +10,15 @@ use clusterkit::metrics::{Counters, Durations, Gauges};
 use clusterkit::{Instant, NodeId};
 
 use crate::error::Error;
-use crate::machine::Machine;
+use crate::machine::{DEFAULT, Machine};
 
 /// The upper bounds of the buckets, in seconds.
 const BOUNDS: &[f64] = &[
     0.0005, 0.001, 0.002, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0,
 ];
+
+/// The same for the lag of timers.
+const LAG_BOUNDS: &[f64] = &[0.01, 0.05, 0.25, 1.0, 5.0, 30.0, 300.0];
 
 const REASONS: [&str; 5] = [
     "not_primary",
@@ -28,7 +31,7 @@ const REASONS: [&str; 5] = [
 /// An fsync that takes this long is logged: a primary waits no longer for a replica.
 const SLOW_FSYNC: Duration = Duration::from_millis(500);
 
-/// The time between two warnings about slow fsyncs.
+/// The time between two warnings of the same kind.
 const WARN_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
@@ -43,10 +46,27 @@ pub(crate) struct Metrics {
     lag: Gauges,
     applied: Counters,
     timers: Counters,
+    timer_lag: Durations,
     repeats: Counters,
     ids: Gauges,
     feeds: Gauges,
-    warned_at: Mutex<Option<Instant>>,
+    fsync_warning: Warning,
+}
+
+/// When a warning was last logged.
+#[derive(Debug, Default)]
+struct Warning(Mutex<Option<Instant>>);
+
+impl Warning {
+    /// Returns true at most once in [`WARN_INTERVAL`].
+    fn take_turn(&self, now: Instant) -> bool {
+        let mut logged_at = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_due = logged_at.is_none_or(|at| now.saturating_since(at) >= WARN_INTERVAL);
+        if is_due {
+            *logged_at = Some(now);
+        }
+        is_due
+    }
 }
 
 impl Metrics {
@@ -88,6 +108,12 @@ impl Metrics {
                 "replica_timers_fired",
                 "Operations that timers have submitted",
             ),
+            timer_lag: Durations::new(
+                "replica_timer_lag",
+                "Time by which a timer, or the first one of a batch, was overdue when it fired",
+                LAG_BOUNDS,
+            )
+            .with(&[("state", DEFAULT)]),
             repeats: Counters::new(
                 "replica_writes_repeated",
                 "Writes whose request id was known",
@@ -97,7 +123,7 @@ impl Metrics {
                 "replica_feed_bytes",
                 "Memory of the history of a change feed",
             ),
-            warned_at: Mutex::default(),
+            fsync_warning: Warning::default(),
         };
         for reason in REASONS {
             metrics.refused.add(&[("reason", reason)], 0);
@@ -110,7 +136,7 @@ impl Metrics {
         metrics
     }
 
-    pub(crate) fn all(&self) -> [Metric; 13] {
+    pub(crate) fn all(&self) -> [Metric; 14] {
         [
             Metric::Durations(self.writes.clone()),
             Metric::Counters(self.refused.clone()),
@@ -122,6 +148,7 @@ impl Metrics {
             Metric::Gauges(self.lag.clone()),
             Metric::Counters(self.applied.clone()),
             Metric::Counters(self.timers.clone()),
+            Metric::Durations(self.timer_lag.clone()),
             Metric::Counters(self.repeats.clone()),
             Metric::Gauges(self.ids.clone()),
             Metric::Gauges(self.feeds.clone()),
@@ -142,8 +169,9 @@ impl Metrics {
         }
     }
 
-    pub(crate) fn record_timer(&self, state: &str) {
-        self.timers.add(&[("state", state)], 1);
+    pub(crate) fn record_timers(&self, state: &str, count: usize, lag: Duration) {
+        self.timers.add(&[("state", state)], count as u64);
+        self.timer_lag.record(&[("state", state)], lag);
     }
 
     pub(crate) fn record_repeat(&self) {
@@ -172,12 +200,7 @@ impl Metrics {
     pub(crate) fn record_fsync(&self, begun: Instant, now: Instant) {
         let took = now.saturating_since(begun);
         self.fsyncs.record(&[], took);
-        let warned_at = self.warned_at.lock();
-        let mut warned_at = warned_at.unwrap_or_else(PoisonError::into_inner);
-        if took >= SLOW_FSYNC
-            && warned_at.is_none_or(|at| now.saturating_since(at) >= WARN_INTERVAL)
-        {
-            *warned_at = Some(now);
+        if took >= SLOW_FSYNC && self.fsync_warning.take_turn(now) {
             tracing::warn!(?took, "slow WAL fsync: every write waits for the disk");
         }
     }

@@ -67,6 +67,15 @@ pub trait State: Clone + Default + Serialize + DeserializeOwned + Send + 'static
         None
     }
 
+    /// Returns the operations of the first `limit` timers that are due at `now`. While [`Self::next_timer`] is overdue,
+    /// the primary writes them in its place, in one commit and with no other write between them. It may write only the
+    /// first ones, and ask again. No operation may move or cancel the timer of a later one.
+    ///
+    /// The default returns none, so that each timer takes a commit of its own.
+    fn due_timers(&self, _now: UnixMillis, _limit: usize) -> Vec<Self::Op> {
+        Vec::new()
+    }
+
     /// Returns the data in a form that is serialized to the same bytes wherever the data is the same, so that
     /// `clusterkit verify` can compare replicas. That is `Some(self)`, unless it has a `HashMap` or a `HashSet`: sort
     /// those. The default is `None`.
@@ -165,6 +174,17 @@ pub trait Store: Send + Sync + 'static {
     /// `None`.
     fn next_timer(&self, _partition: PartitionId) -> Option<(UnixMillis, Self::Op)> {
         None
+    }
+
+    /// Returns a batch of the timers of `partition`: see [`State::due_timers`]. Called between two operations. The default
+    /// returns none.
+    fn due_timers(
+        &self,
+        _partition: PartitionId,
+        _now: UnixMillis,
+        _limit: usize,
+    ) -> Vec<Self::Op> {
+        Vec::new()
     }
 
     /// Calls `read` with the current data of `partition`.
@@ -431,6 +451,10 @@ impl<T: State> Store for InMemory<T> {
     fn next_timer(&self, partition: PartitionId) -> Option<(UnixMillis, T::Op)> {
         let next = self.0.with_existing(partition, |state| state.next_timer());
         next.unwrap_or_else(|| T::default().next_timer())
+    }
+
+    fn due_timers(&self, partition: PartitionId, now: UnixMillis, limit: usize) -> Vec<T::Op> {
+        self.view(partition, |state| state.due_timers(now, limit))
     }
 
     fn may_keep(&self) -> bool {

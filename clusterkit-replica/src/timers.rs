@@ -105,6 +105,13 @@ impl<K: Ord + Clone> Timers<K> {
     pub fn first(&self) -> Option<(UnixMillis, &K)> {
         self.queue.first().map(|(time, key)| (*time, key))
     }
+
+    /// Returns the keys whose time is at most `now`, the earliest first.
+    pub fn due(&self, now: UnixMillis) -> impl Iterator<Item = &K> {
+        self.queue
+            .iter()
+            .map_while(move |(time, key)| (*time <= now).then_some(key))
+    }
 }
 
 impl<K: Serialize> Serialize for Timers<K> {

@@ -85,6 +85,12 @@ impl State for Records {
         Some((expiry, Op::Expire(key.clone())))
     }
 
+    // No expiry affects another one, so many of them can share a commit.
+    fn due_timers(&self, now: UnixMillis, limit: usize) -> Vec<Op> {
+        let keys = self.expiries.due(now).take(limit);
+        keys.cloned().map(Op::Expire).collect()
+    }
+
     fn is_delete(op: &Op) -> bool {
         is_delete(op)
     }
@@ -166,6 +172,12 @@ fn time_of(bytes: &[u8]) -> Option<UnixMillis> {
     Some(UnixMillis(u64::from_be_bytes(*bytes.first_chunk()?)))
 }
 
+/// Returns the timer of a record that [`by_time`] has named.
+fn timer_of(record: &[u8]) -> Option<(UnixMillis, Op)> {
+    let key = str::from_utf8(record.get(9..)?).ok()?;
+    Some((time_of(&record[1..])?, Op::Expire(key.to_owned())))
+}
+
 // The same for data that is larger than memory.
 impl DiskState for Records {
     type Op = Op;
@@ -177,10 +189,18 @@ impl DiskState for Records {
 
     fn next_timer(data: &DiskView) -> Result<Option<(UnixMillis, Op)>, Error> {
         let first = data.scan([BY_TIME]).next().transpose()?;
-        Ok(first.and_then(|(record, _)| {
-            let key = str::from_utf8(record.get(9..)?).ok()?;
-            Some((time_of(&record[1..])?, Op::Expire(key.to_owned())))
-        }))
+        Ok(first.and_then(|(record, _)| timer_of(&record)))
+    }
+
+    fn due_timers(data: &DiskView, now: UnixMillis, limit: usize) -> Result<Vec<Op>, Error> {
+        let mut ops = Vec::new();
+        for record in data.scan([BY_TIME]).take(limit) {
+            match timer_of(&record?.0) {
+                Some((expiry, op)) if expiry <= now => ops.push(op),
+                _ => break,
+            }
+        }
+        Ok(ops)
     }
 
     fn is_delete(op: &Op) -> bool {

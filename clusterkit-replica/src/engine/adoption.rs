@@ -4,6 +4,7 @@
 //! A node that was down meanwhile, or joins later, may still lack a state. It stops when it meets the data of that
 //! state: see `partitions::apply` and `partitions::install`.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -14,6 +15,9 @@ use crate::machine::NamedState;
 use crate::net::queries::{Query, QueryReply};
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The backoff before the members are asked again on behalf of a timer.
+const TIMER_BACKOFF: Duration = Duration::from_secs(1);
 
 impl Engine {
     /// Fails unless the cluster uses `version` of `state`, or a later one.
@@ -38,6 +42,18 @@ impl Engine {
         match &self.machine.states[state] {
             state if state.is_used() => Ok(()),
             state => Box::pin(self.ask_members(state)).await,
+        }
+    }
+
+    /// Adopts the states whose first write is the operation of a timer.
+    pub(super) async fn adopt_for_timers(self: Arc<Self>) {
+        loop {
+            for state in self.partitions.unused_states_with_timers().await {
+                if let Err(error) = self.adopt(state).await {
+                    tracing::debug!(%error, "a timer waits for the other nodes");
+                }
+            }
+            tokio::time::sleep(TIMER_BACKOFF).await;
         }
     }
 

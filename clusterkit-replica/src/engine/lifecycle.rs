@@ -139,6 +139,7 @@ impl Engine {
         tasks.spawn(Arc::clone(&self.monitor).report_lost_replicas());
         tasks.spawn(Arc::clone(self).stop_when_failed());
         tasks.spawn(Arc::clone(self).submit_timers());
+        tasks.spawn(Arc::clone(self).adopt_for_timers());
         tasks.spawn(Arc::clone(self).expire_ids());
         tasks.spawn(Arc::clone(&self.backups).scrub(Arc::clone(&self.monitor), self.disk.clone()));
         tasks.spawn(Arc::clone(&self.partitions).watch_time());

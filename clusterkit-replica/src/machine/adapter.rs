@@ -16,6 +16,15 @@ use crate::position::{Position, Write};
 use crate::rt::calls::Calls;
 use crate::store::{Snapshot, Store, StoreError, catch_apply, ignored_field};
 
+/// The most timers of a state that fire in one commit. Other writes of the partition wait behind them.
+const TIMER_BATCH_MAX: usize = 128;
+
+/// The operation of a timer.
+pub(crate) struct TimerOp {
+    pub(crate) record: Vec<u8>,
+    pub(crate) is_delete: bool,
+}
+
 /// A [`Store`] without its types. Most methods are those of that trait.
 pub(crate) trait AnyStore: Any + Send + Sync {
     fn version(&self) -> u32;
@@ -29,12 +38,10 @@ pub(crate) trait AnyStore: Any + Send + Sync {
     fn ignored_field(&self, page: &[u8]) -> Option<String>;
     fn apply(&self, partition: PartitionId, due: &mut Due) -> Result<(), StoreError>;
     fn apply_batch(&self, partition: PartitionId, batch: Vec<&mut Due>) -> Result<(), StoreError>;
-    /// Returns the time, the record, and whether the operation is a delete. It must need at most `version`.
-    fn next_timer(
-        &self,
-        partition: PartitionId,
-        version: u32,
-    ) -> Option<(UnixMillis, Vec<u8>, bool)>;
+    /// Returns the next timer, if its operation needs at most `version`.
+    fn next_timer(&self, partition: PartitionId, version: u32) -> Option<(UnixMillis, TimerOp)>;
+    /// Returns the due timers before the first one that needs more than `version`.
+    fn due_timers(&self, partition: PartitionId, version: u32, now: UnixMillis) -> Vec<TimerOp>;
     fn encodes_answers(&self) -> bool;
     /// Returns whether the store has applied nothing after `kept`.
     fn ends_at(&self, partition: PartitionId, kept: Position) -> bool;
@@ -214,6 +221,33 @@ impl<S: Store> Adapter<S> {
         Ok(())
     }
 
+    /// Calls the store's `method` for timers. After a panic, it has none.
+    fn ask_timers<T: Default>(
+        &self,
+        partition: PartitionId,
+        method: &'static str,
+        ask: impl FnOnce() -> T,
+    ) -> T {
+        let _call = self.calls.begin(method);
+        catch_unwind(AssertUnwindSafe(ask)).unwrap_or_else(|_| {
+            tracing::error!(%partition, "the application panicked in {method}");
+            T::default()
+        })
+    }
+
+    fn encode_timer(partition: PartitionId, version: u32, op: &S::Op) -> Option<TimerOp> {
+        if S::needs_version(op) > version {
+            return None;
+        }
+        let record = Self::encode(op).inspect_err(|error| {
+            tracing::error!(%partition, %error, "cannot encode the operation of a timer");
+        });
+        Some(TimerOp {
+            record: record.ok()?,
+            is_delete: S::is_delete(op),
+        })
+    }
+
     fn watched(&self, snapshot: Box<dyn Snapshot>) -> Box<dyn Snapshot> {
         Box::new(Watched(snapshot, Arc::clone(&self.calls)))
     }
@@ -262,23 +296,19 @@ impl<S: Store> AnyStore for Adapter<S> {
         Ok(())
     }
 
-    fn next_timer(
-        &self,
-        partition: PartitionId,
-        version: u32,
-    ) -> Option<(UnixMillis, Vec<u8>, bool)> {
-        let _call = self.calls.begin("Store::next_timer");
-        let next = catch_unwind(AssertUnwindSafe(|| self.store.next_timer(partition)));
-        let next = next.inspect_err(|_| {
-            tracing::error!(%partition, "the application panicked in next_timer");
-        });
-        let (due, op) = next
-            .ok()?
-            .filter(|(_, op)| S::needs_version(op) <= version)?;
-        let record = Self::encode(&op).inspect_err(|error| {
-            tracing::error!(%partition, %error, "cannot encode the operation of a timer");
-        });
-        Some((due, record.ok()?, S::is_delete(&op)))
+    fn next_timer(&self, partition: PartitionId, version: u32) -> Option<(UnixMillis, TimerOp)> {
+        let ask = || self.store.next_timer(partition);
+        let (due, op) = self.ask_timers(partition, "Store::next_timer", ask)?;
+        Some((due, Self::encode_timer(partition, version, &op)?))
+    }
+
+    fn due_timers(&self, partition: PartitionId, version: u32, now: UnixMillis) -> Vec<TimerOp> {
+        let ask = || self.store.due_timers(partition, now, TIMER_BATCH_MAX);
+        let ops = self.ask_timers(partition, "Store::due_timers", ask);
+        ops.iter()
+            .take(TIMER_BATCH_MAX)
+            .map_while(|op| Self::encode_timer(partition, version, op))
+            .collect()
     }
 
     fn encodes_answers(&self) -> bool {

@@ -75,6 +75,18 @@ pub trait DiskState: 'static {
         Ok(None)
     }
 
+    /// Returns a batch of timers: see [`State::due_timers`](crate::State::due_timers). The default returns none.
+    ///
+    /// # Errors
+    /// As [`Self::next_timer`].
+    fn due_timers(
+        _data: &DiskView,
+        _now: UnixMillis,
+        _limit: usize,
+    ) -> Result<Vec<Self::Op>, Error> {
+        Ok(Vec::new())
+    }
+
     /// Returns whether a partition keeps this record when a backup is restored into more partitions: usually
     /// `Some(belongs(routing_key))`. The default is `None`: the state cannot be [split](crate::State::retain_keys).
     fn retain_keys(_key: &[u8], _value: &[u8], _belongs: &dyn Fn(&[u8]) -> bool) -> Option<bool> {
@@ -259,6 +271,12 @@ impl<T: DiskState> Store for OnDisk<T> {
         let next = self.view(partition, T::next_timer);
         next.inspect_err(|error| tracing::warn!(%partition, %error, "cannot read the next timer"))
             .ok()?
+    }
+
+    fn due_timers(&self, partition: PartitionId, now: UnixMillis, limit: usize) -> Vec<T::Op> {
+        let due = self.view(partition, |data| T::due_timers(data, now, limit));
+        due.inspect_err(|error| tracing::warn!(%partition, %error, "cannot read the due timers"))
+            .unwrap_or_default()
     }
 
     fn view<R>(&self, partition: PartitionId, read: impl FnOnce(&DiskView) -> R) -> R {

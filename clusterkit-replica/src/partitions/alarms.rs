@@ -1,24 +1,26 @@
-//! What `timers` keeps: the next timer of each primary ([`Timing`]), and when to look at each of them ([`Alarms`]).
+//! What `timers` keeps: the next timers of each primary ([`Timing`]), and when to look at each of them ([`Alarms`]).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use clusterkit::{PartitionId, UnixMillis};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 use crate::machine::fingerprint;
 use crate::machine::operation::Encoded;
 use crate::position::Position;
 
 /// A timer that has fired so often without a change then fires once in [`STUCK_MS`].
-pub(super) const REPEATS_MAX: u32 = 100;
-pub(super) const STUCK_MS: u64 = 1_000;
+const REPEATS_MAX: u32 = 100;
+const STUCK_MS: u64 = 1_000;
 
-/// The next timer of a partition.
+/// The next timer of one state in a partition.
 pub(super) struct Timer {
     pub(super) due: UnixMillis,
     pub(super) state: usize,
     pub(super) op: Encoded,
+    /// A time, and the operations that were due then. They replace `op`.
+    pub(super) batch: Option<(UnixMillis, Vec<Encoded>)>,
     /// The last entry that its state had applied.
     pub(super) after: Position,
 }
@@ -26,16 +28,23 @@ pub(super) struct Timer {
 /// What a primary knows about the timers of its partition.
 #[derive(Default)]
 pub(super) struct Timing {
-    pub(super) next: Option<Timer>,
+    pub(super) next: Vec<Timer>,
     /// When the partition is in [`Alarms`].
     alarm: Option<UnixMillis>,
-    /// Whether new writes wait, because `next` is due.
+    /// Whether new writes wait, because a timer is due.
     pub(super) holds_writes: bool,
     /// When the last alarm rang.
     pub(super) rang_at: UnixMillis,
-    /// The time and the operation of the last timer that has fired, and how often in a row.
-    pub(super) fired: (UnixMillis, u64),
-    pub(super) repeats: u32,
+    /// The last timer that each state has fired.
+    fired: BTreeMap<usize, Firing>,
+}
+
+#[derive(Default)]
+struct Firing {
+    at: UnixMillis,
+    identity: (UnixMillis, u64),
+    /// How often in a row it has fired before.
+    repeats: u32,
 }
 
 /// When each partition with a timer must be looked at.
@@ -43,6 +52,8 @@ pub(super) struct Timing {
 pub(super) struct Alarms {
     times: Mutex<BTreeSet<(UnixMillis, PartitionId)>>,
     pub(super) has_earlier: Notify,
+    /// The named states that were never written to, but have a due timer.
+    pub(super) unused: watch::Sender<BTreeSet<usize>>,
 }
 
 impl Alarms {
@@ -71,21 +82,47 @@ impl Alarms {
 }
 
 impl Timer {
-    pub(super) fn identity(&self) -> (UnixMillis, u64) {
+    fn identity(&self) -> (UnixMillis, u64) {
         (self.due, fingerprint(&self.op.bytes))
+    }
+
+    /// Returns the operations to append at `now`. The clock may have gone back since the batch was due.
+    pub(super) fn ops(&self, now: UnixMillis) -> &[Encoded] {
+        match &self.batch {
+            Some((due, ops)) if *due <= now && !ops.is_empty() => ops,
+            _ => std::slice::from_ref(&self.op),
+        }
     }
 }
 
 impl Timing {
-    pub(super) fn record_firing(&mut self, partition: PartitionId) {
-        let fired = self.next.take().map(|it| it.identity()).unwrap_or_default();
-        let is_repeated = std::mem::replace(&mut self.fired, fired) == fired;
-        self.repeats = if is_repeated {
-            self.repeats.saturating_add(1)
+    /// Returns when `timer` may fire.
+    pub(super) fn fires_at(&self, timer: &Timer) -> UnixMillis {
+        match self.fired.get(&timer.state) {
+            Some(last) if last.repeats >= REPEATS_MAX && last.identity == timer.identity() => {
+                UnixMillis(last.at.0 + STUCK_MS)
+            }
+            _ => timer.due,
+        }
+    }
+
+    pub(super) fn fired_at(&self, state: usize) -> Option<UnixMillis> {
+        self.fired.get(&state).map(|last| last.at)
+    }
+
+    pub(super) fn record_firing(&mut self, partition: PartitionId, timer: &Timer) {
+        let (last, identity) = (self.fired.entry(timer.state).or_default(), timer.identity());
+        let repeats = if last.identity == identity {
+            last.repeats.saturating_add(1)
         } else {
             0
         };
-        if self.repeats == REPEATS_MAX {
+        *last = Firing {
+            at: self.rang_at,
+            identity,
+            repeats,
+        };
+        if repeats == REPEATS_MAX {
             tracing::warn!(%partition, "the operation of a timer does not change what next_timer returns");
         }
     }

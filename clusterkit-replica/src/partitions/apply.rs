@@ -98,11 +98,12 @@ impl Partitions {
                 self.complete(partition, due);
             }
             if let Some(applied) = applied.filter(|_| local.replica.is_primary()) {
-                self.set_timer(partition, local, self.next_timer(partition, applied));
+                let timers = self.next_timers(partition, applied, local.replica.last());
+                self.set_timers(partition, local, timers);
             }
         }
         if !local.replica.is_primary() {
-            self.set_timer(partition, local, None);
+            self.set_timers(partition, local, Vec::new());
         }
         local.replica.trim_as_follower();
         while let Some(first) = local.in_flight.first_entry()
@@ -185,7 +186,11 @@ impl Partitions {
                 bytes += due.record().len();
                 batch.push(due);
             }
-            (local.replica.is_primary(), local.timing.is_some())
+            (
+                local.replica.is_primary(),
+                local.timing.is_some(),
+                local.replica.last(),
+            )
         });
         let applying = AssertUnwindSafe(|| self.machine.apply_batch(partition, &mut batch));
         let applied = catch_unwind(applying).unwrap_or_else(|_| Err("apply_batch panicked".into()));
@@ -203,14 +208,14 @@ impl Partitions {
         batch
             .into_iter()
             .for_each(|it| self.complete(partition, it));
-        let (is_primary, had_timer) = taken.unwrap_or_default();
+        let (is_primary, had_timer, log_end) = taken.unwrap_or_default();
         let Some(last) = last.filter(|_| is_primary) else {
             return Ok(());
         };
-        let timer = self.next_timer(partition, last);
+        let timers = self.next_timers(partition, last, log_end);
         // Repetitions wait for an update.
-        if timer.is_some() || had_timer || has_ids {
-            self.update(partition, |local| self.set_timer(partition, local, timer));
+        if !timers.is_empty() || had_timer || has_ids {
+            self.update(partition, |local| self.set_timers(partition, local, timers));
         }
         Ok(())
     }

@@ -4,16 +4,21 @@
 //! of these, so the operation meets exactly the data that asked for it. It thus fires once, and never after a write
 //! has cancelled it, whichever primary commits it. If writes are in flight when it is due, new ones wait for it.
 //!
+//! An operation changes only its own state. So all states fire in the same commit, and none waits for the backlog of
+//! another one. A state that declares its timers independent ([`Store::due_timers`](crate::Store::due_timers)) fires a batch.
+//!
 //! One task serves all partitions, and sleeps until the first timer is due.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clusterkit::{Epoch, PartitionId, UnixMillis};
 use clusterkit_core::planted;
 
+use crate::machine::adapter::TimerOp;
 use crate::machine::operation::Encoded;
 use crate::partitions::Partitions;
-use crate::partitions::alarms::{REPEATS_MAX, STUCK_MS, Timer};
+use crate::partitions::alarms::Timer;
 use crate::partitions::local::LocalPartition;
 use crate::position::Position;
 
@@ -24,54 +29,67 @@ const RETRY_MS: u64 = 100;
 const SLEEP_MAX: Duration = Duration::from_secs(5);
 
 impl Partitions {
-    /// Asks the states, which have applied the entries up to `after`.
-    pub(super) fn next_timer(&self, partition: PartitionId, after: Position) -> Option<Timer> {
-        let timers = self.machine.used();
-        let timers = timers.filter_map(|(index, state)| {
+    /// Asks the states, which have applied the entries up to `after` of a log that ends at `last`.
+    pub(super) fn next_timers(
+        &self,
+        partition: PartitionId,
+        after: Position,
+        last: Position,
+    ) -> Vec<Timer> {
+        let states = self.machine.states.iter().enumerate();
+        let timers = states.filter_map(|(index, state)| {
+            let encode = |op: TimerOp| {
+                let op = self.machine.encode(index, None, &op.record, op.is_delete);
+                op.inspect_err(|error| tracing::error!(%partition, %error, "a timer cannot fire"))
+                    .ok()
+            };
             let version = state.versions.before(partition, after.seq + 1);
-            Some((state.store.next_timer(partition, version)?, index))
+            let (due, op) = state.store.next_timer(partition, version)?;
+            planted!(TimerFiresEarly => let due = UnixMillis(due.0.saturating_sub(200)));
+            let now = self.host.node().wall();
+            // With writes in flight, the state is asked again before anything fires.
+            let batch = (due <= now && after == last).then(|| {
+                let ops = state.store.due_timers(partition, version, now);
+                (now, ops.into_iter().map_while(encode).collect())
+            });
+            Some(Timer {
+                due,
+                state: index,
+                op: encode(op)?,
+                batch,
+                after,
+            })
         });
-        let ((due, record, is_delete), state) = timers.min_by_key(|it| it.0.0)?;
-        let op = self.machine.encode(state, None, &record, is_delete);
-        let op = op.inspect_err(|error| tracing::error!(%partition, %error, "a timer cannot fire"));
-        planted!(TimerFiresEarly => let due = UnixMillis(due.0.saturating_sub(200)));
-        Some(Timer {
-            due,
-            state,
-            op: op.ok()?,
-            after,
-        })
+        timers.collect()
     }
 
-    /// Replaces the timer of `partition`.
-    pub(super) fn set_timer(
+    /// Replaces the timers of `partition`.
+    pub(super) fn set_timers(
         &self,
         partition: PartitionId,
         local: &mut LocalPartition,
-        next: Option<Timer>,
+        mut next: Vec<Timer>,
     ) {
-        if next.is_none() && local.timing.is_none() {
+        if next.is_empty() && local.timing.is_none() {
             return;
         }
         let timing = local.timing.get_or_insert_default();
-        let alarm = next.as_ref().map(|next| {
-            let is_stuck = timing.repeats >= REPEATS_MAX && timing.fired == next.identity();
-            match is_stuck {
-                true => UnixMillis(timing.rang_at.0 + STUCK_MS),
-                false => next.due,
-            }
-        });
-        timing.holds_writes &= next.as_ref().is_some_and(|it| it.due <= timing.rang_at);
-        let alarm = if timing.holds_writes {
-            Some(timing.rang_at)
-        } else {
-            alarm
-        };
+        // The states take turns if a commit has no room for all of them.
+        next.sort_by_key(|timer| timing.fired_at(timer.state));
+        let alarm = next.iter().map(|timer| timing.fires_at(timer)).min();
+        timing.holds_writes &= alarm.is_some_and(|alarm| alarm <= timing.rang_at);
         self.alarms.set(partition, timing, alarm);
         timing.next = next;
-        if timing.next.is_none() {
+        if timing.next.is_empty() {
             local.timing = None;
         }
+    }
+
+    /// Waits for states whose first write would be that of a timer, and returns them. Only one task may wait.
+    pub(crate) async fn unused_states_with_timers(&self) -> BTreeSet<usize> {
+        let mut unused = self.alarms.unused.subscribe();
+        drop(unused.wait_for(|states| !states.is_empty()).await);
+        self.alarms.unused.send_replace(BTreeSet::new())
     }
 
     /// Fires the timers of the partitions whose primary this node is. `submit` returns whether it has appended one.
@@ -103,32 +121,49 @@ impl Partitions {
         submit: impl Fn(PartitionId, &mut LocalPartition, (Epoch, UnixMillis), &Encoded) -> bool,
     ) {
         // A handover must see the end of the log.
-        let epoch = self.host.node().ownership(partition).map(|it| it.epoch());
+        let ownership = self.host.node().ownership(partition);
+        let epoch = ownership.ok().map(|token| token.epoch());
         self.update(partition, |local| {
             // Without it, the primary accepts an operation.
             let Some(mut timing) = local.timing.take() else {
                 return;
             };
             (timing.holds_writes, timing.rang_at) = (false, now);
-            let mut alarm = timing
-                .next
-                .as_ref()
-                .map(|it| it.due.max(UnixMillis(now.0 + RETRY_MS)));
-            if let (Some(timer), Ok(epoch)) =
-                (timing.next.as_ref().filter(|it| it.due <= now), epoch)
-            {
-                let is_current = timer.after == local.replica.last();
+            let (timers, last) = (std::mem::take(&mut timing.next), local.replica.last());
+            for timer in &timers {
+                let Some(epoch) = epoch.filter(|_| timing.fires_at(timer) <= now) else {
+                    continue;
+                };
+                let state = &self.machine.states[timer.state];
+                let is_current = timer.after == last;
                 planted!(TimerIgnoresLog => let is_current = true);
-                if !is_current {
+                if !state.is_used() {
+                    self.alarms
+                        .unused
+                        .send_if_modified(|states| states.insert(timer.state));
+                } else if is_current {
+                    let ops = timer.ops(now).iter();
+                    let count = ops
+                        .take_while(|op| submit(partition, local, (epoch, now), op))
+                        .count();
+                    if count > 0 {
+                        let lag = now.saturating_since(timer.due);
+                        self.host.metrics.record_timers(&state.name, count, lag);
+                        timing.record_firing(partition, timer);
+                    }
+                } else {
                     timing.holds_writes = local.has_min_in_sync() && !local.is_restoring;
-                } else if submit(partition, local, (epoch, now), &timer.op) {
-                    self.host
-                        .metrics
-                        .record_timer(&self.machine.states[timer.state].name);
-                    timing.record_firing(partition);
-                    alarm = None;
                 }
             }
+            // Otherwise all states are asked again when the new entries are applied.
+            if local.replica.last() == last {
+                timing.next = timers;
+            }
+            let retry = UnixMillis(now.0 + RETRY_MS);
+            let times = timing.next.iter().map(|timer| timing.fires_at(timer));
+            let alarm = times
+                .map(|time| if time <= now { retry } else { time })
+                .min();
             self.alarms.set(partition, &mut timing, alarm);
             local.timing = Some(timing);
         });

@@ -1,12 +1,14 @@
 //! Timers: they fire once, never early, without writes, and on whichever node is the primary then.
 
 use clusterkit::UnixMillis;
-use clusterkit_replica::{InMemory, OnDisk, Replica, State, Write};
+use clusterkit_replica::{Fresh, InMemory, OnDisk, Replica, State, Write};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
 use crate::faulty::until;
-use crate::tally::{Cluster, Op, P, Tally, TallyStore, ask, cluster, primary, restart_all, tally};
+use crate::tally::{
+    Cluster, Op, P, Tally, TallyStore, ask, cluster, metric, primary, restart_all, tally,
+};
 
 /// Waits until the alarm is off, and returns how often it has rung.
 async fn rings<S: TallyStore>(cluster: &Cluster<S>) -> usize {
@@ -99,13 +101,56 @@ async fn a_timer_that_its_operation_does_not_move_is_slowed_down() {
     let (cluster, mut times) = (cluster(1, start).await, Vec::new());
     until("it has fired often", async || {
         let read = async |it: &Replica<InMemory<Stuck>>| {
-            it.read(P, clusterkit_replica::Fresh::Latest, |it| it.0.clone())
-                .await
+            it.read(P, Fresh::Latest, |it| it.0.clone()).await
         };
         times = ask(&cluster, read).await.unwrap();
         times.len() > 102
     })
     .await;
     assert!(times[102].0 - times[101].0 >= 1_000, "{times:?}");
+    cluster.shutdown().await;
+}
+
+/// Begins with `COUNT` overdue timers, whose operations are their numbers.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Backlog<const COUNT: u64> {
+    fired: u64,
+    is_out_of_order: bool,
+}
+
+impl<const COUNT: u64> State for Backlog<COUNT> {
+    type Op = u64;
+    type Answer = ();
+
+    fn apply(&mut self, write: Write<u64>) {
+        self.is_out_of_order |= write.op != self.fired;
+        self.fired += 1;
+    }
+
+    fn next_timer(&self) -> Option<(UnixMillis, u64)> {
+        (self.fired < COUNT).then_some((UnixMillis(1), self.fired))
+    }
+
+    fn due_timers(&self, _now: UnixMillis, limit: usize) -> Vec<u64> {
+        (self.fired..COUNT).take(limit).collect()
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_named_state_fires_batches_without_a_write_and_beside_an_endless_backlog() {
+    type Named = InMemory<Backlog<300>>;
+    let cluster = cluster(1, |_, options| {
+        let builder = Replica::builder(options, InMemory::<Backlog<{ u64::MAX }>>::default());
+        builder.state("named", Named::default()).start()
+    })
+    .await;
+    let node = cluster.application(1).state::<Named>("named").unwrap();
+    until("each timer has fired once", async || {
+        let backlog = node.read(P, Fresh::Latest, Clone::clone).await;
+        backlog.is_ok_and(|backlog| backlog.fired == 300 && !backlog.is_out_of_order)
+    })
+    .await;
+    let commits = metric(&node, "timer_lag_seconds_count{state=\"named\"}").await;
+    assert!((1.0..100.0).contains(&commits), "{commits}");
     cluster.shutdown().await;
 }
