@@ -20,12 +20,13 @@ const BOUNDS: &[f64] = &[
 /// The same for the lag of timers.
 const LAG_BOUNDS: &[f64] = &[0.01, 0.05, 0.25, 1.0, 5.0, 30.0, 300.0];
 
-const REASONS: [&str; 5] = [
+const REASONS: [&str; 6] = [
     "not_primary",
     "too_few_replicas",
     "busy",
     "too_large",
     "disk_full",
+    "too_many_request_ids",
 ];
 
 /// An fsync that takes this long is logged: a primary waits no longer for a replica.
@@ -49,8 +50,10 @@ pub(crate) struct Metrics {
     timer_lag: Durations,
     repeats: Counters,
     ids: Gauges,
+    ids_full: Gauges,
     feeds: Gauges,
     fsync_warning: Warning,
+    ids_warning: Warning,
 }
 
 /// When a warning was last logged.
@@ -119,11 +122,16 @@ impl Metrics {
                 "Writes whose request id was known",
             ),
             ids: Gauges::new("replica_request_ids_bytes", "Memory of the request ids"),
+            ids_full: Gauges::new(
+                "replica_request_ids_full",
+                "1 while new request ids are refused",
+            ),
             feeds: Gauges::new(
                 "replica_feed_bytes",
                 "Memory of the history of a change feed",
             ),
             fsync_warning: Warning::default(),
+            ids_warning: Warning::default(),
         };
         for reason in REASONS {
             metrics.refused.add(&[("reason", reason)], 0);
@@ -136,7 +144,7 @@ impl Metrics {
         metrics
     }
 
-    pub(crate) fn all(&self) -> [Metric; 14] {
+    pub(crate) fn all(&self) -> [Metric; 15] {
         [
             Metric::Durations(self.writes.clone()),
             Metric::Counters(self.refused.clone()),
@@ -151,6 +159,7 @@ impl Metrics {
             Metric::Durations(self.timer_lag.clone()),
             Metric::Counters(self.repeats.clone()),
             Metric::Gauges(self.ids.clone()),
+            Metric::Gauges(self.ids_full.clone()),
             Metric::Gauges(self.feeds.clone()),
         ]
     }
@@ -159,6 +168,7 @@ impl Metrics {
     pub(crate) fn sample(&self, machine: &Machine) {
         let signed = |bytes: usize| bytes.try_into().unwrap_or(i64::MAX);
         self.ids.set(&[], signed(machine.ids.bytes()));
+        self.ids_full.set(&[], machine.ids.is_full().into());
         for state in &machine.states {
             let labels = [("state", &*state.name)];
             self.applied
@@ -172,6 +182,15 @@ impl Metrics {
     pub(crate) fn record_timers(&self, state: &str, count: usize, lag: Duration) {
         self.timers.add(&[("state", state)], count as u64);
         self.timer_lag.record(&[("state", state)], lag);
+    }
+
+    pub(crate) fn warn_of_full_ids(&self, max_bytes: usize, now: Instant) {
+        if self.ids_warning.take_turn(now) {
+            tracing::warn!(
+                max_bytes,
+                "the request ids have reached their memory limit: new ids are refused until older ones expire"
+            );
+        }
     }
 
     pub(crate) fn record_repeat(&self) {

@@ -33,13 +33,15 @@ impl Backups {
         Ok(Some(Split(before)))
     }
 
-    /// Returns `page` with only the keys of `partition`.
+    /// Returns `page` with only the keys of `partition`, or `None` if the page is not needed.
     pub(super) async fn split_page(
         &self,
         partition: PartitionId,
         Split(before): Split,
         page: Bytes,
-    ) -> Result<Bytes, Problem> {
+    ) -> Result<Option<Bytes>, Problem> {
+        let node = self.host.node();
+        let (wall, window) = (node.checked_wall(), node.request_id_window());
         let topology = self.host.node().topology();
         let reduction = self
             .host
@@ -59,7 +61,8 @@ impl Backups {
                 planted!(SplitKeepsWrongKeys => let own = PartitionId(own.value() + 1));
                 own == partition
             };
-            let page = machine.retain_keys(&page, &belongs)?;
+            let has_expired = |time| wall.is_some_and(|wall| wall.saturating_since(time) > window);
+            let page = machine.retain_keys(&page, &belongs, has_expired)?;
             match has_stray.get() {
                 // No partition that gets this snapshot would keep the key.
                 true => Err(format!(

@@ -192,8 +192,9 @@ impl Backups {
             upload.is_checked &= self.check_page(partition, page.clone()).await?;
             let page = match upload.split {
                 Some(split) => self.split_page(partition, split, page).await?,
-                None => page,
+                None => Some(page),
             };
+            let Some(page) = page else { continue };
             let added = self
                 .partitions
                 .add_page(partition, &mut upload.data, page)

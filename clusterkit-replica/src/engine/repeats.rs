@@ -59,9 +59,11 @@ impl Engine {
                 partition,
                 position,
             }),
-            None if ids.bytes() >= ids.limits.max_bytes => Err(Error::TooManyRequestIds {
-                limit: ids.limits.max_bytes,
-            }),
+            None if ids.is_full() => {
+                let limit = ids.limits.max_bytes;
+                self.host.metrics.warn_of_full_ids(limit, self.host.now());
+                Err(Error::TooManyRequestIds { limit })
+            }
             None => Ok(None),
         }
     }

@@ -2,9 +2,13 @@
 //!
 //! Every replica derives the table from its log, and only the primary decides by it. So replicas need not agree on when
 //! they forget an id.
+//!
+//! An id has no key, so after a restore into more partitions every child needs all ids of its parent. It inherits them as
+//! immutable pages, of which a node keeps one copy for all children.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,6 +16,7 @@ use clusterkit::{PartitionId, UnixMillis};
 use clusterkit_raft::codec;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
+use xxhash_rust::xxh3::xxh3_128;
 
 use crate::position::Position;
 use crate::store::{PAGE_BYTES, PerPartition, StoreError};
@@ -67,6 +72,53 @@ struct Table {
     forgotten: usize,
     /// For each id, the number of writes before its own.
     numbers: BTreeMap<IdHash, usize>,
+    /// The writes before `writes`, in the order of the log.
+    inherited: Vec<Inherited>,
+}
+
+/// A partition's use of a page of its parent.
+struct Inherited {
+    page: Arc<SharedPage>,
+    /// The writes before this time count as forgotten.
+    oldest: UnixMillis,
+    /// The page is dropped when a write of this time would be.
+    newest: UnixMillis,
+}
+
+struct SharedPage {
+    /// Snapshots repeat these bytes, by which the page is recognised after a restart or a move.
+    encoded: Bytes,
+    /// Sorted by id, and then in the order of the log.
+    writes: Box<[Remembered]>,
+    newest: UnixMillis,
+    bytes: usize,
+}
+
+impl SharedPage {
+    fn decode(page: &[u8]) -> Result<Self, StoreError> {
+        let mut writes = decode_page(page)?;
+        writes.sort_by_key(|write| write.id);
+        let answers = writes.iter().flat_map(|write| &write.answer);
+        Ok(Self {
+            encoded: Bytes::copy_from_slice(page),
+            newest: writes
+                .iter()
+                .map(|write| write.time)
+                .max()
+                .unwrap_or_default(),
+            // `encoded` has each answer too.
+            bytes: writes.len() * ID_BYTES + 2 * answers.map(Bytes::len).sum::<usize>(),
+            writes: writes.into(),
+        })
+    }
+}
+
+impl Inherited {
+    fn get(&self, id: IdHash) -> Option<Remembered> {
+        let writes = &self.page.writes;
+        let write = writes[..writes.partition_point(|write| write.id <= id)].last()?;
+        (write.id == id && write.time >= self.oldest).then(|| write.clone())
+    }
 }
 
 impl Table {
@@ -74,8 +126,12 @@ impl Table {
         self.writes.get_mut(self.numbers.get(&id)? - self.forgotten)
     }
 
-    /// Forgets the writes before `time`, and returns their size.
+    /// Forgets the writes before `time`, and returns the size of those that were not inherited.
     fn forget_before(&mut self, time: UnixMillis) -> usize {
+        self.inherited.retain_mut(|inherited| {
+            inherited.oldest = inherited.oldest.max(time);
+            inherited.newest >= time
+        });
         let mut bytes = 0;
         while let Some(write) = self.writes.pop_front_if(|it| it.time < time) {
             // Another primary may have forgotten the id sooner, and accepted it again.
@@ -97,7 +153,10 @@ impl Table {
 pub(crate) struct Ids {
     pub(crate) limits: IdLimits,
     tables: PerPartition<Table>,
+    /// The size of the ids that were not inherited.
     bytes: AtomicUsize,
+    /// The inherited pages, by their hash.
+    shared: Mutex<BTreeMap<u128, Weak<SharedPage>>>,
     /// No write from this time on is forgotten, whatever the timestamps of later ones say. 0 while the WAL is replayed.
     horizon: AtomicU64,
     filled: Notify,
@@ -111,12 +170,27 @@ impl Ids {
         }
     }
 
+    fn shared(&self) -> MutexGuard<'_, BTreeMap<u128, Weak<SharedPage>>> {
+        self.shared.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     pub(crate) fn bytes(&self) -> usize {
-        self.bytes.load(Ordering::Relaxed)
+        let mut bytes = self.bytes.load(Ordering::Relaxed);
+        self.shared()
+            .retain(|_, page| page.upgrade().inspect(|page| bytes += page.bytes).is_some());
+        bytes
+    }
+
+    /// Returns whether new ids must be refused. Inherited ids are exempt: a node may have those of the whole backup.
+    pub(crate) fn is_full(&self) -> bool {
+        self.bytes.load(Ordering::Relaxed) >= self.limits.max_bytes
     }
 
     pub(crate) fn get(&self, partition: PartitionId, id: IdHash) -> Option<Remembered> {
-        let find = |table: &mut Table| table.get_mut(id).cloned();
+        let find = |table: &mut Table| {
+            let own = table.get_mut(id).cloned();
+            own.or_else(|| table.inherited.iter().rev().find_map(|page| page.get(id)))
+        };
         self.tables.with_existing(partition, find)?
     }
 
@@ -138,6 +212,9 @@ impl Ids {
                         .take_while(|earlier| earlier.time > write.time)
                     {
                         earlier.time = write.time;
+                    }
+                    for inherited in &mut table.inherited {
+                        inherited.newest = inherited.newest.min(write.time);
                     }
                     let number = table.forgotten + table.writes.len();
                     table.numbers.insert(write.id, number);
@@ -191,7 +268,7 @@ impl Ids {
         }
     }
 
-    /// Returns the ids that `partition` has now, as pages for [`Self::restore`].
+    /// Returns the ids that `partition` has now and has not inherited, as pages for [`Self::restore`].
     pub(super) fn pages(
         &self,
         partition: PartitionId,
@@ -214,9 +291,50 @@ impl Ids {
         }
         Ok(())
     }
+
+    /// Returns the other ids of `partition`, as pages for [`Self::inherit`].
+    pub(super) fn inherited_pages(&self, partition: PartitionId) -> Vec<Bytes> {
+        let pages = self.tables.with_existing(partition, |table| {
+            let pages = table.inherited.iter();
+            pages
+                .map(|inherited| inherited.page.encoded.clone())
+                .collect()
+        });
+        pages.unwrap_or_default()
+    }
+
+    /// Adds a page of the parent of `partition`.
+    pub(super) fn inherit(&self, partition: PartitionId, page: &[u8]) -> Result<(), StoreError> {
+        let (hash, page) = self.find_or_decode(page)?;
+        // Pages are restored one at a time, so no other copy has appeared meanwhile.
+        self.shared().insert(hash, Arc::downgrade(&page));
+        let inherited = Inherited {
+            oldest: UnixMillis(0),
+            newest: page.newest,
+            page,
+        };
+        self.tables
+            .with(partition, |table| table.inherited.push(inherited));
+        self.filled.notify_one();
+        Ok(())
+    }
+
+    /// Returns the time of the newest write in `page`.
+    pub(super) fn newest_in(&self, page: &[u8]) -> Result<UnixMillis, StoreError> {
+        Ok(self.find_or_decode(page)?.1.newest)
+    }
+
+    fn find_or_decode(&self, page: &[u8]) -> Result<(u128, Arc<SharedPage>), StoreError> {
+        let hash = xxh3_128(page);
+        let known = self.shared().get(&hash).and_then(Weak::upgrade);
+        match known {
+            Some(known) if known.encoded == page => Ok((hash, known)),
+            _ => Ok((hash, Arc::new(SharedPage::decode(page)?))),
+        }
+    }
 }
 
-pub(super) fn decode_page(page: &[u8]) -> Result<Vec<Remembered>, StoreError> {
+fn decode_page(page: &[u8]) -> Result<Vec<Remembered>, StoreError> {
     Ok(codec::decode_own("request ids", page)?)
 }
 
@@ -283,5 +401,30 @@ mod tests {
         ids.insert(P, write(3, 3, 20));
         ids.expire(UnixMillis(21));
         assert_eq!(ids.bytes(), 0);
+    }
+
+    #[test]
+    fn children_share_the_ids_of_their_parent_until_these_expire() {
+        let parent = Ids::default();
+        (0..1_000).for_each(|seq| parent.insert(P, write(999 - seq, seq, seq)));
+        let page = parent.pages(P).next().unwrap().unwrap();
+        let ids = Ids::new(IdLimits {
+            max_bytes: 1,
+            ..IdLimits::default()
+        });
+        let fill = || (0..32).for_each(|child| ids.inherit(PartitionId(child), &page).unwrap());
+        let memory = allocation_counter::measure(fill);
+        assert!(usize::try_from(memory.bytes_current).unwrap() < ids.bytes());
+        assert!(ids.bytes() < 2 * parent.bytes() && !ids.is_full());
+        ids.clear(PartitionId(0));
+        ids.expire(UnixMillis(500));
+        let seq = |id| ids.get(P, [id, 0]).map(|write| write.at.seq);
+        assert_eq!(
+            [0, 499, 500, 1_000].map(seq),
+            [Some(999), Some(500), None, None]
+        );
+        assert_eq!(ids.inherited_pages(P), [page]);
+        ids.expire(UnixMillis(1_000));
+        assert_eq!((seq(0), ids.bytes()), (None, 0));
     }
 }

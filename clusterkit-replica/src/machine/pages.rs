@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::{Buf as _, Bytes};
-use clusterkit::{PartitionId, describe};
+use clusterkit::{PartitionId, UnixMillis, describe};
 use clusterkit_raft::codec;
 
 use super::adapter::Unreadable;
@@ -26,6 +26,9 @@ const NEWEST_CHANGES: u8 = 3;
 const OLDER_CHANGES: u8 = 4;
 const VERSIONS: u8 = 5;
 const DRIFT: u8 = 6;
+
+/// The name in a page of request ids that other partitions have too. Release 0.1.3 ignores it, and copies the ids.
+const INHERITED: &str = "inherited";
 
 /// How much of a state's change feed the snapshots in the WAL have, for all partitions together, in bytes.
 const LOGGED_CHANGES_BYTES: usize = 1 << 20;
@@ -177,6 +180,10 @@ impl Machine {
                 },
             )));
         }
+        let inherited = self.ids.inherited_pages(partition).into_iter();
+        parts.push(Box::new(
+            inherited.map(|page| Ok(tag(IDS, INHERITED, &page))),
+        ));
         let ids = self.ids.pages(partition);
         parts.push(Box::new(ids.map(|it| Ok(tag(IDS, "", &it?)))));
         let count = count.filter(|_| !is_backup);
@@ -244,27 +251,32 @@ impl Machine {
                 let used = self.states[self.index_of(name)?].versions.cluster();
                 decode_upgrades(name, &body, ("this cluster", used)).map(|_| true)
             }
-            (IDS, _, body) => super::ids::decode_page(&body).map(|_| true),
+            (IDS, _, body) => self.ids.newest_in(&body).map(|_| true),
             _ => Err("a backup has no change feed".into()),
         }
     }
 
-    /// As [`Store::retain_keys`](crate::Store::retain_keys). Request ids know no keys, so every child keeps all of them.
+    /// As [`Store::retain_keys`](crate::Store::retain_keys). Request ids know no keys, so every child inherits a
+    /// page of them, unless its newest write `has_expired`.
     pub(crate) fn retain_keys(
         &self,
         page: &Bytes,
         belongs: &dyn Fn(&[u8]) -> bool,
-    ) -> Result<Bytes, StoreError> {
-        let (STORE, name, body) = untag(page)? else {
-            return Ok(page.clone());
-        };
-        let kept = self.states[self.index_of(name)?]
-            .store
-            .retain_keys(body, belongs);
-        Ok(store_page(
-            name,
-            kept.map_err(|error| format!("state `{name}`: {error}"))?,
-        ))
+        has_expired: impl FnOnce(UnixMillis) -> bool,
+    ) -> Result<Option<Bytes>, StoreError> {
+        match untag(page)? {
+            (STORE, name, body) => {
+                let store = &self.states[self.index_of(name)?].store;
+                let kept = store.retain_keys(body, belongs);
+                let kept = kept.map_err(|error| format!("state `{name}`: {error}"))?;
+                Ok(Some(store_page(name, kept)))
+            }
+            (IDS, _, body) => {
+                let is_needed = !has_expired(self.ids.newest_in(&body)?);
+                Ok(is_needed.then(|| tag(IDS, INHERITED, &body)))
+            }
+            _ => Ok(Some(page.clone())),
+        }
     }
 
     /// Returns whether this build reads all of `page`.
@@ -305,6 +317,7 @@ impl Machine {
                 self.drift.mark(partition, None);
                 Ok(())
             }
+            (IDS, INHERITED, body) => self.ids.inherit(partition, &body),
             (IDS, _, body) => self.ids.restore(partition, &body),
             // This node may keep no feed of the state.
             (kind, name, body) => {

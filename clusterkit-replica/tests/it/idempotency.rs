@@ -7,9 +7,11 @@ use clusterkit_replica::idempotency::IdempotencyKey;
 use clusterkit_replica::{Error, InMemory, OnDisk, Options, Replica, Written};
 use futures_util::future::join_all;
 
+use crate::faulty::until;
 use crate::kept::Files;
 use crate::tally::{
-    Cluster, Op, P, Tally, TallyStore, ask, cluster, compact, drain, primary, restart_all, tally,
+    Cluster, Op, P, Tally, TallyStore, ask, cluster, compact, drain, metric, primary, restart_all,
+    tally,
 };
 
 fn id(text: &str) -> IdempotencyKey {
@@ -95,6 +97,41 @@ async fn a_repetition_gets_the_first_answer_from_a_durable_store_of_the_applicat
     check_repetitions(open).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_into_more_partitions_keeps_one_copy_of_the_ids() {
+    let start = |options| Replica::builder(options, InMemory::<Tally>::default()).start();
+    let old = cluster(1, move |_, options| start(options.replication_factor(1))).await;
+    let first = add(&old, "first").await;
+    let backup = tempfile::tempdir().unwrap();
+    old.node(1).admin().backups().backup(&backup).await.unwrap();
+    old.shutdown().await;
+
+    let mut new = cluster(1, move |_, options| {
+        start(options.replication_factor(1).partitions(16))
+    })
+    .await;
+    new.node(1)
+        .admin()
+        .backups()
+        .restore(&backup)
+        .await
+        .unwrap();
+    let check = async |cluster: &Cluster<InMemory<Tally>>, number| {
+        assert_eq!(add(cluster, "first").await, first);
+        until("the node counts one id", async || {
+            let bytes = metric(cluster.application(number), "request_ids_bytes").await;
+            (200.0..400.0).contains(&bytes)
+        })
+        .await;
+    };
+    check(&new, 1).await;
+    new.add().await.unwrap();
+    drain(&new, 1).await;
+    restart_all(&mut new).await;
+    check(&new, 2).await;
+    new.shutdown().await;
+}
+
 #[tokio::test]
 async fn a_full_memory_refuses_new_ids_and_forgets_none() {
     let cluster = cluster(1, |_, options| {
@@ -108,6 +145,10 @@ async fn a_full_memory_refuses_new_ids_and_forgets_none() {
     }
     let refused = node.write_once(P, id("d"), Op::Add(1)).await.unwrap_err();
     assert!(matches!(refused, Error::TooManyRequestIds { limit: 500 }));
+    until("the metric shows it", async || {
+        metric(node, "request_ids_full").await > 0.0
+    })
+    .await;
     assert_eq!(add(&cluster, " \"a\" ").await.answer, 1);
     assert_eq!(
         node.write_once(P, None, Op::Add(1)).await.unwrap().answer,
@@ -140,7 +181,7 @@ async fn an_id_that_could_not_be_honoured_is_refused() {
     ));
     let topology = cluster.node(1).topology();
     let own = topology.partitions().find(|it| topology.is_primary(*it));
-    crate::faulty::until("the primary refuses it", async || {
+    until("the primary refuses it", async || {
         let refused = write(1, own.unwrap()).await.unwrap_err();
         matches!(refused, Error::NotUpgraded { .. })
     })

@@ -55,6 +55,10 @@ impl State for Tally {
     fn canonical(&self) -> Option<impl Serialize> {
         Some(self)
     }
+
+    fn retain_keys(&mut self, _belongs: &dyn Fn(&[u8]) -> bool) -> bool {
+        true
+    }
 }
 
 fn decode(record: Option<Vec<u8>>) -> Tally {
