@@ -103,7 +103,7 @@ impl Lock {
         self
     }
 
-    /// Acquires the lock. The guard renews it in a task of the current runtime.
+    /// Acquires the lock, after the clients that have waited longer. The guard renews it in a task of the current runtime.
     ///
     /// # Errors
     /// [`LockError`].
@@ -117,11 +117,16 @@ impl Lock {
         }
         let (holder, until) = (request_id(), clock::deadline(self.wait));
         let holder = format!("holder={holder:032x}&ttl_ms={}", self.ttl.as_millis());
-        let mut was_granted = false;
+        let (begun, mut was_granted) = (clock::now(), false);
         loop {
             let sent = Stamp::now();
             let wait = until.saturating_duration_since(sent.at).min(POLL);
-            let query = format!("{holder}&wait_ms={}", wait.as_millis());
+            // A new primary orders the waiters by it.
+            let waited_ms = sent.at.saturating_duration_since(begun).as_millis();
+            let query = format!(
+                "{holder}&wait_ms={}&waited_ms={waited_ms}",
+                wait.as_millis()
+            );
             let error = match self.send(http, "acquire", &query, wait).await {
                 Ok(Some(token)) if was_granted || sent.age() < self.ttl / 3 => {
                     return Ok(self.hold(http.clone(), token, sent));

@@ -7,10 +7,11 @@ use clusterkit_client::Client;
 use clusterkit_client::lock::LockError;
 use clusterkit_examples::kv::{KvNode, Medium};
 use clusterkit_http::client::{HttpClient, HttpRequest, HttpResponse, ServerEvents};
+use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use crate::{LIMIT, PARTITIONS, get, send, start};
+use crate::{LIMIT, PARTITIONS, eventually, get, send, start};
 
 /// Repeats `request` while it has no effect.
 async fn serve(node: &KvNode, request: HttpRequest) -> HttpResponse {
@@ -175,4 +176,33 @@ async fn a_guard_renews_its_lock_and_tells_when_it_may_be_lost() {
     node.shutdown().await;
     timeout(LIMIT, second.lost()).await.unwrap();
     assert!(!second.is_held());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_grant_takes_at_most_three_entries_however_many_clients_wait() {
+    const WAITERS: u64 = 30;
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(1, None, dir.path(), Medium::Disk).await;
+    // The key is in the partition of the lock.
+    let last_seq = async |id| {
+        let written = post(&node, "/kv/set?key=a", id, "").await.1;
+        let (_, seq) = written["version"]
+            .as_str()
+            .unwrap()
+            .split_once('.')
+            .unwrap();
+        seq.parse::<u64>().unwrap()
+    };
+    let before = last_seq("before").await;
+    join_all((0..WAITERS).map(async |holder| {
+        let acquire = format!("/locks/acquire?name=a&holder={holder}&ttl_ms=60000&wait_ms=1000");
+        let grant = async || post(&node, &acquire, "ignored", "").await.1["token"].as_u64();
+        let token = eventually(LIMIT, "a grant", grant).await;
+        let release = format!("/locks/release?name=a&token={token}");
+        assert_eq!(post(&node, &release, "ignored", "").await.0, 200);
+    }))
+    .await;
+    let entries = last_seq("after").await - before;
+    assert!(entries <= 3 * WAITERS, "{entries}");
+    node.shutdown().await;
 }

@@ -3,9 +3,10 @@
 //!
 //! [`ReplicaBuilder::locks`] adds their state to a node, and [`routes`] serves it.
 
-// This folder owns only its state. It reads and writes through `Replica`, and uses the engine only to wait.
+// This folder owns only its state and its waiters. It reads and writes through `Replica`.
 
 mod holdback;
+mod queue;
 mod state;
 
 use std::ops::RangeInclusive;
@@ -21,9 +22,9 @@ use clusterkit::{OwnedKey, OwnerLayer, PartitionId};
 use clusterkit_http::query::Query;
 
 use self::holdback::{Holdback, Promise};
+use self::queue::{Queues, Ticket};
 use self::state::{Action, Locks, Standing};
 use crate::error::Error;
-use crate::partitions::local::LocalPartition;
 use crate::replica::{Fresh, Replica};
 use crate::states::ReplicaBuilder;
 use crate::store::{InMemory, Store};
@@ -42,11 +43,32 @@ const OUTLIVES_GRACE: &str = "a lock has a longer time to live than CLUSTERKIT_L
 struct Service {
     node: Replica<InMemory<Locks>>,
     holdback: Mutex<Holdback>,
+    queues: Mutex<Queues>,
 }
 
 impl Service {
     fn holdback(&self) -> MutexGuard<'_, Holdback> {
         self.holdback.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn queues(&self) -> MutexGuard<'_, Queues> {
+        self.queues.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// A request for a lock. It leaves its queue when it is dropped, so also when its client disconnects.
+struct Waiter<'a> {
+    service: &'a Service,
+    ticket: Ticket,
+    keeps_place: bool,
+}
+
+impl Drop for Waiter<'_> {
+    fn drop(&mut self) {
+        let now = self.service.node.cluster().now();
+        self.service
+            .queues()
+            .leave(&self.ticket, self.keeps_place, now);
     }
 }
 
@@ -76,6 +98,7 @@ pub fn routes<S: Store, T: Clone + Send + Sync + 'static>(
     let service = Service {
         node: node.state(NAME)?,
         holdback: Mutex::default(),
+        queues: Mutex::default(),
     };
     Ok(router.route_layer(to_owner).with_state(Arc::new(service)))
 }
@@ -88,67 +111,77 @@ async fn acquire(
     let (name, holder) = (text(&uri, "name")?, text(&uri, "holder")?);
     let ttl_ms = number(&uri, "ttl_ms", TTL_MS, None)?;
     let wait = Duration::from_millis(number(&uri, "wait_ms", WAIT_MS, Some(0))?);
+    let waited_ms = number(&uri, "waited_ms", 0..=u64::MAX, Some(0))?;
     let (node, cluster) = (&service.node, service.node.cluster());
     let (partition, deadline) = (key.partition(), cluster.now() + wait);
-    let mut has_written = false;
+    let mut waiter = Waiter {
+        service: &service,
+        ticket: service
+            .queues()
+            .join(&name, &holder, waited_ms, cluster.now()),
+        keeps_place: !wait.is_zero(),
+    };
+    let (mut has_written, mut has_place) = (false, true);
     loop {
-        let (lock, wall) = ((name.clone(), holder.clone()), cluster.wall());
-        let find = move |locks: &Locks| locks.standing(&lock.0, &lock.1, wall);
-        let (seen, standing) = node
-            .read_with_position(partition, Fresh::Latest, find)
-            .await?;
-        let mut held_back = Duration::ZERO;
-        let may_write = match standing {
-            Standing::Free => {
-                held_back = service.holdback().left(
-                    cluster,
-                    partition,
-                    &name,
-                    Duration::from_millis(ttl_ms),
-                );
-                held_back.is_zero()
-            }
-            Standing::Own => true,
-            Standing::Taken => false,
-            Standing::TakenInFuture => !has_written,
+        // Before the read, which then sees the grant to the previous waiter.
+        let now = cluster.now();
+        let turn = service.queues().turn(&waiter.ticket, now, deadline);
+        let find = |locks: &Locks| {
+            let end = turn.and_then(|_| locks.watch_end(&name));
+            (locks.standing(&name, &holder, cluster.wall()), end)
         };
-        if may_write {
-            has_written = true;
+        let (standing, end) = node.read(partition, Fresh::Latest, find).await?;
+        let mut held_back = Duration::ZERO;
+        let writes_in = match standing {
+            Standing::Free => {
+                let ttl = Duration::from_millis(ttl_ms);
+                held_back = service.holdback().left(cluster, partition, &name, ttl);
+                turn.map(|reserved| reserved.max(held_back))
+            }
+            Standing::Own => Some(Duration::ZERO),
+            Standing::TakenInFuture if turn.is_some() && !has_written => Some(Duration::ZERO),
+            Standing::Taken | Standing::TakenInFuture => None,
+        };
+        if writes_in == Some(Duration::ZERO) {
             let holder = holder.clone();
-            let response = write(
-                &service,
-                partition,
-                &name,
-                Action::Acquire { holder, ttl_ms },
-            )
-            .await?;
+            let action = Action::Acquire { holder, ttl_ms };
+            let response = write(&service, partition, &name, action).await?;
             if response.status().is_success() {
+                waiter.keeps_place = false;
                 return Ok(response);
             }
+            has_written = true;
+            continue;
         }
-        let left = deadline.saturating_since(cluster.now());
-        let has_changed =
-            |local: &mut LocalPartition| (local.replica.applied() > seen).then_some(());
-        let has_changed = !left.is_zero()
-            && tokio::select! {
-                biased;
-                // A handover waits for this request.
-                () = key.releasing() => false,
-                () = tokio::time::sleep(held_back), if !held_back.is_zero() => true,
-                changed = node.0.engine.partitions().wait_for(partition, left, has_changed) => changed.is_some(),
-            };
-        if !has_changed {
-            let text = if held_back.is_zero() {
-                String::from("the lock has another holder\n")
-            } else {
-                format!(
-                    "the lock may have another holder for {} s: data was lost or restored, or the time has jumped\n",
-                    held_back.as_secs() + 1
-                )
-            };
-            return Ok((StatusCode::CONFLICT, text).into_response());
+        let wakes_at = match writes_in {
+            Some(reserved) if held_back.is_zero() => now + reserved,
+            Some(pause) => deadline.min(now + pause),
+            None => deadline,
+        };
+        if wakes_at <= now || !has_place {
+            return Ok(refusal(held_back));
+        }
+        tokio::select! {
+            biased;
+            // A handover waits for this request.
+            () = key.releasing() => return Ok(refusal(held_back)),
+            woken = waiter.ticket.woken.changed() => has_place = woken.is_ok(),
+            Some(_) = async { Some(end?.changed().await) } => {}
+            () = tokio::time::sleep(wakes_at.saturating_since(cluster.now())) => {}
         }
     }
+}
+
+fn refusal(held_back: Duration) -> Response {
+    let text = if held_back.is_zero() {
+        String::from("the lock has another holder\n")
+    } else {
+        format!(
+            "the lock may have another holder for {} s: data was lost or restored, or the time has jumped\n",
+            held_back.as_secs() + 1
+        )
+    };
+    (StatusCode::CONFLICT, text).into_response()
 }
 
 async fn renew(
@@ -192,9 +225,11 @@ async fn write(
             }
             Some(now + ttl)
         }
-        // Before the write, which wakes the waiters.
+        // Before the write, which wakes the first waiter.
         Action::Release { token } => {
             service.holdback().release(name, token);
+            // The state may have lost the grant, so that only the promise held the waiter back.
+            service.queues().wake(name, now);
             None
         }
         Action::Expire => None,

@@ -1,10 +1,12 @@
 //! [`Locks`]: the locks of one partition, as a replicated state.
 
 use std::collections::BTreeMap;
+use std::sync::OnceLock;
 
 use clusterkit::{Epoch, UnixMillis};
 use clusterkit_core::planted;
 use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
 
 use crate::partitions::time::AHEAD_MAX;
 use crate::position::Write;
@@ -16,6 +18,24 @@ pub(super) struct Locks {
     grants: BTreeMap<String, Grant>,
     expiries: Timers<String>,
     last_token: u64,
+    /// When each lock that a new primary has extended is released, unless its holder renews it.
+    ///
+    /// Release 0.1.3 drops this field, so replicas may differ in it. It only chooses timers, and must never change the
+    /// effect of an operation.
+    #[serde(default, skip_serializing_if = "is_empty")]
+    deadlines: Timers<String>,
+}
+
+/// The fields of [`Locks`] that are equal on all replicas.
+#[derive(Serialize)]
+struct Canonical<'a> {
+    grants: &'a BTreeMap<String, Grant>,
+    expiries: &'a Timers<String>,
+    last_token: u64,
+}
+
+fn is_empty(timers: &Timers<String>) -> bool {
+    timers.first().is_none()
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -25,6 +45,9 @@ struct Grant {
     ttl_ms: u64,
     /// The epoch of the primary by whose clock it expires.
     epoch: Epoch,
+    /// Wakes the first waiter on this node.
+    #[serde(skip)]
+    ended: OnceLock<watch::Sender<()>>,
 }
 
 /// What happens to a lock.
@@ -57,6 +80,17 @@ impl Locks {
             Some(_) => Standing::Taken,
         }
     }
+
+    /// Returns a channel that changes or closes when the current grant of `name` ends.
+    pub(super) fn watch_end(&self, name: &str) -> Option<watch::Receiver<()>> {
+        let ended = &self.grants.get(name)?.ended;
+        Some(ended.get_or_init(watch::Sender::default).subscribe())
+    }
+
+    fn release_of(&self, name: &str) -> Option<(String, Action)> {
+        let token = self.grants.get(name)?.token;
+        Some((name.to_owned(), Action::Release { token }))
+    }
 }
 
 impl Grant {
@@ -83,6 +117,7 @@ impl State for Locks {
                     token,
                     ttl_ms,
                     epoch,
+                    ended: OnceLock::new(),
                 };
                 (self.grants.entry(name.clone()).or_insert(grant), ttl_ms)
             }
@@ -102,24 +137,55 @@ impl State for Locks {
             }
             // The clock of this primary may be ahead of the one that set the expiry.
             (Action::Expire, Some(grant)) if grant.epoch != epoch => {
-                let ttl_ms = grant.ttl_ms;
-                (grant, ttl_ms)
+                let expiry = grant.expiry(write.time);
+                // The last renewal was before this entry, so the holder has given up by then on every valid clock.
+                let deadline = expiry + AHEAD_MAX;
+                if self
+                    .deadlines
+                    .get(&name)
+                    .is_none_or(|known| deadline < known)
+                {
+                    self.deadlines.set(name.clone(), deadline);
+                }
+                grant.epoch = epoch;
+                self.expiries.set(name, expiry);
+                return Some(grant.token);
             }
             (Action::Release { token }, Some(grant)) if grant.token != token => return None,
             (Action::Release { .. } | Action::Expire, _) => {
                 self.expiries.cancel(&name);
-                return self.grants.remove(&name).map(|it| it.token);
+                self.deadlines.cancel(&name);
+                let grant = self.grants.remove(&name)?;
+                if let Some(ended) = grant.ended.get() {
+                    ended.send_replace(());
+                }
+                return Some(grant.token);
             }
             (Action::Renew { .. }, _) => return None,
         };
         (grant.ttl_ms, grant.epoch) = (ttl_ms, epoch);
+        self.deadlines.cancel(&name);
         self.expiries.set(name, grant.expiry(write.time));
         Some(grant.token)
     }
 
     fn next_timer(&self) -> Option<(UnixMillis, Self::Op)> {
         let (time, name) = self.expiries.first()?;
-        Some((time, (name.clone(), Action::Expire)))
+        match self.deadlines.first() {
+            Some((deadline, name)) if deadline <= time => Some((deadline, self.release_of(name)?)),
+            _ => Some((time, (name.clone(), Action::Expire))),
+        }
+    }
+
+    fn due_timers(&self, now: UnixMillis, limit: usize) -> Vec<Self::Op> {
+        let releases = self
+            .deadlines
+            .due(now)
+            .filter_map(|name| self.release_of(name));
+        let stays = |name: &&String| self.deadlines.get(*name).is_none_or(|time| now < time);
+        let expiries = self.expiries.due(now).filter(stays);
+        let expiries = expiries.map(|name| (name.clone(), Action::Expire));
+        releases.chain(expiries).take(limit).collect()
     }
 
     fn is_delete(op: &Self::Op) -> bool {
@@ -127,18 +193,25 @@ impl State for Locks {
     }
 
     fn canonical(&self) -> Option<impl Serialize> {
-        Some(self)
+        Some(Canonical {
+            grants: &self.grants,
+            expiries: &self.expiries,
+            last_token: self.last_token,
+        })
     }
 
     fn retain_keys(&mut self, belongs: &dyn Fn(&[u8]) -> bool) -> bool {
         self.grants.retain(|name, _| belongs(name.as_bytes()));
         self.expiries.retain(|name| belongs(name.as_bytes()));
+        self.deadlines.retain(|name| belongs(name.as_bytes()));
         true
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use clusterkit_raft::codec;
+
     use super::*;
     use crate::position::Position;
 
@@ -179,5 +252,58 @@ mod tests {
         assert_eq!(locks.next_timer().unwrap().0, UnixMillis(9_100));
         apply(locks, (2, 9_100), Action::Expire);
         assert!(apply(locks, (2, 9_100), acquire("bob")).is_some());
+    }
+
+    /// Fires each timer on a new primary that has started from a snapshot. Returns when the lock ends.
+    fn end_under_changing_primaries(mut locks: Locks) -> UnixMillis {
+        for epoch in 10..100 {
+            locks = codec::decode("state", &codec::encode("state", &locks).unwrap()).unwrap();
+            let (time, (_, action)) = locks.next_timer().unwrap();
+            assert_eq!(locks.due_timers(time, 9).len(), 1);
+            apply(&mut locks, (epoch, time.0), action);
+            if locks.grants.is_empty() {
+                assert!(is_empty(&locks.deadlines));
+                return time;
+            }
+        }
+        panic!("the lock never ends");
+    }
+
+    #[test]
+    fn a_lock_ends_however_often_the_primary_changes_but_not_before_its_renewal_does() {
+        let mut locks = Locks::default();
+        let token = apply(&mut locks, (1, 0), acquire("ann")).unwrap();
+        assert_eq!(
+            end_under_changing_primaries(locks.clone()),
+            UnixMillis(200) + AHEAD_MAX
+        );
+        apply(&mut locks, (2, 100), Action::Expire);
+        let ttl_ms = 60_000;
+        apply(&mut locks, (2, 150), Action::Renew { token, ttl_ms });
+        assert_eq!(
+            end_under_changing_primaries(locks),
+            UnixMillis(120_150) + AHEAD_MAX
+        );
+    }
+
+    #[test]
+    fn a_replica_is_equal_to_one_whose_build_has_no_deadlines() {
+        let locks = &mut Locks::default();
+        apply(locks, (1, 0), acquire("ann"));
+        apply(locks, (2, 100), Action::Expire);
+        let canonical = codec::encode("state", &locks.canonical()).unwrap();
+        locks.deadlines = Timers::default();
+        assert_eq!(canonical, codec::encode("state", &Some(locks)).unwrap());
+    }
+
+    #[test]
+    fn only_the_end_of_a_grant_wakes_its_waiter() {
+        let locks = &mut Locks::default();
+        apply(locks, (1, 0), acquire("ann"));
+        let (end, _snapshot) = (locks.watch_end("lock").unwrap(), locks.clone());
+        apply(locks, (1, 5), acquire("ann"));
+        assert!(!end.has_changed().unwrap());
+        apply(locks, (1, 105), Action::Expire);
+        assert!(end.has_changed().unwrap());
     }
 }
