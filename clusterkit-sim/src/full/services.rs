@@ -1,6 +1,7 @@
 //! The clients of `kv`'s request ids, timers, change feed and locks. `services::checks` verifies what they have seen.
 
 mod checks;
+mod waiters;
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -10,6 +11,7 @@ use clusterkit_client::{Client, HttpSource, HttpSourceLimits};
 use clusterkit_core::level::REPLICA_STATES;
 use clusterkit_http::client::{ClientLimits, HttpClient, HttpError, HttpRequest, ServerEvent};
 use clusterkit_http::headers::IDEMPOTENCY_KEY;
+use futures_util::future::join_all;
 use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
@@ -19,6 +21,9 @@ use crate::{Rng, Violation};
 
 const COUNTERS: [&str; 2] = ["s-count0", "s-count1"];
 const TIMERS: [&str; 2] = ["s-timer0", "s-timer1"];
+
+/// How many keys of one partition expire together.
+const BATCH_KEYS: usize = 4;
 
 const CALL_LIMIT: Duration = Duration::from_secs(2);
 const ATTEMPT_LIMIT: Duration = Duration::from_millis(500);
@@ -77,14 +82,15 @@ impl Services {
         let calling = async {
             let (caller, rng) = (self.connect(&me).await, |name| rng.split(name));
             tokio::join!(
-                biased;
-                caller.count(rng("count")),
-                caller.set_timers(rng("timers")),
-                caller.subscribe(0, rng("first subscriber")),
-                caller.subscribe(1, rng("second subscriber")),
-                caller.contend(rng("first holder")),
-                caller.contend(rng("second holder")),
-            );
+                            biased;
+                            caller.count(rng("count")),
+                            caller.set_timers(rng("timers")),
+            caller.set_batches(rng("batches")),
+                            caller.subscribe(0, rng("first subscriber")),
+                            caller.subscribe(1, rng("second subscriber")),
+                            caller.contend(rng("first holder")),
+                            caller.contend(rng("second holder")),
+                        );
         };
         let closing = async {
             while !me.is_closing() {
@@ -164,21 +170,42 @@ impl Caller<'_> {
         }
     }
 
-    /// Sets keys that expire, often again at the moment at which they do. The value is the time to live.
+    /// Sets keys that expire, often again at the moment at which they do.
     async fn set_timers(&self, mut rng: Rng) {
         loop {
             let (key, ttl_ms) = (TIMERS[rng.index(TIMERS.len())], rng.within(20..=400));
-            let request = HttpRequest::post(format!("/kv/set?key={key}&ttl_ms={ttl_ms}"));
-            let writing = self.write(key, request.body(ttl_ms.to_string()));
             let pause = match rng.chance(600) {
                 true => Duration::from_millis(ttl_ms - rng.below(8)),
                 false => rng.duration(Duration::ZERO..=REST * 4),
             };
-            let (written, ()) = tokio::join!(biased; writing, sleep(pause));
-            let position = written.and_then(|it| checks::position(&it));
-            let acknowledged = position.map(|it| (self.me.true_time(), it));
-            self.services.seen().acknowledged.extend(acknowledged);
+            tokio::join!(biased; self.set_expiring(key, ttl_ms), sleep(pause));
         }
+    }
+
+    /// Sets keys that expire in one batch, and one of them again at about that moment.
+    async fn set_batches(&self, mut rng: Rng) {
+        let topology = self.client.topology();
+        let partition = |key: &str| topology.partition(key.as_bytes());
+        let keys = (0..u32::MAX).map(|number| format!("s-batch{number}"));
+        let keys = keys.filter(|key| partition(key) == partition(TIMERS[0]));
+        let keys: Vec<_> = keys.take(BATCH_KEYS).collect();
+        loop {
+            sleep(rng.duration(REST..=REST * 20)).await;
+            let ttl_ms = rng.within(20..=400);
+            join_all(keys.iter().map(|key| self.set_expiring(key, ttl_ms))).await;
+            sleep(Duration::from_millis(ttl_ms - rng.below(8))).await;
+            self.set_expiring(&keys[rng.index(BATCH_KEYS)], ttl_ms)
+                .await;
+        }
+    }
+
+    /// The value is the time to live.
+    async fn set_expiring(&self, key: &str, ttl_ms: u64) {
+        let request = HttpRequest::post(format!("/kv/set?key={key}&ttl_ms={ttl_ms}"));
+        let written = self.write(key, request.body(ttl_ms.to_string())).await;
+        let position = written.and_then(|it| checks::position(&it));
+        let acknowledged = position.map(|it| (self.me.true_time(), it));
+        self.services.seen().acknowledged.extend(acknowledged);
     }
 
     /// Follows the feed through one node after the other, with pauses in between.
@@ -254,7 +281,7 @@ impl Caller<'_> {
     }
 
     /// Completes every increment. Then each counter must be the number of its ids, the feed must reach these values,
-    /// and every timer must fire.
+    /// every timer must fire, and a lock must serve its waiters.
     async fn finish(&self) -> Result<(), (&'static str, String)> {
         let skip = |why: &str| {
             let observer = self.me.observer();
@@ -296,6 +323,6 @@ impl Caller<'_> {
                 None => break,
             }
         }
-        Ok(())
+        Box::pin(self.check_waiters()).await
     }
 }

@@ -10,7 +10,7 @@ use crate::full::clock::BEGINNING;
 const HOUR_MS: u64 = 3_600_000;
 
 /// The rule that is broken, and how.
-type Verdict = Result<(), (&'static str, String)>;
+pub(super) type Verdict = Result<(), (&'static str, String)>;
 
 /// A partition, an epoch and a sequence number.
 pub(super) type Position = (u64, u64, u64);
