@@ -240,3 +240,40 @@ async fn main() -> anyhow::Result<()> {
     node.run_until_signal().await?;
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use clusterkit::merge::HybridClock;
+    use clusterkit::testing::TestCluster;
+
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_write_is_refused_below_min_in_sync() {
+        let options = |_, options: Options| options.partitions(1).min_in_sync(3);
+        let mut cluster = TestCluster::start_with(3, options).await.unwrap();
+        let service = Service {
+            node: cluster.node(1).clone(),
+            replicas: Replicas::default(),
+        };
+        let put = || {
+            let version = HybridClock::new(1).write(service.node.wall(), String::new());
+            write(
+                State(service.clone()),
+                Path(0),
+                Query(Params::default()),
+                HeaderMap::new(),
+                Json(version),
+            )
+        };
+        cluster.settled().await;
+        assert_eq!(put().await.status(), StatusCode::OK);
+        cluster.kill(3).await;
+        let mut topology = service.node.topology();
+        while topology.in_sync(PartitionId(0)).count() == 3 {
+            topology = service.node.changed(topology.epoch()).await;
+        }
+        assert_eq!(put().await.status(), StatusCode::SERVICE_UNAVAILABLE);
+        cluster.shutdown().await;
+    }
+}
