@@ -93,8 +93,7 @@ async fn partition(State(agent): Agent, Path(given): Path<String>) -> Result<Jso
 }
 
 fn placement(agent: &Partitions, partition: PartitionId) -> Json<Value> {
-    let (view, me) = (agent.node.log_view(), agent.node.node_id());
-    let (topology, record) = (&view.topology, view.state.partition(partition));
+    let (topology, me) = (agent.node.topology(), agent.node.node_id());
     let in_sync = topology
         .in_sync(partition)
         .filter(|node| node.status.is_live());
@@ -104,7 +103,7 @@ fn placement(agent: &Partitions, partition: PartitionId) -> Json<Value> {
         "primary": topology.primary(partition).map(describe),
         "replicas": Vec::from_iter(topology.replicas(partition).map(describe)),
         "in_sync": Vec::from_iter(in_sync.map(describe)),
-        "min_in_sync": record.map_or(1, |record| view.state.replicas_needed(record).max(1)),
+        "min_in_sync": agent.node.min_in_sync(partition),
         "write_set": Vec::from_iter(topology.write_set(partition).map(describe)),
     }))
 }

@@ -132,8 +132,7 @@ async fn write(
     let topology = service.node.wait_for_epoch(client_epoch).await;
     let me = service.node.node_id();
     let is_replica = topology.write_set(partition).any(|node| node.id == *me);
-    let min_in_sync = service.node.log_view().state.config().min_in_sync as usize;
-    let needed = min_in_sync.min(topology.members(partition).count());
+    let needed = service.node.min_in_sync(partition);
     let in_sync = topology.in_sync(partition).count();
     // A forwarded write is acknowledged already.
     if in_sync < needed && !params.passed {

@@ -216,6 +216,16 @@ impl ClusterKit {
         topology.write_set(partition).filter_map(shared).collect()
     }
 
+    /// Returns how many in-sync replicas a write to `partition` needs: the cluster's
+    /// [`min_in_sync`](crate::Options::min_in_sync), or all members of the partition if it has fewer.
+    #[must_use]
+    pub fn min_in_sync(&self, partition: PartitionId) -> usize {
+        let state = &self.view().state;
+        state
+            .partition(partition)
+            .map_or(1, |record| state.replicas_needed(record).max(1))
+    }
+
     /// Returns the members of the cluster, in order of joining.
     #[must_use]
     pub fn nodes(&self) -> Vec<Arc<Node>> {

@@ -133,8 +133,7 @@ pub(crate) fn check_min_in_sync(
     topology: &Topology,
     partition: PartitionId,
 ) -> anyhow::Result<()> {
-    let min_in_sync = node.log_view().state.config().min_in_sync as usize;
-    let needed = min_in_sync.min(topology.members(partition).count());
+    let needed = node.min_in_sync(partition);
     let in_sync = topology
         .in_sync(partition)
         .filter(|replica| replica.status.is_live())
