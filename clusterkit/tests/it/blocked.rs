@@ -66,7 +66,9 @@ fn owned(node: &ClusterKit) -> Vec<PartitionId> {
 #[test]
 fn nodes_keep_membership_and_leases_while_the_program_blocks_every_worker() {
     let program = runtime();
-    let cluster = program.block_on(Nodes::form(3, 16));
+    // A lease of 1 s outlasts the stalls of a busy machine, but not the 2 s for which the workers are blocked.
+    let options = |options: Options| options.profile(clusterkit::Profile::Lan).partitions(16);
+    let cluster = program.block_on(Nodes::form_with(3, options));
     let owned: Vec<_> = cluster.nodes.iter().map(owned).collect();
     assert_eq!(owned.iter().map(Vec::len).sum::<usize>(), 16);
     let has_tokens = |(node, owned): (&ClusterKit, &Vec<PartitionId>)| {
