@@ -156,6 +156,15 @@ impl<'a> Call<'a> {
         http: &HttpClient,
         request: HttpRequest,
     ) -> Result<HttpResponse, CallError<HttpError>> {
+        self.send_http_with(http, || request.clone()).await
+    }
+
+    /// Does the same as [`Self::send_http`], with a new `request` for each attempt.
+    pub(crate) async fn send_http_with(
+        self,
+        http: &HttpClient,
+        request: impl Fn() -> HttpRequest,
+    ) -> Result<HttpResponse, CallError<HttpError>> {
         let (service, request) = (self.service, &request);
         self.send(|target| async move {
             let address = match service {
@@ -168,8 +177,8 @@ impl<'a> Call<'a> {
             };
             let id = target.request_id();
             let request = || match id.clone() {
-                Some(id) => request.clone().header_unless_set(IDEMPOTENCY_KEY, id),
-                None => request.clone(),
+                Some(id) => request().header_unless_set(IDEMPOTENCY_KEY, id),
+                None => request(),
             };
             let response = http.send(address, request()).await?;
             match response.header(OWNER).filter(|_| response.status() == 307) {

@@ -121,12 +121,14 @@ impl Lock {
         loop {
             let sent = Stamp::now();
             let wait = until.saturating_duration_since(sent.at).min(POLL);
-            // A new primary orders the waiters by it.
-            let waited_ms = sent.at.saturating_duration_since(begun).as_millis();
-            let query = format!(
-                "{holder}&wait_ms={}&waited_ms={waited_ms}",
-                wait.as_millis()
-            );
+            let query = || {
+                // A new primary orders the waiters by this time, so it must be current in each attempt.
+                let waited_ms = clock::now().saturating_duration_since(begun).as_millis();
+                format!(
+                    "{holder}&wait_ms={}&waited_ms={waited_ms}",
+                    wait.as_millis()
+                )
+            };
             let error = match self.send(http, "acquire", &query, wait).await {
                 Ok(Some(token)) if was_granted || sent.age() < self.ttl / 3 => {
                     return Ok(self.hold(http.clone(), token, sent));
@@ -155,18 +157,18 @@ impl Lock {
         &self,
         http: &HttpClient,
         action: &str,
-        query: &str,
+        query: &(dyn Fn() -> String + Sync),
         wait: Duration,
     ) -> Result<Option<u64>, CallError<HttpError>> {
-        let target = format!("/locks/{action}?name={}&{query}", escape(&self.name));
+        let target = || format!("/locks/{action}?name={}&{}", escape(&self.name), query());
         let timeout = wait + RESPONSE_TIMEOUT;
         let mut call = self.client.call(self.name.as_bytes()).idempotent(true);
         if let Some(service) = &self.service {
             call = call.service(service);
         }
         let call = call.attempt_timeout(timeout).deadline(timeout + POLL * 2);
-        let request = HttpRequest::post(target).within(timeout);
-        match call.send_http(http, request).await {
+        let request = || HttpRequest::post(target()).within(timeout);
+        match call.send_http_with(http, request).await {
             Ok(response) => {
                 let grant = serde_json::from_slice::<serde_json::Value>(response.body());
                 Ok(grant.ok().and_then(|it| it["token"].as_u64()))
@@ -195,7 +197,7 @@ impl Lock {
                 () = self.renew(&http, token, sent, &renewals) => {}
             }
             renewals.send_replace(None);
-            let query = format!("token={token}");
+            let query = || format!("token={token}");
             if let Err(error) = self.send(&http, "release", &query, Duration::ZERO).await {
                 tracing::debug!(%error, "could not release a lock; it will expire");
             }
@@ -216,7 +218,7 @@ impl Lock {
         mut renewed: Stamp,
         renewals: &watch::Sender<Option<Stamp>>,
     ) {
-        let query = format!("token={token}&ttl_ms={}", self.ttl.as_millis());
+        let query = || format!("token={token}&ttl_ms={}", self.ttl.as_millis());
         loop {
             while let pause = (self.ttl / 3).saturating_sub(renewed.age())
                 && !pause.is_zero()

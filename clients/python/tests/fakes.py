@@ -143,7 +143,7 @@ class _Handler(BaseHTTPRequestHandler):
         self.server.requests.append((self.client_address, self.path, self.headers, body))
         self.server.respond(self)
 
-    do_GET = do_PUT
+    do_GET = do_POST = do_PUT
 
     def handle(self):
         # A client that is cancelled resets its connection.

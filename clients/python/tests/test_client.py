@@ -234,6 +234,20 @@ def test_a_request_has_the_epoch_and_reuses_only_open_connections(client, servic
     assert first == second != third
 
 
+def test_each_attempt_of_a_waiter_tells_how_long_it_has_waited(client, service):
+    waited = []
+
+    def respond(handler):
+        waited.append(int(handler.path.rpartition("waited_ms=")[2]))
+        threading.Event().wait(0.02)
+        handler.reply(503 if len(waited) == 1 else 409, b"", headers=[NO_EFFECT])
+
+    service.respond = respond
+    with pytest.raises(clusterkit.LockHeldError):
+        client.lock(KEY, wait=0, service="kv")
+    assert waited[1] >= waited[0] + 19
+
+
 def test_a_failed_request_says_whether_it_may_have_had_an_effect(client, service, monkeypatch):
     def put(path="/", service="kv"):
         return client.request(KEY, "PUT", path, body=b"", service=service)

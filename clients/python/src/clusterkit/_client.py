@@ -220,9 +220,16 @@ class Client:
         """
         check_seconds(0.1, ttl=ttl)
         check_seconds(0, wait=wait or 0)
+        begun = monotonic()
 
         def send(action: str, params: Mapping[str, str], attempt_timeout: float, deadline: float) -> Response:
-            attempt = self._http_attempt("POST", f"/locks/{action}", {"name": name, **params}, None, {}, service)
+            def attempt(target: Target, timeout: float) -> Response:
+                query = {"name": name, **params}
+                if action == "acquire":
+                    # A new primary orders the waiters by this time, so it must be current in each attempt.
+                    query["waited_ms"] = str(int((monotonic() - begun) * 1000))
+                return self._http_attempt("POST", f"/locks/{action}", query, None, {}, service)(target, timeout)
+
             return self._start(name, True, ReadFrom.PRIMARY, deadline, attempt_timeout).send(attempt)
 
         return acquire(send, ttl, wait)

@@ -37,11 +37,11 @@ def _ask(send: Send, action: str, params: Mapping[str, str], wait: float, deadli
 def acquire(send: Send, ttl: float, wait: float | None) -> "LockGuard":
     until = float("inf") if wait is None else monotonic() + wait
     holder = {"holder": secrets.token_hex(16), "ttl_ms": str(int(ttl * 1000))}
-    begun, was_granted = monotonic(), False
+    was_granted = False
     while True:
         sent = monotonic()
         poll = max(0, min(until - sent, POLL))
-        params = {**holder, "wait_ms": str(int(poll * 1000)), "waited_ms": str(int((sent - begun) * 1000))}
+        params = {**holder, "wait_ms": str(int(poll * 1000))}
         try:
             token = _ask(send, "acquire", params, poll, poll + RESPONSE_TIMEOUT + 2 * POLL)
         except CallError as error:
