@@ -6,9 +6,9 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use clusterkit::{Cas, ClusterKit};
+use clusterkit::{Cas, ClusterKit, Drain};
 use serde::{Deserialize, Serialize};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::key::{KeySource, Routes};
 
@@ -16,6 +16,9 @@ use crate::key::{KeySource, Routes};
 const RECORD: &str = "clusterkit:agent";
 
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
+
+/// A leave without data needs only a few commits.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(PartialEq, Serialize, Deserialize)]
 pub(crate) struct Flags {
@@ -74,5 +77,23 @@ impl Flags {
             "--hooks is {ours}, must be as in its cluster: {theirs}. {remedy}"
         );
         Ok(())
+    }
+}
+
+/// Ends the membership of a new node whose flags were refused. As a dead voter, it could cost the cluster its quorum.
+pub(crate) async fn leave_if_empty(node: &ClusterKit) {
+    let topology = node.topology();
+    let mut members = topology
+        .partitions()
+        .flat_map(|partition| topology.members(partition));
+    let is_drained = topology.this_node().is_some_and(|me| me.drain != Drain::No);
+    if is_drained || members.any(|member| member.id == *node.node_id()) {
+        return;
+    }
+    if !matches!(timeout(LEAVE_TIMEOUT, node.leave()).await, Ok(Ok(()))) {
+        let id = node.node_id();
+        tracing::warn!(
+            "this node is still a member: start it with the right flags, or run `clusterkit remove {id}`"
+        );
     }
 }

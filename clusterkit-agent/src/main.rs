@@ -33,7 +33,7 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use clap::Parser;
-use clusterkit::{ClusterKit, Health, Hooks, Options, Settings, StopCause, Volatile};
+use clusterkit::{ChangeStage, ClusterKit, Health, Hooks, Options, Settings, StopCause, Volatile};
 use futures_util::{FutureExt, TryFutureExt};
 use tokio::runtime::Handle;
 use tokio::signal::unix::{SignalKind, signal};
@@ -101,6 +101,8 @@ async fn run(args: Args) -> anyhow::Result<ExitCode> {
         stopped = tokio::select! {
             stopped = node.run_until_signal() => stopped.context("the node has failed"),
             Err(error) = agreeing => {
+                agent.refused.cancel();
+                agreement::leave_if_empty(&node).await;
                 // An ephemeral node would otherwise wait for hooks that never run.
                 node.set_health(Health::Down, "the flags of the agent differ from those of the cluster")?;
                 node.shutdown().await;
@@ -138,6 +140,8 @@ struct Agent {
     /// Cancelled when the flags are known to be those of the cluster. Until then, the node confirms no copy and
     /// acquires no partition.
     agreed: CancellationToken,
+    /// Cancelled when they are known to differ.
+    refused: CancellationToken,
     tasks: JoinSet<()>,
 }
 
@@ -168,6 +172,7 @@ impl Agent {
             proxy,
             api,
             agreed: CancellationToken::new(),
+            refused: CancellationToken::new(),
             tasks: JoinSet::new(),
         })
     }
@@ -200,12 +205,19 @@ impl Agent {
 
         // Hooks and messages can arrive before the start returns.
         let started = Arc::new(SetOnce::<Arc<Partitions>>::new());
-        let (hooked, agreed) = (Arc::clone(&started), self.agreed.clone());
+        let (hooked, agreed, refused) = (
+            Arc::clone(&started),
+            self.agreed.clone(),
+            self.refused.clone(),
+        );
         let hooks = Hooks::new().on_partition_change(move |change| {
-            let (started, agreed) = (Arc::clone(&hooked), agreed.clone());
+            let (started, agreed, refused) = (Arc::clone(&hooked), agreed.clone(), refused.clone());
             async move {
-                agreed.cancelled().await;
-                started.wait().await.on_change(change).await
+                tokio::select! {
+                    () = agreed.cancelled() => started.wait().await.on_change(change).await,
+                    // Nothing was copied, and the leave of this node waits for the cleanup.
+                    () = refused.cancelled(), if change.stage == ChangeStage::Reverted => Ok(()),
+                }
             }
         });
         let options = options

@@ -69,6 +69,11 @@ def test_an_agent_without_the_hooks_of_its_cluster_takes_no_replica(cluster, fla
     code, log = run(wrong, wrong.arguments())
     assert (code, f"--hooks is {shown}, must be as in its cluster: /hooks" in log) == (1, True), log
     assert (primaries(first, first), cluster.records("copy", "delete")) == (PARTITIONS, [])
+    assert len(first.admin("/v1/nodes")[1]["nodes"]) == 1
+    cluster.flags = ["--key", "segment:1", "--hooks", "/hooks"]
+    cluster.nodes.append(wrong)
+    wrong.start()
+    cluster.settle()
 
 
 def test_hooks_can_be_added_but_are_removed_only_on_purpose(cluster):
