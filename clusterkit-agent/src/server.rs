@@ -11,7 +11,7 @@ use anyhow::Context;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::response::Response;
-use clusterkit::proxy::Limit;
+use clusterkit::proxy::ProcessLimit;
 use clusterkit::proxy::rules::{EventSource, HEAD_MAX_BYTES};
 use futures_util::future::BoxFuture;
 use hyper::body::Incoming;
@@ -110,7 +110,7 @@ impl Server {
         let slots = Arc::new(Semaphore::new(connections));
         for runtime in runtimes.iter().cycle() {
             if slots.available_permits() == 0 {
-                Limit::CONNECTIONS.report(format_args!(
+                ProcessLimit::CONNECTIONS.report(format_args!(
                     "clients wait at {}: it has {connections} connections, a quarter of the open-file limit (ulimit -n)", self.address));
             }
             let slot = Arc::clone(&slots).acquire_owned().await;
@@ -128,7 +128,7 @@ impl Server {
                     self.tasks.spawn_on(serving, runtime);
                 }
                 Err(error) => {
-                    if !Limit::report_if_out_of_files(&error) {
+                    if !ProcessLimit::report_if_out_of_files(&error) {
                         tracing::warn!(address = %self.address, %error, "could not accept a connection");
                     }
                     sleep(ACCEPT_BACKOFF).await;

@@ -1,4 +1,4 @@
-//! `Limit`: reports that clients have reached a limit of this process, in the log and in `GET /metrics`.
+//! `ProcessLimit`: reports that clients have reached a limit of this process, in the log and in `GET /metrics`.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -14,11 +14,11 @@ use crate::metrics::{Counters, Metric};
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Most limits are shares of the open-file limit, which all servers of a process have in common.
-static REACHED: Mutex<BTreeMap<Limit, Reached>> = Mutex::new(BTreeMap::new());
+static REACHED: Mutex<BTreeMap<ProcessLimit, Reached>> = Mutex::new(BTreeMap::new());
 
 /// A limit at which clients are refused or delayed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Limit(&'static str);
+pub struct ProcessLimit(&'static str);
 
 #[derive(Default)]
 struct Reached {
@@ -26,7 +26,7 @@ struct Reached {
     quiet_until: Option<Instant>,
 }
 
-impl Limit {
+impl ProcessLimit {
     /// The connection slots of a port.
     pub const CONNECTIONS: Self = Self("connections");
     /// The file descriptors of the process.
@@ -88,7 +88,7 @@ impl Reached {
     }
 }
 
-fn reached() -> MutexGuard<'static, BTreeMap<Limit, Reached>> {
+fn reached() -> MutexGuard<'static, BTreeMap<ProcessLimit, Reached>> {
     REACHED.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

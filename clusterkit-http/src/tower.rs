@@ -5,6 +5,7 @@
 //! public signatures, because all `tower` services use them.
 
 pub(crate) mod ending;
+mod event_source;
 mod fields;
 mod multiplexed;
 #[doc(hidden)]
@@ -285,7 +286,8 @@ impl Handler for Unserved {
             return response;
         }
         if !request.headers.contains_key(FORWARDED)
-            && let Some(source) = rules::EventSource::of(&request.exact_method, &request.headers)
+            && let Some(source) =
+                event_source::EventSource::of(&request.exact_method, &request.headers)
         {
             let (head, body) = source.retry().into_parts();
             return Response {

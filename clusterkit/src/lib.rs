@@ -94,7 +94,7 @@ pub mod metrics {
 #[doc(hidden)]
 #[cfg(feature = "tower")]
 pub mod proxy {
-    pub use clusterkit_http::limit::Limit;
+    pub use clusterkit_http::limit::ProcessLimit;
     pub use clusterkit_http::tower::{is_grpc, rules};
 }
 

@@ -13,7 +13,7 @@ use axum::body::Body;
 use axum::http::header::{Entry, HOST, TE};
 use axum::http::uri::{Authority, Scheme};
 use axum::http::{HeaderName, HeaderValue, Request, Response, Uri, Version};
-use clusterkit::proxy::{Limit, is_grpc, rules};
+use clusterkit::proxy::{ProcessLimit, is_grpc, rules};
 use futures_util::future::BoxFuture;
 use http_body_util::BodyExt;
 use hyper_util::client::legacy::Client;
@@ -200,7 +200,7 @@ impl Process {
     async fn connect(self) -> io::Result<TokioIo<TcpStream>> {
         let connected = TcpStream::connect(self.address.as_str()).await;
         let stream = connected.inspect_err(|error| {
-            Limit::report_if_out_of_files(error);
+            ProcessLimit::report_if_out_of_files(error);
             if error.kind() == io::ErrorKind::ConnectionRefused {
                 self.ended.cancel();
             }

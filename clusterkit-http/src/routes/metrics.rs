@@ -23,7 +23,7 @@ use prometheus_client::registry::{Registry, Unit};
 use super::ClusterApi;
 use crate::api::v1::StatusDocument;
 use crate::backend::FigureValue;
-use crate::limit::Limit;
+use crate::limit::ProcessLimit;
 use crate::server::Response;
 
 const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -86,7 +86,7 @@ impl ClusterApi {
                 FigureValue::Gauge(value) => gauge(&mut registry, name, help, value),
             }
         }
-        Limit::metric().register(&mut registry);
+        ProcessLimit::metric().register(&mut registry);
         self.durations.register(&mut registry);
         for durations in self.backend.durations() {
             durations.register(&mut registry);

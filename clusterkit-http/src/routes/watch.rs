@@ -24,7 +24,7 @@ use super::{ClusterApi, Formed, RouteResult};
 use crate::api::v1::{EventDocument, EventsDocument, event_kinds};
 use crate::api::{Problem, ProblemCode};
 use crate::clock;
-use crate::limit::Limit;
+use crate::limit::ProcessLimit;
 use crate::server::{Request, Response};
 
 const EVENT_STREAM: &str = "text/event-stream";
@@ -183,7 +183,7 @@ impl ClusterApi {
                 "the limit of {} open watches is reached",
                 self.limits.watchers
             );
-            Limit::WATCHES.report(format_args!("refusing clients: {message}"));
+            ProcessLimit::WATCHES.report(format_args!("refusing clients: {message}"));
             Problem::new(ProblemCode::TooMany, message)
         })
     }

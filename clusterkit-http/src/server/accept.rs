@@ -7,7 +7,7 @@ use tokio::time::{sleep, timeout};
 
 use super::service::Service;
 use super::slots::{Slot, Slots};
-use crate::limit::Limit;
+use crate::limit::ProcessLimit;
 use crate::net::{Listener, site};
 use crate::tasks::{OwnedTask, TaskSet};
 
@@ -31,7 +31,7 @@ async fn accept_loop(listener: Box<dyn Listener>, service: Service) {
         let arrival = match accepted {
             Ok(arrival) => arrival,
             Err(error) => {
-                if Limit::report_if_out_of_files(&error) {
+                if ProcessLimit::report_if_out_of_files(&error) {
                     slots.shed();
                 } else {
                     tracing::warn!(%error, "a connection could not be accepted");

@@ -37,7 +37,7 @@ use super::tunnel::Tunnel;
 use super::usage::{InFlight, TrackedBody, Usage};
 use crate::Method;
 use crate::headers::FORWARDED;
-use crate::limit::Limit;
+use crate::limit::ProcessLimit;
 use crate::link;
 use crate::net::{Arrival, Caller};
 use crate::tasks::OwnedTask;
@@ -373,7 +373,7 @@ impl Shared {
             }
             Ok(Err(ReadError::OverBudget)) => {
                 let message = "the memory budget for request bodies is exhausted: try again later";
-                Limit::BODY_BUDGET.report(message);
+                ProcessLimit::BODY_BUDGET.report(message);
                 (429, String::from(message))
             }
             Err(_) => (

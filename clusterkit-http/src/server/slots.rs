@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 use super::service::Service;
 use super::usage::Usage;
-use crate::limit::Limit;
+use crate::limit::ProcessLimit;
 
 /// How long a new connection waits for another one to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(20);
@@ -67,7 +67,7 @@ impl Slots {
                 permit,
             });
         }
-        Limit::CONNECTIONS.report(format_args!(
+        ProcessLimit::CONNECTIONS.report(format_args!(
             "refusing clients at the connection limit of {size}, which is at most a quarter of the open-file limit \
              (ulimit -n); one address gets half of it"
         ));

@@ -37,7 +37,7 @@ use super::upload::{SMALL_BYTES, Upload};
 use super::{BodyError, REROUTED_GRACE, StreamedBody, WholeBody, fields, is_grpc, rules};
 use crate::api::{Problem, ProblemCode};
 use crate::client::{ClientLimits, Download, HttpClient, HttpError};
-use crate::limit::Limit;
+use crate::limit::ProcessLimit;
 use crate::net::{Caller, Network, Proof};
 use crate::server::mark_refusal;
 pub use crate::server::tunnel::Tunnel;
@@ -79,7 +79,7 @@ impl StreamSlots {
     fn take(&self) -> Option<OwnedSemaphorePermit> {
         let slot = Arc::clone(&self.0).try_acquire_owned().ok();
         if slot.is_none() {
-            Limit::STREAMS.report(format_args!("no stream slot is free: {NO_SLOT}"));
+            ProcessLimit::STREAMS.report(format_args!("no stream slot is free: {NO_SLOT}"));
         }
         slot
     }

@@ -3,13 +3,12 @@
 
 use hyper::body::Body;
 use hyper::header::{
-    ACCEPT, ACCESS_CONTROL_ALLOW_CREDENTIALS, ACCESS_CONTROL_ALLOW_ORIGIN, AUTHORIZATION,
-    CACHE_CONTROL, CONTENT_LENGTH, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, ORIGIN,
-    TRANSFER_ENCODING,
+    AUTHORIZATION, CONTENT_LENGTH, HeaderMap, HeaderName, HeaderValue, TRANSFER_ENCODING,
 };
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
 
+pub use super::event_source::EventSource;
 use super::fields;
 use crate::headers::{
     CLUSTER, EPOCH, FORWARDED, FROM, NO_EFFECT, OWNER, TO, TRAILER_PREFIX, UNSEEN, WIRE,
@@ -136,43 +135,5 @@ fn remove_where(headers: &mut HeaderMap, is_unwanted: impl Fn(&str) -> bool) {
     let unwanted = headers.keys().filter(|name| is_unwanted(name.as_str()));
     for name in Vec::<HeaderName>::from_iter(unwanted.cloned()) {
         headers.remove(name);
-    }
-}
-
-/// The request of a browser's `EventSource`, which reconnects after the end of a stream, but never after an error status.
-#[derive(Debug)]
-pub struct EventSource {
-    origin: Option<HeaderValue>,
-}
-
-impl EventSource {
-    /// Recognises such a request by the headers that every browser sends with it.
-    #[must_use]
-    pub fn of(method: &hyper::Method, headers: &HeaderMap) -> Option<Self> {
-        let is_browser = method == hyper::Method::GET
-            && headers.get(ACCEPT)? == "text/event-stream"
-            && headers.get(CACHE_CONTROL)? == "no-cache";
-        is_browser.then(|| Self {
-            origin: headers.get(ORIGIN).cloned(),
-        })
-    }
-
-    /// Returns a stream without events, which replaces a node's temporary refusal.
-    #[must_use]
-    pub fn retry(self) -> Response<&'static str> {
-        // No empty line follows, at which a client may reset its `Last-Event-ID`.
-        let mut response = Response::new(": the node cannot serve this stream now\n");
-        let headers = response.headers_mut();
-        headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
-        headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
-        if let Some(origin) = self.origin {
-            // A failed CORS check would end it too, and this response reveals nothing.
-            headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
-            headers.insert(
-                ACCESS_CONTROL_ALLOW_CREDENTIALS,
-                HeaderValue::from_static("true"),
-            );
-        }
-        response
     }
 }

@@ -46,7 +46,9 @@ const FOREIGN: &[&str] = &[
 /// The ends of the paths of files that connect our crates with `tower`. All its services have the types of `http`.
 const INTEROP: &[&str] = &[
     "/tower.rs",
+    "/tower/event_source.rs",
     "/tower/proxy.rs",
+    "/tower/rules.rs",
     "/tower/serve.rs",
     "/src/http2.rs",
 ];
