@@ -158,12 +158,11 @@ impl Wal {
 
     fn with<T>(&self, work: impl FnOnce(&mut Files) -> io::Result<T>) -> Result<T, StorageError> {
         let mut files = self.files.lock().unwrap_or_else(PoisonError::into_inner);
-        let path = self.path();
         match files.as_mut() {
             Some(files) if !files.is_broken => {
-                work(files).map_err(|source| StorageError::of_file(&path, source))
+                work(files).map_err(|source| StorageError::of_file(&self.path(), source))
             }
-            _ => Err(StorageError::Closed { path }),
+            _ => Err(StorageError::Closed { path: self.path() }),
         }
     }
 
