@@ -156,6 +156,24 @@ pub trait Store: Send + Sync + 'static {
         Ok(writes.into_iter().map(apply).collect())
     }
 
+    /// Whether the store implements [`Self::apply_group`].
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    const APPLIES_GROUPS: bool = false;
+
+    /// Applies the batches of several partitions in one transaction, and returns all their results. `None`: it has changed
+    /// nothing, so each batch goes to [`Self::apply_batch`]. An error stops the node.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    fn apply_group(
+        &self,
+        _batches: Vec<(PartitionId, Vec<Write<Self::Op>>)>,
+    ) -> Result<Option<Vec<Option<Self::Answer>>>, StoreError> {
+        Ok(None)
+    }
+
     /// Returns whether calls may block, for example on a disk. The default is true: operations are then applied in
     /// batches on a dedicated thread, and no call occupies a thread that runs async tasks, except for the closure of
     /// [`Replica::read`](crate::Replica::read). Otherwise [`Self::apply`] runs on whichever thread commits the

@@ -38,6 +38,9 @@ pub(crate) trait AnyStore: Any + Send + Sync {
     fn ignored_field(&self, page: &[u8]) -> Option<String>;
     fn apply(&self, partition: PartitionId, due: &mut Due) -> Result<(), StoreError>;
     fn apply_batch(&self, partition: PartitionId, batch: Vec<&mut Due>) -> Result<(), StoreError>;
+    fn applies_groups(&self) -> bool;
+    /// Applies all operations of `batches`, or leaves all for [`Self::apply_batch`].
+    fn apply_group(&self, batches: Vec<(PartitionId, Vec<&mut Due>)>) -> Result<(), StoreError>;
     /// Returns the next timer, if its operation needs at most `version`.
     fn next_timer(&self, partition: PartitionId, version: u32) -> Option<(UnixMillis, TimerOp)>;
     /// Returns the due timers before the first one that needs more than `version`.
@@ -146,14 +149,15 @@ impl<S: Store> Adapter<S> {
         })
     }
 
+    /// Returns the operation of `due`, unless it has none or a group has applied it.
     fn take_write(due: &mut Due) -> Option<Write<S::Op>> {
-        due.encoded = due.needs_encoded.then(Bytes::new);
-        let Action::Apply(op) = &mut due.action else {
-            return None;
+        let op = match &mut due.action {
+            Action::Apply(op) => Some(op.take()?),
+            Action::Upgrade(_) | Action::Nothing => None,
         };
-        let op = op
-            .take()
-            .and_then(|op| op.downcast().ok())
+        due.encoded = due.needs_encoded.then(Bytes::new);
+        let op = op?
+            .downcast()
             .expect("invariant: this store has read the entry");
         Some(Write {
             version: due.version,
@@ -288,10 +292,44 @@ impl<S: Store> AnyStore for Adapter<S> {
         partition: PartitionId,
         mut batch: Vec<&mut Due>,
     ) -> Result<(), StoreError> {
-        for run in batch.split_inclusive_mut(|due| matches!(due.action, Action::Upgrade(_))) {
+        for run in batch.split_inclusive_mut(|due| due.is_upgrade()) {
             self.apply_operations(partition, run)?;
             run.last_mut()
                 .map_or(Ok(()), |due| self.upgrade(partition, due))?;
+        }
+        Ok(())
+    }
+
+    fn applies_groups(&self) -> bool {
+        S::APPLIES_GROUPS
+    }
+
+    fn apply_group(&self, batches: Vec<(PartitionId, Vec<&mut Due>)>) -> Result<(), StoreError> {
+        let (mut group, mut taken) = (Vec::new(), Vec::new());
+        for (partition, batch) in batches {
+            let operations = batch
+                .into_iter()
+                .filter_map(|due| Some((Self::take_write(due)?, due)));
+            let (writes, batch): (Vec<_>, Vec<_>) = operations.unzip();
+            if let Some(last) = writes.last() {
+                self.set_last(partition, Some(last.position));
+                group.push((partition, writes));
+                taken.extend(batch);
+            }
+        }
+        if group.is_empty() {
+            return Ok(());
+        }
+        let _call = self.calls.begin("Store::apply_batch");
+        if let Some(answers) = self.store.apply_group(group)? {
+            debug_assert_eq!(answers.len(), taken.len());
+            for (due, answer) in taken.into_iter().zip(answers) {
+                self.finish(due, answer);
+            }
+        } else {
+            for due in taken {
+                due.action = Action::Apply(Some(self.read(due.record(), false)?.0));
+            }
         }
         Ok(())
     }

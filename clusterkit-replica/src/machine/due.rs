@@ -50,6 +50,10 @@ impl Due {
         &self.bytes[self.record_at..]
     }
 
+    pub(crate) const fn is_upgrade(&self) -> bool {
+        matches!(self.action, Action::Upgrade(_))
+    }
+
     /// Sends the answer to the writer, which may have stopped waiting.
     pub(crate) fn reply(self) {
         if let Some((writer, answer)) = self.writer.zip(self.answer) {

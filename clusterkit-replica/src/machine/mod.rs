@@ -359,6 +359,30 @@ impl Machine {
         Ok(())
     }
 
+    /// Gives each store that can take them in one transaction its entries of `batches`, which have no upgrade.
+    /// [`Self::apply_batch`] applies the rest.
+    pub(crate) fn apply_group(
+        &self,
+        mut batches: Vec<(PartitionId, &mut [Due])>,
+    ) -> Result<(), StoreError> {
+        for (index, state) in self
+            .used()
+            .filter(|(_, state)| state.store.applies_groups())
+        {
+            let own = batches.iter_mut().map(|(partition, batch)| {
+                (
+                    *partition,
+                    batch
+                        .iter_mut()
+                        .filter(|due| due.state == Some(index))
+                        .collect(),
+                )
+            });
+            state.store.apply_group(own.collect())?;
+        }
+        Ok(())
+    }
+
     /// Remembers the request id of `due`, if it has one.
     pub(crate) fn remember(&self, partition: PartitionId, due: &Due, is_pending: bool) {
         let Some(id) = due.id else { return };

@@ -33,7 +33,7 @@ const CACHE_BYTES: usize = 32 << 20;
 /// A transaction gets an fsync after this many bytes without one: only then can redb reuse all freed pages.
 const UNSYNCED_MAX_BYTES: usize = 32 << 20;
 
-/// What a transaction counts for besides its keys and values, in bytes.
+/// What each partition of a transaction counts for besides its keys and values, in bytes.
 const TRANSACTION_BYTES: usize = 1 << 10;
 
 /// The file is compacted only after this many bytes were deleted or overwritten.
@@ -178,35 +178,46 @@ impl Database {
         commit: Commit,
         work: impl FnOnce(&mut Transaction<'_>) -> T,
     ) -> Result<T, StoreError> {
+        Ok(self.write_group([(partition, commit, work)])??.remove(0))
+    }
+
+    /// Runs the work on each of several partitions in one transaction. After the inner error, all of it was rolled back.
+    pub(super) fn write_group<T, W: FnOnce(&mut Transaction<'_>) -> T>(
+        &self,
+        group: impl IntoIterator<Item = (PartitionId, Commit, W)>,
+    ) -> Result<Result<Vec<T>, Fault>, StoreError> {
         let mut writer = self.writer();
         let mut transaction = self.begin_write()?;
-        let worked = guarded(|| {
-            let mut data = Transaction::new(Tables::of(partition).open(&transaction)?);
-            Ok((work(&mut data), data.finish()?))
-        });
-        let (done, (written_bytes, freed_bytes)) = match worked {
-            Ok(worked) => worked,
-            Err(fault) => {
-                // After an IO error the abort fails too, without naming the cause.
-                self.damage.note_io_error(&fault);
-                self.guarded(|| Ok(transaction.abort()?))?;
-                self.damage.note(partition, &fault);
-                return Err(fault.into());
+        let (mut results, mut positions, mut is_durable) = (Vec::new(), Vec::new(), false);
+        for (partition, commit, work) in group {
+            let worked = guarded(|| {
+                let mut data = Transaction::new(Tables::of(partition).open(&transaction)?);
+                results.push(work(&mut data));
+                data.finish()
+            });
+            let (written_bytes, freed_bytes) = match worked {
+                Ok(bytes) => bytes,
+                Err(fault) => {
+                    // After an IO error the abort fails too, without naming the cause.
+                    self.damage.note_io_error(&fault);
+                    self.guarded(|| Ok(transaction.abort()?))?;
+                    self.damage.note(partition, &fault);
+                    return Ok(Err(fault));
+                }
+            };
+            writer.unsynced_bytes += written_bytes + TRANSACTION_BYTES;
+            writer.freed_bytes += freed_bytes;
+            if let Commit::Applied(position) | Commit::Restored(position) = commit {
+                positions.push((partition, position));
             }
-        };
-        writer.unsynced_bytes += written_bytes + TRANSACTION_BYTES;
-        writer.freed_bytes += freed_bytes;
-        let position = match commit {
-            Commit::Applied(position) | Commit::Restored(position) => Some(position),
-            Commit::Page => None,
-        };
-        let is_durable =
-            matches!(commit, Commit::Restored(_)) || writer.unsynced_bytes > UNSYNCED_MAX_BYTES;
+            is_durable |=
+                matches!(commit, Commit::Restored(_)) || writer.unsynced_bytes > UNSYNCED_MAX_BYTES;
+        }
         self.guarded(|| {
-            if let Some(Position { epoch, seq }) = position {
-                for table in [POSITIONS, CHECKSUMMED] {
-                    let mut positions = transaction.open_table(table)?;
-                    positions.insert(partition.value(), (epoch.value(), seq))?;
+            for table in [POSITIONS, CHECKSUMMED] {
+                let mut table = transaction.open_table(table)?;
+                for (partition, Position { epoch, seq }) in &positions {
+                    table.insert(partition.value(), (epoch.value(), *seq))?;
                 }
             }
             if is_durable {
@@ -215,13 +226,11 @@ impl Database {
             transaction.set_durability(Durability::None)?;
             Ok(transaction.commit()?)
         })?;
-        self.positions()
-            .unsynced
-            .extend(position.map(|it| (partition, it)));
+        self.positions().unsynced.extend(positions);
         if is_durable {
             self.record_fsync(&mut writer);
         }
-        Ok(done)
+        Ok(Ok(results))
     }
 
     pub(super) fn sync(&self, partition: PartitionId) -> Result<(), StoreError> {

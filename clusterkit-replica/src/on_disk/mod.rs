@@ -193,6 +193,21 @@ impl<T: DiskState> OnDisk<T> {
             state: PhantomData,
         })
     }
+
+    /// Returns the work that applies `writes`. An operation that panics has no answer.
+    fn applying(
+        partition: PartitionId,
+        writes: Vec<Write<T::Op>>,
+    ) -> impl FnOnce(&mut Transaction<'_>) -> Vec<Option<T::Answer>> {
+        move |data| {
+            let apply = |write: Write<_>| {
+                catch_apply(partition, write.position, || {
+                    data.run(|data| T::apply(data, write))
+                })?
+            };
+            writes.into_iter().map(apply).collect()
+        }
+    }
 }
 
 impl<T: DiskState> Store for OnDisk<T> {
@@ -251,16 +266,25 @@ impl<T: DiskState> Store for OnDisk<T> {
         let Some(last) = writes.last().map(|it| it.position) else {
             return Ok(Vec::new());
         };
-        self.database
-            .write(partition, Commit::Applied(last), |data| {
-                let apply = |write: Write<_>| {
-                    let position = write.position;
-                    catch_apply(partition, position, || {
-                        data.run(|data| T::apply(data, write))
-                    })?
-                };
-                writes.into_iter().map(apply).collect()
-            })
+        self.database.write(
+            partition,
+            Commit::Applied(last),
+            Self::applying(partition, writes),
+        )
+    }
+
+    const APPLIES_GROUPS: bool = true;
+
+    fn apply_group(
+        &self,
+        batches: Vec<(PartitionId, Vec<Write<T::Op>>)>,
+    ) -> Result<Option<Vec<Option<T::Answer>>>, StoreError> {
+        let group = batches.into_iter().filter_map(|(partition, writes)| {
+            let commit = Commit::Applied(writes.last()?.position);
+            Some((partition, commit, Self::applying(partition, writes)))
+        });
+        let answers = self.database.write_group(group)?.ok();
+        Ok(answers.map(|answers| answers.into_iter().flatten().collect()))
     }
 
     fn is_delete(op: &T::Op) -> bool {

@@ -4,24 +4,27 @@
 //!
 //! A blocking store is never called under that lock, which async tasks take. A dedicated thread takes a batch from the
 //! log, where it counts as applied at once, and holds [`Locks::data`](super::Locks::data) until the store has
-//! it. So whoever shares that lock finds the store at the applied position.
+//! it. So whoever shares that lock finds the store at the applied position. A store with one file for all partitions
+//! gets the batches that are ready as a *group*, because a transaction costs more than a small operation.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
 use clusterkit::{PartitionId, describe};
-use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
+use tokio::sync::RwLockWriteGuard;
 
 use crate::machine::Due;
+use crate::machine::adapter::AnyStore;
 use crate::partitions::Partitions;
 use crate::partitions::local::LocalPartition;
+use crate::persist::compacted::unless_panic;
 use crate::position::Position;
 use crate::rt::tasks::run_on_thread;
 use crate::store::StoreError;
 
-/// A batch takes further operations while it has fewer bytes, and fewer operations.
+/// A batch takes further operations while it has fewer bytes, and fewer operations. So does a group take batches.
 const BATCH_BYTES: usize = 1 << 20;
 const BATCH_OPERATIONS: usize = 256;
 
@@ -30,6 +33,23 @@ const BACKLOG_MAX_BYTES: usize = 32 << 20;
 
 /// How long a request with entries waits for the backlog to shrink.
 const BACKLOG_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Entries of one partition that count as applied, on their way to a blocking store.
+struct Batch<'a> {
+    partition: PartitionId,
+    entries: Vec<Due>,
+    bytes: usize,
+    /// The end of the log, if this node is the primary.
+    log_end: Option<Position>,
+    had_timer: bool,
+    _data: RwLockWriteGuard<'a, ()>,
+}
+
+impl Batch<'_> {
+    fn has_upgrade(&self) -> bool {
+        self.entries.iter().any(Due::is_upgrade)
+    }
+}
 
 impl LocalPartition {
     fn can_apply(&self) -> bool {
@@ -155,12 +175,15 @@ impl Partitions {
             let mut waiting = FuturesUnordered::new();
             loop {
                 let due = partitions.unapplied.take(usize::MAX).into_iter();
-                waiting.extend(due.map(|partition| partitions.apply_batch(partition)));
+                waiting.extend(due.map(|partition| partitions.take_batch(partition)));
                 tokio::select! {
                     biased;
-                    Some(applied) = waiting.next() => if let Err(error) = applied {
-                        break describe(&*error);
-                    },
+                    Some(first) = waiting.next() => {
+                        let ready = std::iter::from_fn(|| waiting.next().now_or_never()?);
+                        if let Err(error) = partitions.apply_group([first].into_iter().chain(ready)) {
+                            break describe(&*error);
+                        }
+                    }
                     () = partitions.unapplied.filled() => {}
                 }
                 // A cancellation point, even if entries never stop coming.
@@ -172,29 +195,73 @@ impl Partitions {
             .fail(ended.unwrap_or_else(|error| describe(&error)));
     }
 
-    async fn apply_batch(&self, partition: PartitionId) -> Result<(), StoreError> {
-        let _data = self.locks(partition)?.data.write().await;
-        let (mut batch, mut bytes) = (Vec::new(), 0);
-        let taken = self.update(partition, |local| {
+    async fn take_batch(&self, partition: PartitionId) -> Result<Batch<'_>, StoreError> {
+        let mut batch = Batch {
+            partition,
+            entries: Vec::new(),
+            bytes: 0,
+            log_end: None,
+            had_timer: false,
+            _data: self.locks(partition)?.data.write().await,
+        };
+        self.update(partition, |local| {
             local.awaits_apply = false;
-            while bytes < BATCH_BYTES
-                && batch.len() < BATCH_OPERATIONS
+            while batch.bytes < BATCH_BYTES
+                && batch.entries.len() < BATCH_OPERATIONS
                 && let Some(due) = self.next_due(partition, local)
             {
                 // The log may drop the entry before the store has it.
                 self.machine.remember(partition, &due, true);
-                bytes += due.record().len();
-                batch.push(due);
+                batch.bytes += due.record().len();
+                batch.entries.push(due);
             }
-            (
-                local.replica.is_primary(),
-                local.timing.is_some(),
-                local.replica.last(),
-            )
+            batch.log_end = local.replica.is_primary().then(|| local.replica.last());
+            batch.had_timer = local.timing.is_some();
         });
-        let applying = AssertUnwindSafe(|| self.machine.apply_batch(partition, &mut batch));
-        let applied = catch_unwind(applying).unwrap_or_else(|_| Err("apply_batch panicked".into()));
-        if let Err(error) = applied {
+        Ok(batch)
+    }
+
+    /// Applies the first of the `ready` batches, and as many more as fit into its group.
+    fn apply_group<'a>(
+        &self,
+        ready: impl Iterator<Item = Result<Batch<'a>, StoreError>>,
+    ) -> Result<(), StoreError> {
+        let applies_groups = self.machine.stores().any(AnyStore::applies_groups);
+        let (mut group, mut bytes, mut operations) = (Vec::new(), 0, 0);
+        for batch in ready {
+            let batch = group.push_mut(batch?);
+            (bytes, operations) = (bytes + batch.bytes, operations + batch.entries.len());
+            // An upgrade may take long, and the reads of the whole group would wait for it.
+            if !applies_groups
+                || batch.has_upgrade()
+                || bytes >= BATCH_BYTES
+                || operations >= BATCH_OPERATIONS
+            {
+                break;
+            }
+        }
+        let plain = group.iter_mut().filter(|batch| !batch.has_upgrade());
+        let plain = Vec::from_iter(plain.map(|batch| (batch.partition, &mut batch.entries[..])));
+        let mut result = Ok(());
+        if plain.len() > 1 {
+            result = unless_panic(|| self.machine.apply_group(plain));
+        }
+        for batch in group {
+            if result.is_ok() {
+                result = self.finish_batch(batch);
+            } else {
+                // Before its lock is released: the store is behind the applied position for good.
+                self.update(batch.partition, |local| local.is_restoring = true);
+            }
+        }
+        result
+    }
+
+    /// Applies what the group has left of `batch`, and acknowledges all of it.
+    fn finish_batch(&self, mut batch: Batch<'_>) -> Result<(), StoreError> {
+        let partition = batch.partition;
+        if let Err(error) = unless_panic(|| self.machine.apply_batch(partition, &mut batch.entries))
+        {
             self.update(partition, |local| local.is_restoring = true);
             // `monitor::repair` replaces a damaged replica, and the others continue.
             return self
@@ -203,18 +270,17 @@ impl Partitions {
                 .then_some(())
                 .ok_or(error);
         }
-        let (last, has_ids) = (batch.last(), batch.iter().any(|it| it.id.is_some()));
-        let last = last.map(|it| it.position);
-        batch
-            .into_iter()
-            .for_each(|it| self.complete(partition, it));
-        let (is_primary, had_timer, log_end) = taken.unwrap_or_default();
-        let Some(last) = last.filter(|_| is_primary) else {
+        let last = batch.entries.last().map(|due| due.position);
+        let has_ids = batch.entries.iter().any(|due| due.id.is_some());
+        for due in batch.entries {
+            self.complete(partition, due);
+        }
+        let Some((last, log_end)) = last.zip(batch.log_end) else {
             return Ok(());
         };
         let timers = self.next_timers(partition, last, log_end);
         // Repetitions wait for an update.
-        if !timers.is_empty() || had_timer || has_ids {
+        if !timers.is_empty() || batch.had_timer || has_ids {
             self.update(partition, |local| self.set_timers(partition, local, timers));
         }
         Ok(())
