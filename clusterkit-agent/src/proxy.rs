@@ -136,9 +136,13 @@ impl Proxy {
         {
             head.headers.entry(HOST).or_insert(host);
         }
-        let sticky = self.sticky.as_ref().filter(|_| self.routes.lacks_key(head));
-        let cookie = sticky.map(|sticky| sticky.assign(&mut head.headers));
-        let key = self.routes.key(head)?;
+        let (cookie, key) = match (self.routes.key(head), &self.sticky) {
+            (Err(_), Some(sticky)) if self.routes.lacks_key(head) => (
+                Some(sticky.assign(&mut head.headers)),
+                self.routes.key(head)?,
+            ),
+            (key, _) => (None, key?),
+        };
         let target = head.uri.path_and_query();
         let target = target.cloned().map(Uri::from).unwrap_or_default();
         let prefixed = [
