@@ -98,19 +98,8 @@ class Agent(StateApi):
                 return await app(scope, lambda: self._receive_lifespan(receive), send)
             if scope["type"] not in ("http", "websocket"):
                 return await app(scope, receive, send)
-            # By a change of this header, the agent notices a new worker behind the same socket. Workers that were
-            # forked after the import share the nonce.
-            instance = (b"x-clusterkit-instance", b"%s-%d" % (self._nonce, os.getpid()))
-
-            async def send_marked(message: Message) -> None:
-                # An application that has only objects may have several workers.
-                if (self._hooks or not self._has_state) and message["type"] in (
-                    "http.response.start",
-                    "websocket.accept",
-                ):
-                    message = {**message, "headers": [*message.get("headers", ()), instance]}
-                await send(message)
-
+            # An application that has only objects may have several workers.
+            send_marked = self._marking(send) if self._hooks or not self._has_state else send
             headers = dict(scope["headers"])
             hook, partition = headers.get(b"x-clusterkit-hook", b"").decode(), headers.get(b"x-clusterkit-partition")
             client_request.set(None)
@@ -130,6 +119,18 @@ class Agent(StateApi):
                 await _respond(send_marked, 503, text, (NO_EFFECT_HEADER.encode(), b"1"))
 
         return wrapped
+
+    def _marking(self, send: Send) -> Send:
+        """Adds the header by whose change the agent notices a new worker behind the same socket."""
+        # Workers that were forked after the import share the nonce.
+        instance = (b"x-clusterkit-instance", b"%s-%d" % (self._nonce, os.getpid()))
+
+        async def send_marked(message: Message) -> None:
+            if message["type"] in ("http.response.start", "websocket.accept"):
+                message = {**message, "headers": [*message.get("headers", ()), instance]}
+            await send(message)
+
+        return send_marked
 
     async def _receive_lifespan(self, receive: Receive) -> Message:
         """Stops the jobs before the application closes what they use."""
