@@ -1,5 +1,5 @@
 # An image with an application that embeds ClusterKit, and the `clusterkit` CLI: no shell, no libraries, not root.
-# docs/deploy.md shows how to build both binaries and the directory `image`. They need glibc 2.34 or newer, or musl:
+# docs/guides/operations/deploy.md shows how to build both binaries and the directory `image`. They need glibc 2.34 or newer, or musl:
 # an older glibc loads its resolver at run time, even if it is linked statically, and so resolves no names here.
 #
 #   docker build --tag my-service --file deploy/Dockerfile image

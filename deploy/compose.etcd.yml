@@ -1,4 +1,4 @@
-# Two nodes on an etcd of three members, all on one machine. docs/deploy.md shows how to use it.
+# Two nodes on an etcd of three members, all on one machine. docs/guides/operations/deploy.md shows how to use it.
 #
 #   echo "TOKEN=$(clusterkit token generate)" > .env   # keep it: a node needs it after losing its disk
 #   docker-compose --file compose.etcd.yml up --detach

@@ -1,4 +1,4 @@
-# A cluster of three nodes on one machine, each with its own volume. docs/deploy.md shows how to use it.
+# A cluster of three nodes on one machine, each with its own volume. docs/guides/operations/deploy.md shows how to use it.
 #
 #   echo "TOKEN=$(clusterkit token generate)" > .env   # keep it: a node needs it after losing its disk
 #   docker-compose up --detach

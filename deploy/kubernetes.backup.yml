@@ -1,5 +1,5 @@
 # A daily backup of the cluster `my-service`, each in a directory of its own. Nothing deletes old ones.
-# docs/deploy.md shows how to use it.
+# docs/guides/operations/deploy.md shows how to use it.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:

@@ -1,5 +1,5 @@
 # A Deployment with an autoscaler. Its pods have no volumes, and hand their data over when they stop.
-# docs/deploy.md shows how to use it.
+# docs/guides/operations/deploy.md shows how to use it.
 #
 #   kubectl create secret generic my-service --from-literal=token="$(clusterkit token generate)"
 #   kubectl apply -f deploy/kubernetes.deployment.yml

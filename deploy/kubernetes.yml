@@ -1,4 +1,4 @@
-# A StatefulSet of three nodes, each with its own volume. docs/deploy.md shows how to use it.
+# A StatefulSet of three nodes, each with its own volume. docs/guides/operations/deploy.md shows how to use it.
 #
 #   kubectl create secret generic my-service --from-literal=token="$(clusterkit token generate)"
 #   kubectl apply -f deploy/kubernetes.yml

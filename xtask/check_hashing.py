@@ -1,4 +1,4 @@
-"""Runs the Python program of docs/hashing.md on the hash vectors of clusterkit-core."""
+"""Runs the Python program of docs/reference/hashing.md on the hash vectors of clusterkit-core."""
 
 import json
 import re
@@ -11,7 +11,7 @@ FUNCTIONS = {"md5": "md5_partition", "sha256": "sha256_partition", "xxh3_64": "x
 
 
 def main() -> None:
-    page = (ROOT / "docs/hashing.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/reference/hashing.md").read_text(encoding="utf-8")
     program: dict[str, Any] = {}
     for block in re.findall(r"^```python\n(.*?)^```", page, re.MULTILINE | re.DOTALL):
         exec(block, program)  # noqa: S102 - running the page is the check
@@ -22,8 +22,8 @@ def main() -> None:
         for count, expected in vector["partitions"].items():
             found = partition_of(bytes.fromhex(vector["key_hex"]), int(count))
             if found != expected:
-                sys.exit(f"docs/hashing.md gives partition {found} of {count} for {vector}")
-    print(f"docs/hashing.md: the Python program is right for {len(vectors)} keys")
+                sys.exit(f"docs/reference/hashing.md gives partition {found} of {count} for {vector}")
+    print(f"docs/reference/hashing.md: the Python program is right for {len(vectors)} keys")
 
 
 if __name__ == "__main__":

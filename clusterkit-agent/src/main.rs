@@ -1,4 +1,4 @@
-//! `clusterkit-agent`: a node for an application that is another process, in any language. `docs/agent.md` is its manual.
+//! `clusterkit-agent`: a node for an application that is another process, in any language. `docs/guides/agent/agent.md` is its manual.
 //!
 //! It uses `clusterkit`, whose proxy rules it shares, and for `--state` `clusterkit-objects`. This file starts and stops the parts:
 //!

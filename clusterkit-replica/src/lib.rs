@@ -2,7 +2,7 @@
 //! failover and exclusive jobs.
 //!
 //! An application describes the data of one partition and its operations as a [`State`]. [`Replica`] runs that state
-//! machine on several nodes; its page has an example. `docs/replicate.md` leads from a `BTreeMap` in one process to a
+//! machine on several nodes; its page has an example. `docs/guides/replica/replicate.md` leads from a `BTreeMap` in one process to a
 //! replicated service.
 //!
 //! # How it works

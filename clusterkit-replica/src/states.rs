@@ -1,4 +1,4 @@
-//! A node with several named states, request ids or change feeds: see [`Replica::builder`] and `docs/states.md`.
+//! A node with several named states, request ids or change feeds: see [`Replica::builder`] and `docs/guides/replica/states.md`.
 
 use std::any::{Any, type_name};
 use std::fmt;

@@ -1,5 +1,5 @@
 //! Names of release f3c2f78 that were replaced. They stay for the applications that use them;
-//! `docs/upgrade.md` lists the replacements.
+//! `docs/guides/operations/upgrade.md` lists the replacements.
 
 use std::time::Duration;
 

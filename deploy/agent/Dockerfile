@@ -1,4 +1,4 @@
-# The sidecar: `clusterkit-agent` and the `clusterkit` CLI. docs/deploy.md shows how to build the directory `image`.
+# The sidecar: `clusterkit-agent` and the `clusterkit` CLI. docs/guides/operations/deploy.md shows how to build the directory `image`.
 #
 #   docker build --tag clusterkit-agent --file deploy/agent/Dockerfile image
 FROM scratch

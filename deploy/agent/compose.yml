@@ -1,4 +1,4 @@
-# Three instances of an application, each with `clusterkit-agent` as its sidecar. docs/deploy.md shows how to use it.
+# Three instances of an application, each with `clusterkit-agent` as its sidecar. docs/guides/operations/deploy.md shows how to use it.
 #
 #   echo "TOKEN=$(clusterkit token generate)" > .env
 #   echo "AGENT_TOKEN=$(openssl rand -hex 16)" >> .env

@@ -1,4 +1,4 @@
-# Three pods of an application, each with `clusterkit-agent` beside it. docs/deploy.md shows how to use it.
+# Three pods of an application, each with `clusterkit-agent` beside it. docs/guides/operations/deploy.md shows how to use it.
 #
 #   kubectl create secret generic my-app --from-literal=token="$(clusterkit token generate)" --from-literal=api="$(openssl rand -hex 16)"
 #   kubectl apply -f deploy/agent/kubernetes.yml

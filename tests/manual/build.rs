@@ -48,8 +48,16 @@ fn main() -> Result<(), Box<dyn Error>> {
 fn pages(root: &Path) -> Result<Vec<(PathBuf, bool)>, Box<dyn Error>> {
     let mut pages = vec![(root.join("README.md"), false)];
     println!("cargo::rerun-if-changed={}", root.join("docs").display());
-    for page in fs::read_dir(root.join("docs"))? {
-        pages.push((page?.path(), false));
+    let mut folders = vec![root.join("docs")];
+    while let Some(folder) = folders.pop() {
+        for entry in fs::read_dir(folder)? {
+            let path = entry?.path();
+            if path.is_dir() {
+                folders.push(path);
+            } else if path.extension().is_some_and(|extension| extension == "md") {
+                pages.push((path, false));
+            }
+        }
     }
     for member in fs::read_dir(root)? {
         pages.push((member?.path().join("src/lib.rs"), true));

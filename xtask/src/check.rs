@@ -71,7 +71,7 @@ enum Step {
     Kubernetes,
     /// The unit file in `deploy`. Needs systemd-analyze.
     Systemd,
-    /// The Python program of `docs/hashing.md`. Needs the Python package xxhash.
+    /// The Python program of `docs/reference/hashing.md`. Needs the Python package xxhash.
     Hashing,
     /// Lints and types of the Python files, and the tests of the Python client. Needs `pip install './clients/python[test]'`.
     Python,

@@ -34,7 +34,7 @@ fn compare(page_name: &str) {
     let dev = Dev::start(6, 4, &[], Some(&token));
     dev.hear("healthy");
     wait_for_voters(|| run(&dev, "clusterkit status"));
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/guides/operations");
     let path = path.join(page_name);
     let page = std::fs::read_to_string(&path).unwrap();
     let mut renewed = String::new();
@@ -68,9 +68,9 @@ fn compare(page_name: &str) {
     }
 }
 
-/// Fails if `actual` has not the shape of the sample in `docs/cli.md` that begins with `first`.
+/// Fails if `actual` has not the shape of the sample in `docs/guides/operations/cli.md` that begins with `first`.
 pub(crate) fn check_sample(first: &str, actual: &str) {
-    let page = std::fs::read_to_string("../docs/cli.md").unwrap();
+    let page = std::fs::read_to_string("../docs/guides/operations/cli.md").unwrap();
     let from = page.find(first).unwrap();
     let sample = page[from..].split("```").next().unwrap();
     let printed: Vec<&str> = sample.lines().filter(|it| !it.starts_with("$ ")).collect();
@@ -79,9 +79,9 @@ pub(crate) fn check_sample(first: &str, actual: &str) {
 
 #[test]
 fn the_guide_has_every_command() {
-    let page = std::fs::read_to_string("../docs/cli.md").unwrap()
-        + &std::fs::read_to_string("../docs/security.md").unwrap()
-        + &std::fs::read_to_string("../docs/deploy.md").unwrap();
+    let page = std::fs::read_to_string("../docs/guides/operations/cli.md").unwrap()
+        + &std::fs::read_to_string("../docs/guides/operations/security.md").unwrap()
+        + &std::fs::read_to_string("../docs/guides/operations/deploy.md").unwrap();
     let help = Command::new(program()).arg("-h").output().unwrap();
     let help = String::from_utf8(help.stdout).unwrap();
     let commands = help.split("Commands:\n").nth(1).unwrap().lines();
@@ -138,7 +138,7 @@ fn check(page: &str, command: &str, printed: &[&str], actual: &str) {
             .all(|line| line == "..." || known.contains(line));
     assert!(
         is_alike,
-        "`{command}` prints something else than docs/{page} shows. If it is right, run this test with BLESS=1.\n{actual}"
+        "`{command}` prints something else than {page} shows. If it is right, run this test with BLESS=1.\n{actual}"
     );
 }
 

@@ -1,5 +1,5 @@
 //! Golden vectors of every hash algorithm: the published reference values of each hash, and our own
-//! vectors for clients in other languages. `docs/hashing.md` explains them.
+//! vectors for clients in other languages. `docs/reference/hashing.md` explains them.
 
 use clusterkit_core::hash::{HashAlgorithm, HashConfig, Partitioner};
 use serde_json::Value;

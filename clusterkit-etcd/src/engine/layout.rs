@@ -1,4 +1,4 @@
-//! The keys of one cluster in etcd, and their values. docs/formats.md describes them for operators.
+//! The keys of one cluster in etcd, and their values. docs/reference/formats.md describes them for operators.
 
 use bytes::Bytes;
 use clusterkit_core::id::{ClusterId, DiskId, Incarnation, RaftId};

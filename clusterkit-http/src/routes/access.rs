@@ -285,7 +285,7 @@ mod tests {
 
     #[test]
     fn the_document_says_what_each_request_needs() {
-        let document = std::fs::read_to_string("../docs/security.md").unwrap();
+        let document = std::fs::read_to_string("../docs/guides/operations/security.md").unwrap();
         let rows = document.lines().filter_map(|line| {
             let (request, required) = line.strip_prefix("| `")?.split_once("` | ")?;
             let (method, path) = request.split_once(" /")?;

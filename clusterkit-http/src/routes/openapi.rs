@@ -61,7 +61,7 @@ pub fn openapi() -> Value {
         "info": {
             "title": "ClusterKit",
             "version": env!("CARGO_PKG_VERSION"),
-            "description": "The endpoints of every node. docs/http-api.md explains them.",
+            "description": "The endpoints of every node. docs/reference/http-api.md explains them.",
         },
         "servers": [{ "url": "http://127.0.0.1:8080" }],
         "paths": paths,
@@ -142,7 +142,7 @@ fn operation(endpoint: &Endpoint, method: Method, schemas: &mut SchemaGenerator)
     if matches!(endpoint, Endpoint::Watch) {
         parameters.push(json!({
             "name": "prefer", "in": "header", "schema": { "type": "string" },
-            "description": "With `deltas`, the stream may send `delta` events: see docs/http-api.md.",
+            "description": "With `deltas`, the stream may send `delta` events: see docs/reference/http-api.md.",
         }));
     }
     let mut responses = Map::new();

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use clusterkit_http::api::ProblemCode;
 
-const FORMATS: &str = "../docs/formats.md";
-const HTTP_API: &str = "../docs/http-api.md";
-const HTTP_OPERATIONS: &str = "../docs/http-operations.md";
-const HTTP_PLACEMENT: &str = "../docs/http-placement.md";
+const FORMATS: &str = "../docs/reference/formats.md";
+const HTTP_API: &str = "../docs/reference/http-api.md";
+const HTTP_OPERATIONS: &str = "../docs/reference/http-operations.md";
+const HTTP_PLACEMENT: &str = "../docs/reference/http-placement.md";
 const PROBLEM: &str = include_str!("../../src/api/problem.rs");
 const REASON: &str = include_str!("../../../clusterkit-core/src/explain/reason.rs");
 const BLOCKER: &str = include_str!("../../../clusterkit-core/src/operation/blocker.rs");
@@ -59,11 +59,11 @@ fn named(rows: &[Vec<String>]) -> BTreeSet<String> {
         .collect()
 }
 
-/// The maximums in docs/limits.md are those of the source.
+/// The maximums in docs/reference/limits.md are those of the source.
 #[test]
 fn the_limits_are_those_of_the_source() {
     use clusterkit_core::config;
-    let page = std::fs::read_to_string("../docs/limits.md").unwrap();
+    let page = std::fs::read_to_string("../docs/reference/limits.md").unwrap();
     let row = |what: &str| {
         let line = page
             .lines()

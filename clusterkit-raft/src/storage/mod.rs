@@ -286,7 +286,7 @@ pub enum StorageError {
     /// An earlier release wrote the data, in a format that has to be migrated. Nothing was changed.
     #[error(
         "data in {} has format {found}, this build reads format {known}: stop all nodes and convert their data \
-         directories with `cargo xtask migrate --out NEW_DIR DATA_DIR...` in ClusterKit's repository (see docs/migrate.md)",
+         directories with `cargo xtask migrate --out NEW_DIR DATA_DIR...` in ClusterKit's repository (see docs/guides/operations/migrate.md)",
         path.display()
     )]
     OlderFormat {

@@ -362,11 +362,11 @@ async fn a_seat_that_is_not_paid_goes_to_one_who_waits() {
 #[test]
 fn the_guide_prints_the_example() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let guide = fs::read_to_string(root.join("../docs/replicate.md")).unwrap();
+    let guide = fs::read_to_string(root.join("../docs/guides/replica/replicate.md")).unwrap();
     let example = fs::read_to_string(root.join("examples/notes.rs")).unwrap();
     let (_, program) = example.split_once("\n\n").unwrap();
     assert!(
         guide.contains(program),
-        "the program in docs/replicate.md differs from examples/notes.rs"
+        "the program in docs/guides/replica/replicate.md differs from examples/notes.rs"
     );
 }

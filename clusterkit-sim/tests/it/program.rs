@@ -39,7 +39,7 @@ const CUT: &str = "2s cut from=n1 to=n2 both=true lasts=3s
 
 #[test]
 fn the_guide_prints_the_example() {
-    let page = std::fs::read_to_string("../docs/testing.md").unwrap();
+    let page = std::fs::read_to_string("../docs/guides/node/testing.md").unwrap();
     let example = [
         include_str!("../../examples/failover/main.rs"),
         include_str!("../../examples/failover/scheduler.rs"),

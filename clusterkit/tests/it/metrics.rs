@@ -11,7 +11,7 @@ use tokio::time::{interval, timeout};
 use crate::support::{LIMIT, steady_cluster};
 
 const TEXTS: [&str; 3] = [
-    "../docs/metrics.md",
+    "../docs/reference/metrics.md",
     "../deploy/prometheus/clusterkit.rules.yml",
     "../deploy/grafana/clusterkit.json",
 ];
@@ -103,7 +103,10 @@ async fn the_documented_metrics_exist_and_a_failover_is_measured() {
     let families = text.lines().filter_map(|line| line.strip_prefix("# TYPE "));
     for family in families.filter_map(|line| line.split(' ').next()) {
         let is_documented = documented.iter().any(|name| name.starts_with(family));
-        assert!(is_documented, "docs/metrics.md does not name {family}");
+        assert!(
+            is_documented,
+            "docs/reference/metrics.md does not name {family}"
+        );
     }
     assert_eq!(total(&text, "clusterkit_failovers_total"), 1.0, "{text}");
     assert!(total(&text, "clusterkit_commit_duration_seconds_count") > 0.0);

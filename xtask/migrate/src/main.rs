@@ -1,5 +1,5 @@
 //! Converts the data directories of a stopped cluster from format 1 (f3c2f78) to format 2. Run it with
-//! `cargo xtask migrate`; docs/migrate.md is its manual.
+//! `cargo xtask migrate`; docs/guides/operations/migrate.md is its manual.
 //!
 //! `format1` reads copies of the old files and replays the Raft log by the old rules. `cluster` decides which log and
 //! which records are current, `state` maps the replicated state, and `format2` writes the new files. This file stages

@@ -41,15 +41,15 @@ pub(super) fn items(root: &Path) -> anyhow::Result<BTreeSet<String>> {
             agent_exit_codes(&binary, &mut items)?;
         }
     }
-    for name in first_column(&page("options.md")?).flat_map(code_spans) {
+    for name in first_column(&page("reference/options.md")?).flat_map(code_spans) {
         items.insert(format!("variable {name}"));
     }
-    for name in first_column(&page("metrics.md")?).flat_map(code_spans) {
+    for name in first_column(&page("reference/metrics.md")?).flat_map(code_spans) {
         if name.starts_with("clusterkit_") {
             items.insert(format!("metric {name}"));
         }
     }
-    for code in first_column(&page("cli.md")?) {
+    for code in first_column(&page("guides/operations/cli.md")?) {
         if code.parse::<u8>().is_ok() {
             items.insert(format!("exit code {code}"));
         }

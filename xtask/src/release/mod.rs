@@ -21,7 +21,9 @@ pub(crate) fn run() -> anyhow::Result<()> {
     let commit = git(&root, &["rev-parse", "--short=8", "HEAD"])?;
     data::record(&root, &commit)?;
     println!("release {commit} is recorded: commit the new files, and never change them");
-    println!("add it to RELEASES in xtask/src/harness/old_builds.rs, and to docs/upgrade.md");
+    println!(
+        "add it to RELEASES in xtask/src/harness/old_builds.rs, and to docs/guides/operations/upgrade.md"
+    );
     Ok(())
 }
 

@@ -1,4 +1,4 @@
-"""Maps keys to partitions, as `docs/hashing.md` defines."""
+"""Maps keys to partitions, as `docs/reference/hashing.md` defines."""
 
 import hashlib
 from collections.abc import Callable

@@ -1,7 +1,7 @@
 //! Rewrites a backup of `kv` as if a cluster with fewer partitions had written it, so that its restore splits them.
 //! That cluster had the settings of a balancer, which one with older nodes cannot take.
 //!
-//! It follows docs/formats.md, and shares no code with the product's reader.
+//! It follows docs/reference/formats.md, and shares no code with the product's reader.
 
 use std::collections::BTreeMap;
 use std::error::Error;

@@ -1,4 +1,4 @@
-//! The options for platforms that replace and remove nodes by themselves: see `docs/deploy.md`.
+//! The options for platforms that replace and remove nodes by themselves: see `docs/guides/operations/deploy.md`.
 
 use std::time::Duration;
 

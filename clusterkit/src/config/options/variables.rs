@@ -1,6 +1,6 @@
 //! The options of a node as variables of the environment and as flags. [`VARIABLES`] is the only list of them.
 //!
-//! `docs/options.md` shows the list to users. Options that are code, such as hooks and stores, have no variable.
+//! `docs/reference/options.md` shows the list to users. Options that are code, such as hooks and stores, have no variable.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -269,7 +269,7 @@ variables! {
 
 impl Options {
     /// Reads the options from the environment. `HTTP_ADDR` (or `HTTP_PORT`) is required, and `NODE_ID` unless the node is
-    /// [ephemeral](Self::ephemeral). `docs/options.md` lists
+    /// [ephemeral](Self::ephemeral). `docs/reference/options.md` lists
     /// all variables, and the forms that a value may have. An unknown variable with the prefix `CLUSTERKIT_` logs a warning.
     ///
     /// # Errors
@@ -400,7 +400,7 @@ mod tests {
                 )
             })
             .collect();
-        let document = std::fs::read_to_string("../docs/options.md").unwrap();
+        let document = std::fs::read_to_string("../docs/reference/options.md").unwrap();
         let listed: Vec<&str> = document
             .lines()
             .filter(|line| line.starts_with("| `"))

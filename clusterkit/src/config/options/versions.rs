@@ -1,4 +1,4 @@
-//! The options for changing the application: see `docs/versions.md`.
+//! The options for changing the application: see `docs/guides/replica/versions.md`.
 
 use clusterkit_core::id::{Epoch, PartitionId};
 

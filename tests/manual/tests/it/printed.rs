@@ -31,8 +31,8 @@ enum Kind {
 include!(concat!(env!("OUT_DIR"), "/printed.rs"));
 
 const README: &str = include_str!("../../../../README.md");
-const START: &str = include_str!("../../../../docs/start.md");
-const REPLICATE: &str = include_str!("../../../../docs/replicate.md");
+const START: &str = include_str!("../../../../docs/tutorials/start.md");
+const REPLICATE: &str = include_str!("../../../../docs/guides/replica/replicate.md");
 /// What the README's `cargo xtask dev` runs after its build. The step `examples` of `cargo xtask test` runs that command itself.
 const DEV: &str = "target/debug/clusterkit dev -- target/debug/kv";
 /// The address of the node of a service.
@@ -138,7 +138,7 @@ fn run_cluster() {
     run_programs(|kind| kind == Kind::Client);
 }
 
-/// Runs the program of `docs/start.md` as a cluster, and sends the requests that the page shows.
+/// Runs the program of `docs/tutorials/start.md` as a cluster, and sends the requests that the page shows.
 fn run_first_program() {
     let shown_at = START
         .lines()
@@ -167,7 +167,7 @@ fn run_first_program() {
     assert_eq!(count, 2);
 }
 
-/// Starts the nodes of `docs/replicate.md`, each in a shell of its own, and sends the requests that follow there.
+/// Starts the nodes of `docs/guides/replica/replicate.md`, each in a shell of its own, and sends the requests that follow there.
 fn run_notes() {
     let dir = with_programs(&["examples/notes"]);
     let blocks = shell_blocks(REPLICATE);

@@ -1,6 +1,6 @@
 //! `cargo xtask bench` without a subcommand: the performance report, beside etcd and Valkey.
 //!
-//! Each section returns rows, and `row` prints them. docs/performance.md explains the method.
+//! Each section returns rows, and `row` prints them. docs/reference/performance.md explains the method.
 
 mod agent;
 mod balancing;
