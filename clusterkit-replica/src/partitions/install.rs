@@ -237,9 +237,10 @@ impl Partitions {
     }
 
     pub(crate) fn has_space_for_entries(&self, partition: PartitionId, bytes: usize) -> bool {
-        let is_needed = self.is_needed(partition);
-        let disk = self.disk.as_ref();
-        disk.is_none_or(|it| it.space().accepts_entries(bytes, is_needed))
+        self.disk.as_ref().is_none_or(|disk| {
+            let accepts = |is_needed| disk.space().accepts_entries(bytes, is_needed);
+            accepts(false) || accepts(self.is_needed(partition))
+        })
     }
 
     pub(crate) fn has_space_for_snapshot(&self, partition: PartitionId, bytes: usize) -> bool {
