@@ -45,6 +45,8 @@ pub(crate) struct LocalPartition {
     pub(super) is_active: bool,
     /// Whether the partition is in `Partitions::uncheckpointed`.
     pub(super) awaits_checkpoint: bool,
+    /// Whether the entries of the current update wait for `Partitions::flushed`, so that a request takes one fsync.
+    pub(crate) defers_fsync: bool,
     /// Whether writes wait for an unresponsive peer.
     pub(crate) is_stalled: bool,
     /// The epoch and the sum of the versions for which this primary has appended the upgrades.

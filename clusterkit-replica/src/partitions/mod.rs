@@ -163,7 +163,11 @@ impl Partitions {
         if let Some(disk) = &self.disk {
             let current = local.replica.quorum();
             let change = (current != quorum).then_some(Change::Quorum(partition, current));
-            disk.submit(partition, &mut local.replica, change);
+            if std::mem::take(&mut local.defers_fsync) {
+                disk.stage(partition, &mut local.replica, change);
+            } else {
+                disk.submit(partition, &mut local.replica, change);
+            }
         }
         if local.replica.is_primary() && !local.is_active {
             local.is_active = true;

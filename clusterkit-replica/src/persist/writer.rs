@@ -1,7 +1,8 @@
 //! [`Disk`]: persists all replicas of a node in one [`Wal`], with group commit and compaction.
 //!
 //! Each record has the changes of all partitions since the previous record, and takes one fsync. Changes that are
-//! submitted meanwhile go into the next record.
+//! submitted meanwhile go into the next record. The entries of one replication request are only *staged* until all are
+//! there, or the first of them would get an fsync of its own.
 //!
 //! `space` decides when a compaction is due, and `crate::compaction` runs it on another thread.
 
@@ -241,9 +242,22 @@ impl Disk {
         replica: &mut ReplicaState,
         change: Option<Change>,
     ) {
+        if self.stage(partition, replica, change) {
+            self.wake();
+        }
+    }
+
+    /// As [`Self::submit`], but the record waits for [`Self::flushed`], another change or the next tick. Returns whether
+    /// there was a change.
+    pub(crate) fn stage(
+        &self,
+        partition: PartitionId,
+        replica: &mut ReplicaState,
+        change: Option<Change>,
+    ) -> bool {
         let unpersisted = replica.take_unpersisted();
         if change.is_none() && unpersisted.is_none() {
-            return;
+            return false;
         }
         let mut batch = self.batch();
         let known = batch.changes.len();
@@ -256,8 +270,7 @@ impl Disk {
             change.count_in(&mut self.space());
         }
         batch.count += 1;
-        drop(batch);
-        self.changed.notify_one();
+        true
     }
 
     /// Adds the answer of `due` to the next record. Only one for a request id causes a record: for a feed, other
@@ -293,6 +306,9 @@ impl Disk {
     /// Waits until all changes so far are durable.
     pub(crate) async fn flushed(&self) -> Result<(), Arc<str>> {
         let count = self.batch().count;
+        if !self.batch().changes.is_empty() {
+            self.wake();
+        }
         let mut written = self.written.subscribe();
         let written = written.wait_for(|written| written.as_ref().map_or(true, |it| *it >= count));
         match written.await {
@@ -301,11 +317,9 @@ impl Disk {
         }
     }
 
-    /// Waits for changes or for [`Self::wake`], and takes the changes.
+    /// Waits for [`Self::wake`], and takes the changes.
     async fn take(&self) -> Batch {
-        if self.batch().changes.is_empty() {
-            self.changed.notified().await;
-        }
+        self.changed.notified().await;
         let has_only_answers = |it: &Batch| it.has_id && it.changes.is_empty();
         if has_only_answers(&self.batch()) {
             let _ = tokio::time::timeout(ANSWER_DELAY, self.changed.notified()).await;

@@ -46,6 +46,8 @@ impl Replication {
                         .partitions
                         .has_space_for_entries(append.partition, bytes);
                     let reply = self.partitions.update(append.partition, |local| {
+                        // The caller flushes before it responds.
+                        local.defers_fsync = true;
                         if bytes > 0 {
                             local.refused_bytes = if has_space { 0 } else { bytes };
                         }
