@@ -25,6 +25,11 @@ use crate::store::StoreError;
 /// A durable store is asked to fsync if the WAL would otherwise keep more of a partition's log, in bytes.
 const UNSYNCED_MAX_BYTES: usize = 64 << 10;
 
+/// A routine compaction rests after each stretch of work. All replicas compact at about the same time, and writes would
+/// queue up behind their use of processors and disks.
+const WORK_PERIOD: Duration = Duration::from_millis(5);
+const REST_PERIOD: Duration = Duration::from_millis(50);
+
 /// The shortest pause between two calls of [`Store::reclaim_space`](crate::Store::reclaim_space).
 const RECLAIM_PAUSE: Duration = Duration::from_secs(1);
 
@@ -83,7 +88,14 @@ impl Compactor {
 
     async fn fill_compacted(&self) -> Result<(), StoreError> {
         let (mut starts, mut unsynced) = (Vec::new(), 0);
+        let mut rested_at = self.host.now();
         for partition in self.partitions.ids() {
+            if self.host.now() >= rested_at + WORK_PERIOD
+                && self.disk.space().is_compaction_routine()
+            {
+                tokio::time::sleep(REST_PERIOD).await;
+                rested_at = self.host.now();
+            }
             let copied = self.copy_partition(partition, &mut unsynced).await;
             if copied
                 .as_ref()

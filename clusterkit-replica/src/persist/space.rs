@@ -277,12 +277,26 @@ impl Space {
         self.compaction.is_some() || (self.is_requested && self.may_reclaim())
     }
 
-    /// Starts a compaction if one is due. Returns whether it has.
-    pub(crate) fn start_compaction(&mut self) -> bool {
-        let is_large = self.wal > SMALL_WAL_BYTES + 2 * self.compacted;
+    /// Returns the size from which the WAL is compacted although there is space.
+    const fn wal_limit(&self) -> i64 {
+        SMALL_WAL_BYTES + 2 * self.compacted
+    }
+
+    fn wants_compaction(&self) -> bool {
         // Three quarters of the headroom after the last compaction are used. The rest is for writes during this one.
         let is_tight = 2 * (self.wal - self.compacted) >= 3 * self.headroom();
-        let is_wanted = is_tight || self.is_full || self.is_requested;
+        is_tight || self.is_full || self.is_requested
+    }
+
+    /// Returns whether the compaction may take its time: nothing waits for it, and the WAL is only a little too large.
+    pub(crate) fn is_compaction_routine(&self) -> bool {
+        let limit = self.wal_limit();
+        (limit..limit + limit / 4).contains(&self.wal) && !self.wants_compaction() && !self.is_last
+    }
+
+    /// Starts a compaction if one is due. Returns whether it has.
+    pub(crate) fn start_compaction(&mut self) -> bool {
+        let (is_large, is_wanted) = (self.wal > self.wal_limit(), self.wants_compaction());
         let is_due = self.compaction.is_none() && (is_large || (is_wanted && self.may_reclaim()));
         if is_due {
             (self.is_dirty, self.is_requested, self.failed_with) = (false, false, None);
