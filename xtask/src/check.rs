@@ -77,6 +77,8 @@ enum Step {
     Python,
     /// `clusterkit-agent` on real processes, and its Python example. Needs what `python` does, and its tests' requirements.
     Agent,
+    /// The example `resp` with Valkey's clients, and beside its server. Needs Valkey, and its tests' requirements.
+    Resp,
     /// The agent's Go example. Needs Go.
     Go,
     /// The manual as a book. Needs mdbook.
@@ -185,6 +187,7 @@ impl Step {
             }
             Self::Python => python(),
             Self::Agent => agent(),
+            Self::Resp => resp(),
             Self::Go => {
                 needs("go version")?;
                 run_command(&mut command(&format!("go -C {AGENT}/examples/go vet .")))?;
@@ -331,9 +334,7 @@ fn agent() -> anyhow::Result<()> {
     const TEMPLATE: &str = "clusterkit-cli/src/commands/new/python";
     let run = |line: String| run_command(&mut command(&line));
     needs("python3 -m pip show gunicorn")?;
-    let config = "--no-cache --config clients/python/pyproject.toml";
-    run(format!("ruff check {config} {AGENT} {TEMPLATE}"))?;
-    run(format!("ruff format --check {config} {AGENT} {TEMPLATE}"))?;
+    ruff(&format!("{AGENT} {TEMPLATE}"))?;
     run(format!("{MYPY} {AGENT}/examples/python {AGENT}/bench"))?;
     run(format!("{MYPY} {TEMPLATE}/app.py"))?;
     match needs_etcd() {
@@ -349,6 +350,26 @@ fn agent_tests(marks: &str) -> anyhow::Result<()> {
     let mut pytest = command(&format!("{PYTEST} {AGENT}/tests -m {marks}"));
     pytest.env("AGENT", build(AGENT)?);
     run_command(pytest.env("CLI", build("clusterkit")?))
+}
+
+fn resp() -> anyhow::Result<()> {
+    const TESTS: &str = "clusterkit-examples/tests/resp";
+    needs("python3 -m pip show redis")?;
+    ruff(TESTS)?;
+    needs("valkey-benchmark --version")?;
+    let resp = ProgramArgs::of(false, None).prepare_program("resp")?;
+    run_command(command(&format!("{PYTEST} {TESTS}")).env("RESP", resp))
+}
+
+/// Lints the Python files in `paths` by the rules of the Python client.
+fn ruff(paths: &str) -> anyhow::Result<()> {
+    ["check", "format --check"]
+        .into_iter()
+        .try_for_each(|task| {
+            run_command(&mut command(&format!(
+                "ruff {task} --no-cache --config clients/python/pyproject.toml {paths}"
+            )))
+        })
 }
 
 fn cargo(line: &str) -> anyhow::Result<()> {

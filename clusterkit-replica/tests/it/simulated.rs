@@ -9,6 +9,7 @@ use crate::seeds::seeds;
 
 mod queue;
 mod registers;
+mod resp;
 mod scheduler;
 
 /// The time after the last fault within which progress must resume.

@@ -1,0 +1,70 @@
+//! A replicated store for unchanged Valkey and Redis cluster clients: `docs/guides/replica/resp.md`.
+//!
+//! It shows a service that is not HTTP, with a custom hash. `protocol` reads a request, `command` parses it, and
+//! `connection` sorts a pipeline by partition. `store` commits the commands of a partition together, and `state` applies
+//! them. `slots` tells clients where their keys are.
+
+mod command;
+mod connection;
+mod protocol;
+mod slots;
+mod state;
+mod store;
+
+use anyhow::{Context as _, bail, ensure};
+use clusterkit::input;
+use clusterkit_replica::{InMemory, Options, Replica};
+use tracing_subscriber::EnvFilter;
+
+/// With few partitions, more commands share an operation. This number divides evenly among 2, 3, 4, 6, 8 or 12 nodes.
+const PARTITIONS: u32 = 24;
+
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+// One thread serves all clients, as in Valkey: a command costs less than waking a second thread.
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> anyhow::Result<()> {
+    clusterkit::net::raise_open_file_limit();
+    let filter = EnvFilter::new(variable("RUST_LOG", "info,openraft=warn"));
+    tracing_subscriber::fmt().with_env_filter(filter).init();
+    let mut options = Options::from_env()?.key_hasher(&slots::SlotHasher);
+    if variable("CLUSTERKIT_PARTITIONS", "").is_empty() {
+        options = options.partitions(PARTITIONS);
+    }
+    let settings = options.validate()?;
+    ensure!(
+        !settings.is_secured(),
+        "the cluster is secured, but `resp` would serve its data without authentication"
+    );
+
+    let (host, port) = (variable("BIND", "127.0.0.1"), variable("PORT", "6379"));
+    let port = port
+        .parse()
+        .with_context(|| format!("PORT is {port:?}, must be 0 to 65535"))?;
+    // Binding comes first, so that the node can announce the actual port.
+    let listener = settings.network().bind(&host, port).await;
+    let listener =
+        listener.with_context(|| format!("cannot listen on BIND {host:?} and PORT {port}"))?;
+    let options = options.service(slots::SERVICE, listener.local_addr()?.to_string());
+
+    let node = match variable("STORE", "disk").to_ascii_lowercase().as_str() {
+        "disk" => Replica::start(options, InMemory::default()).await?,
+        "memory" => Replica::start_in_memory(options, InMemory::default()).await?,
+        other => bail!("STORE is {other:?}, must be memory or disk"),
+    };
+    tracing::info!(address = %listener.local_addr()?, "serving RESP");
+    // During a graceful shutdown, clients are redirected to the new primaries.
+    tokio::select! {
+        stopped = node.run_until_signal() => Ok(stopped?),
+        never = connection::serve(node.clone(), settings.network(), listener) => match never {},
+    }
+}
+
+fn variable(name: &str, default: &str) -> String {
+    let value = std::env::var_os(name).unwrap_or_default();
+    match input::clean(&value.to_string_lossy()) {
+        "" => default.to_owned(),
+        value => value.to_owned(),
+    }
+}

@@ -1,0 +1,166 @@
+//! Valkey's 16,384 slots as partitions: the hash, and the replies to `CLUSTER`.
+
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use clusterkit::net::{Destination, Expect, Network};
+use clusterkit::{ClusterKit, KeyHasher, Node, PartitionId, Reduction, Topology};
+use futures_util::future::join_all;
+use resp_rs::cluster::hash_slot;
+use tokio::time::{sleep, timeout};
+
+use super::protocol::Reply;
+
+/// The name under which a node announces its address for clients.
+pub(super) const SERVICE: &str = "resp";
+
+const SLOT_BITS: u32 = 14;
+
+/// Longer than a failover, and shorter than the 5 s after which common clients send a request again.
+pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(4);
+
+const PROBE_INTERVAL: Duration = Duration::from_millis(50);
+pub(super) const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Gives each partition a range of slots, so that clients, nodes and `clusterkit locate` agree on every key.
+#[derive(Debug)]
+pub(super) struct SlotHasher;
+
+impl KeyHasher for SlotHasher {
+    fn name(&self) -> &str {
+        "valkey_slots"
+    }
+
+    fn hash(&self, key: &[u8]) -> u64 {
+        u64::from(hash_slot(key)) << (u64::BITS - SLOT_BITS)
+    }
+
+    fn reduction(&self) -> Reduction {
+        Reduction::MultiplyShift
+    }
+}
+
+/// Returns the partition that [`SlotHasher`] gives the keys of `slot`.
+pub(super) fn partition_of(slot: u16, partition_count: u32) -> PartitionId {
+    PartitionId((u32::from(slot) * partition_count) >> SLOT_BITS)
+}
+
+/// Returns the host and the port on which `node` serves clients.
+pub(super) fn address(node: &Node) -> Option<(&str, u16)> {
+    let (host, port) = node.service(SERVICE)?.rsplit_once(':')?;
+    Some((host.trim_matches(['[', ']']), port.parse().ok()?))
+}
+
+/// Waits until every primary accepts connections. A client that has lost its connection fetches the slots and retries
+/// at once, and would otherwise spend all its attempts on the dead node before the failover.
+pub(super) async fn await_primaries(cluster: &ClusterKit, network: &dyn Network) {
+    let accepts = async |node: &Node| {
+        let (host, port) = address(node)?;
+        let destination = Destination {
+            host,
+            port,
+            expect: Expect::Any,
+        };
+        timeout(PROBE_TIMEOUT, network.connect(&destination))
+            .await
+            .ok()?
+            .ok()
+            .map(drop)
+    };
+    let probing = async {
+        loop {
+            let topology = cluster.topology();
+            let probes = Vec::from_iter(
+                primaries(&topology)
+                    .into_iter()
+                    .map(|(node, _)| accepts(node)),
+            );
+            if !join_all(probes).await.contains(&None) {
+                break;
+            }
+            sleep(PROBE_INTERVAL).await;
+        }
+    };
+    // After a timeout, clients can still use the other primaries.
+    let _ = timeout(REPLY_TIMEOUT, probing).await;
+}
+
+/// Returns the nodes that have slots. Clients refuse a cluster with a gap, so this node stands in for missing primaries.
+fn primaries(topology: &Topology) -> Vec<(&Node, Vec<RangeInclusive<u32>>)> {
+    let first_slot = |partition: u32| (partition << SLOT_BITS).div_ceil(topology.partition_count());
+    let slots_of = |node: &Node| {
+        let owned = topology.partitions().filter(|partition| {
+            let primary = topology.primary(*partition).map(|primary| &primary.id);
+            primary.or_else(|| topology.node_id()) == Some(&node.id)
+        });
+        let ranges =
+            owned.map(|PartitionId(number)| first_slot(number)..=first_slot(number + 1) - 1);
+        Vec::from_iter(ranges.filter(|range| !range.is_empty()))
+    };
+    let nodes = topology
+        .nodes()
+        .iter()
+        .map(|node| (&**node, slots_of(node)));
+    nodes.filter(|(_, ranges)| !ranges.is_empty()).collect()
+}
+
+/// Returns the reply to `CLUSTER SLOTS`. It names no replicas, because only a primary serves reads.
+pub(super) fn describe_slots(topology: &Topology) -> Reply {
+    let mut rows = Vec::new();
+    for (node, ranges) in primaries(topology) {
+        let (host, port) = address(node).unwrap_or_default();
+        let primary = vec![
+            Reply::text(host),
+            Reply::Integer(port.into()),
+            Reply::text(id(node)),
+        ];
+        for range in ranges {
+            let [first, last] =
+                [range.start(), range.end()].map(|slot| Reply::Integer((*slot).into()));
+            rows.push(Reply::Array(vec![
+                first,
+                last,
+                Reply::Array(primary.clone()),
+            ]));
+        }
+    }
+    Reply::Array(rows)
+}
+
+/// Returns the reply to `CLUSTER NODES`.
+pub(super) fn describe_nodes(topology: &Topology) -> Reply {
+    let lines = primaries(topology).into_iter().map(|(node, ranges)| {
+        let (host, port) = address(node).unwrap_or_default();
+        let myself = if topology.node_id() == Some(&node.id) {
+            "myself,"
+        } else {
+            ""
+        };
+        let slots = String::from_iter(
+            ranges
+                .iter()
+                .map(|range| format!(" {}-{}", range.start(), range.end())),
+        );
+        format!(
+            "{} {host}:{port}@0 {myself}master - 0 0 {} connected{slots}\n",
+            id(node),
+            topology.epoch()
+        )
+    });
+    Reply::text(String::from_iter(lines))
+}
+
+/// Returns the reply to `CLUSTER INFO`.
+pub(super) fn describe_state(topology: &Topology) -> Reply {
+    let is_served = topology
+        .partitions()
+        .all(|partition| topology.primary(partition).is_some());
+    Reply::text(format!(
+        "cluster_state:{}\r\n",
+        if is_served { "ok" } else { "fail" }
+    ))
+}
+
+fn id(node: &Node) -> String {
+    format!("{:040x}", node.raft_id.0)
+}

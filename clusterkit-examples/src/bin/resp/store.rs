@@ -1,0 +1,179 @@
+//! [`Store`]: runs the commands that one pipeline has for one partition, or says why it could not.
+//!
+//! The commands become one operation, so they keep their order and wait for one commit. Connections that use a
+//! partition at the same moment share that operation, or one read.
+
+use std::mem::take;
+use std::sync::{Mutex, PoisonError};
+
+use clusterkit::describe;
+use clusterkit_replica::{ClusterKit, Error, Fresh, InMemory, PartitionId, Replica, State as _};
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+use super::protocol::Reply;
+use super::slots::{self, REPLY_TIMEOUT};
+use super::state::{Command, Strings};
+
+/// Connections share an operation up to this size of their requests.
+const SHARED_MAX_BYTES: usize = 256 << 10;
+
+pub(super) struct Store {
+    node: Replica<InMemory<Strings>>,
+    /// The next batch of each partition and [`Kind`].
+    batches: Vec<[Mutex<Batch>; 3]>,
+}
+
+/// These share no batch: reads need no commit, and a full disk still takes deletes.
+#[derive(Clone, Copy, PartialEq)]
+enum Kind {
+    Read,
+    Delete,
+    Write,
+}
+
+/// Commands for one partition, and the size of their requests.
+#[derive(Default)]
+pub(super) struct Group {
+    pub(super) commands: Vec<Command>,
+    pub(super) bytes: usize,
+}
+
+#[derive(Default)]
+struct Batch {
+    group: Group,
+    /// The connections that have joined the first one, each with the index of its first command.
+    joined: Vec<(usize, oneshot::Sender<Outcome>)>,
+}
+
+type Outcome = Result<Vec<Reply>, Failure>;
+
+#[derive(Clone)]
+pub(super) enum Failure {
+    /// Nothing was written, and clients retry at this address.
+    Moved(String),
+    /// Nothing was written, and clients retry.
+    Unavailable(String),
+    /// Clients do not retry.
+    Final(String),
+}
+
+impl Failure {
+    fn unknown() -> Self {
+        Self::Final("the outcome is unknown: the command may or may not take effect".into())
+    }
+
+    pub(super) fn reply(&self, slot: u16) -> Reply {
+        match self {
+            Self::Moved(address) => Reply::Error(format!("MOVED {slot} {address}")),
+            Self::Unavailable(reason) => Reply::Error(format!("CLUSTERDOWN {reason}")),
+            Self::Final(reason) => Reply::error(reason),
+        }
+    }
+}
+
+impl Store {
+    pub(super) fn new(node: Replica<InMemory<Strings>>) -> Self {
+        let batches = node
+            .cluster()
+            .topology()
+            .partitions()
+            .map(|_| Default::default())
+            .collect();
+        Self { node, batches }
+    }
+
+    pub(super) fn cluster(&self) -> &ClusterKit {
+        self.node.cluster()
+    }
+
+    /// Returns one reply for each command of `group`.
+    pub(super) async fn execute(&self, partition: PartitionId, group: Group) -> Outcome {
+        let kind = if group
+            .commands
+            .iter()
+            .all(|command| command.as_query().is_some())
+        {
+            Kind::Read
+        } else if Strings::is_delete(&group.commands) {
+            Kind::Delete
+        } else {
+            Kind::Write
+        };
+        // The box keeps the future small for the connections that only join a batch.
+        let run = |commands| Box::pin(self.run(partition, kind, commands));
+        let batch = &self.batches[partition.index()][kind as usize];
+        let lock = || batch.lock().unwrap_or_else(PoisonError::into_inner);
+        if lock().group.bytes + group.bytes > SHARED_MAX_BYTES {
+            return run(group.commands).await;
+        }
+        let joined = lock().add(group);
+        if let Some(outcome) = joined {
+            return outcome.await.unwrap_or_else(|_| Err(Failure::unknown()));
+        }
+        // The other connections that have input get their turn, and can join.
+        tokio::task::yield_now().await;
+        let batch = take(&mut *lock());
+        let mut outcome = run(batch.group.commands).await;
+        for (first, connection) in batch.joined.into_iter().rev() {
+            let share = outcome.as_mut().map(|replies| replies.split_off(first));
+            drop(connection.send(share.map_err(|failure| failure.clone())));
+        }
+        outcome
+    }
+
+    async fn run(&self, partition: PartitionId, kind: Kind, commands: Vec<Command>) -> Outcome {
+        let result = if kind == Kind::Read {
+            let read = |strings: &Strings| {
+                let now = self.cluster().wall();
+                let queries = commands.iter().filter_map(Command::as_query);
+                queries.map(|query| strings.query(query, now)).collect()
+            };
+            self.node.read(partition, Fresh::Latest, read).await
+        } else {
+            let written = timeout(REPLY_TIMEOUT, self.node.write(partition, commands)).await;
+            let written = written.map_err(|_| Failure::unknown())?;
+            written.map(|written| written.answer)
+        };
+        match result {
+            Ok(replies) => Ok(replies),
+            Err(error) => Err(Box::pin(self.explain(partition, error)).await),
+        }
+    }
+
+    async fn explain(&self, partition: PartitionId, error: Error) -> Failure {
+        let cluster = self.cluster();
+        match error {
+            Error::Unknown { .. } => Failure::unknown(),
+            Error::NotPrimary { .. } => {
+                // With an outdated topology, a new primary would send the client back to the old one.
+                drop(timeout(slots::PROBE_TIMEOUT, cluster.read_barrier()).await);
+                let primary = cluster.primary(partition);
+                let primary = primary.filter(|node| {
+                    node.id != *cluster.node_id() || cluster.ownership(partition).is_ok()
+                });
+                match primary.as_deref().and_then(slots::address) {
+                    Some((host, port)) => Failure::Moved(format!("{host}:{port}")),
+                    None => Failure::Unavailable(describe(&error)),
+                }
+            }
+            _ if error.status() == 503 => Failure::Unavailable(describe(&error)),
+            _ => Failure::Final(describe(&error)),
+        }
+    }
+}
+
+impl Batch {
+    /// Adds `group`. Returns `None` to the first connection, which must run the batch.
+    fn add(&mut self, group: Group) -> Option<oneshot::Receiver<Outcome>> {
+        if self.group.commands.is_empty() {
+            self.group = group;
+            return None;
+        }
+        let (sender, receiver) = oneshot::channel();
+        self.joined.push((self.group.commands.len(), sender));
+        self.group.commands.extend(group.commands);
+        self.group.bytes += group.bytes;
+        Some(receiver)
+    }
+}

@@ -1,0 +1,99 @@
+"""Unchanged cluster clients, with their defaults, on three and four nodes."""
+
+import signal
+import subprocess
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import redis
+import valkey
+from conftest import HOST, TIMEOUT, Raw, eventually
+
+
+def run(line):
+    return subprocess.run(line.split(), capture_output=True, text=True, timeout=TIMEOUT)
+
+
+@pytest.mark.parametrize("store", ["memory", "disk"])
+def test_no_acknowledged_write_is_lost_through_a_kill_and_a_join(servers, store):
+    servers.form(3, STORE=store)
+    port, is_done = servers.ports[1], threading.Event()
+
+    def with_library(client):
+        def write(key):
+            try:
+                return client.set(key, key)
+            except (redis.ResponseError, valkey.ResponseError) as error:
+                assert "outcome is unknown" in str(error)
+
+        return write
+
+    writers = {
+        "redis": with_library(redis.RedisCluster(HOST, servers.ports[0])),
+        "valkey": with_library(valkey.ValkeyCluster(HOST, servers.ports[0])),
+        # It does not retry when a node is dead.
+        "cli": lambda key: run(f"valkey-cli -c -h {HOST} -p {port} set {key} {key}").stdout.strip() == "OK",
+    }
+    acknowledged = {name: [] for name in writers}
+
+    def keep_writing(name):
+        while not is_done.wait(0.002):
+            if writers[name](key := f"{name}-{len(acknowledged[name])}"):
+                acknowledged[name].append(key)
+
+    def has_failed():
+        return any(future.done() for future in writing)
+
+    def await_progress():
+        goals = {name: len(keys) + 50 for name, keys in acknowledged.items()}
+        eventually(lambda: has_failed() or all(len(acknowledged[name]) >= goal for name, goal in goals.items()))
+        benchmark = run(f"valkey-benchmark --cluster -h {HOST} -p {port} -q -n 300 -t set,get,incr,mset")
+        assert benchmark.stdout.count("requests per second") == 4, benchmark
+
+    with ThreadPoolExecutor(len(writers)) as pool:
+        writing = [pool.submit(keep_writing, name) for name in writers]
+        try:
+            await_progress()
+            servers.kill(0)
+            await_progress()
+            servers.start(0, 3)
+            eventually(lambda: b"myself" in Raw(servers.ports[3]).call("CLUSTER", "NODES"))
+            await_progress()
+        finally:
+            is_done.set()
+    for future in writing:
+        future.result()
+    if store == "disk":
+        servers.kill(0, 1, 2, 3)
+        servers.start(0, 1, 2, 3)
+    keys = [key.encode() for keys in acknowledged.values() for key in keys]
+    assert redis.RedisCluster(HOST, port).mget_nonatomic(keys) == keys
+
+
+@pytest.mark.parametrize("partitions", ["7", "24"])
+def test_slots_redirections_and_the_cluster_agree_on_each_key(servers, partitions):
+    servers.form(3, CLUSTERKIT_PARTITIONS=partitions, CLUSTERKIT_PROFILE="wan")
+    client, raw = valkey.ValkeyCluster(HOST, servers.ports[0]), Raw(servers.ports[0])
+    by_slot = {client.keyslot(f"k{number}"): f"k{number}" for number in range(300_000)}
+    for slot in [slot for ends in client.cluster_slots() for slot in ends]:
+        port = client.get_node_from_key(key := by_slot[slot]).port
+        assert servers.get(0, f"/v1/locate?key={key}")["holders"][0]["node"] == f"node-{servers.ports.index(port)}"
+        expected = ":1\r\n" if port == servers.ports[0] else f"-MOVED {slot} {HOST}:{port}\r\n"
+        assert raw.pipeline([["INCR", key], ["WAIT", 2, 0]]) == [expected.encode(), b":2\r\n"]
+
+
+def test_a_client_does_not_repeat_a_write_whose_outcome_is_unknown(servers):
+    servers.form(3, CLUSTERKIT_PROFILE="wan")
+    client = redis.RedisCluster(HOST, servers.ports[0])
+    assert client.incr("k") == 1
+    primary = servers.ports.index(client.get_node_from_key("k").port)
+    followers = [process for node, process in servers.processes.items() if node != primary]
+    for process in followers:
+        process.send_signal(signal.SIGSTOP)
+    with pytest.raises(redis.ResponseError, match="outcome is unknown"):
+        client.incr("k")
+    for process in followers:
+        process.send_signal(signal.SIGCONT)
+    eventually(lambda: servers.get(primary, "/v1/settled"))
+    assert client.get("k") in (b"1", b"2")

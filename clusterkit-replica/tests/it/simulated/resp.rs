@@ -1,0 +1,174 @@
+//! The example `resp`: pipelines keep their order, an acknowledged increment stays, and a refused one has no effect.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+
+use async_trait::async_trait;
+use clusterkit::net::{Destination, Expect};
+use clusterkit_replica::{InMemory, Replica};
+use clusterkit_sim::{Process, Program, ProgramError, SimClient, Simulation, Violation};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::time::timeout;
+
+use super::{RECOVERY, check, pace};
+
+#[path = "../../../../clusterkit-examples/src/bin/resp/command.rs"]
+mod command;
+#[path = "../../../../clusterkit-examples/src/bin/resp/connection.rs"]
+mod connection;
+#[path = "../../../../clusterkit-examples/src/bin/resp/protocol.rs"]
+mod protocol;
+#[path = "../../../../clusterkit-examples/src/bin/resp/slots.rs"]
+mod slots;
+#[path = "../../../../clusterkit-examples/src/bin/resp/state.rs"]
+mod state;
+#[path = "../../../../clusterkit-examples/src/bin/resp/store.rs"]
+mod store;
+
+const PORT: u16 = 6_379;
+const PARTITIONS: u32 = 2;
+const PIPELINE: u64 = 4;
+
+/// What the only writer of a counter knows about its value.
+#[derive(Clone, Copy, Debug, Default)]
+struct Bounds {
+    least: u64,
+    most: u64,
+}
+
+#[derive(Debug, Default)]
+struct Counters {
+    bounds: Mutex<BTreeMap<String, Bounds>>,
+    violation: Mutex<Option<Violation>>,
+}
+
+impl Counters {
+    /// Sends a pipeline of increments to `host`, and checks the replies. Returns whether one was acknowledged.
+    async fn increment(&self, client: &SimClient, host: &str, key: &str) -> bool {
+        let mut bounds = self
+            .bounds
+            .lock()
+            .unwrap()
+            .get(key)
+            .copied()
+            .unwrap_or_default();
+        let (before, mut replies) = (bounds, Vec::new());
+        let exchange = async {
+            let destination = Destination {
+                host,
+                port: PORT,
+                expect: Expect::Any,
+            };
+            let (mut stream, _) = client.network().connect(&destination).await.ok()?;
+            for _ in 0..PIPELINE {
+                bounds.most += 1;
+                self.bounds.lock().unwrap().insert(key.to_owned(), bounds);
+                let request = format!("*2\r\n$4\r\nINCR\r\n${}\r\n{key}\r\n", key.len());
+                stream.write_all(request.as_bytes()).await.ok()?;
+            }
+            let mut stream = BufReader::new(stream);
+            for _ in 0..PIPELINE {
+                let mut line = String::new();
+                stream.read_line(&mut line).await.ok()?;
+                replies.push(line.strip_suffix("\r\n")?.to_owned());
+            }
+            Some(())
+        };
+        let _ = timeout(slots::REPLY_TIMEOUT * 2, exchange).await;
+        let mut possible = before.most;
+        for reply in &replies {
+            if reply.starts_with("-MOVED") || reply.starts_with("-CLUSTERDOWN") {
+                bounds.most -= 1;
+                continue;
+            }
+            possible += 1;
+            if let Some(value) = reply.strip_prefix(':').map(|value| value.parse().unwrap()) {
+                if value <= bounds.least || value > possible {
+                    let detail = format!("{key} had {before:?}, and then {replies:?}");
+                    let violation =
+                        Violation::new("counters-are-exact", detail, client.true_time());
+                    self.violation.lock().unwrap().get_or_insert(violation);
+                }
+                bounds.least = value;
+            }
+        }
+        self.bounds.lock().unwrap().insert(key.to_owned(), bounds);
+        bounds.least != before.least
+    }
+}
+
+fn any_host(client: &mut SimClient) -> String {
+    let seeds = client.seeds().to_vec();
+    client
+        .rng()
+        .pick(&seeds)
+        .unwrap()
+        .rsplit_once(':')
+        .unwrap()
+        .0
+        .to_owned()
+}
+
+#[async_trait]
+impl Program for Counters {
+    async fn node(&self, process: Process) -> Result<(), ProgramError> {
+        let listener = process.network().bind("", PORT).await?;
+        let options = process
+            .options()
+            .partitions(PARTITIONS)
+            .replication_factor(3);
+        let options = options
+            .key_hasher(&slots::SlotHasher)
+            .service(slots::SERVICE, process.address(PORT));
+        let node = Replica::start(options, InMemory::default()).await?;
+        process.started(node.cluster());
+        let stopping = async {
+            process.stopped().await;
+            node.shutdown().await;
+        };
+        tokio::select! {
+            () = stopping => Ok(()),
+            never = connection::serve(node.clone(), process.network(), listener) => match never {},
+        }
+    }
+
+    async fn client(&self, mut client: SimClient) {
+        let (mut pace, mut host) = (pace(&mut client, 2), any_host(&mut client));
+        // Two connections with keys of one slot, which can share an operation.
+        let keys = ["a", "b"].map(|name| format!("{{{}}}{name}", client.number()));
+        while !client.is_closing() {
+            pace.tick().await;
+            let [first, second] = keys
+                .each_ref()
+                .map(|key| self.increment(&client, &host, key));
+            if tokio::join!(first, second) != (true, true) {
+                host = any_host(&mut client);
+            }
+        }
+    }
+
+    async fn verify(&self, mut client: SimClient) -> Result<(), Violation> {
+        if client.may_have_lost_data() {
+            return Ok(());
+        }
+        let keys = Vec::from_iter(self.bounds.lock().unwrap().keys().cloned());
+        let (mut pace, mut host) = (pace(&mut client, 1), any_host(&mut client));
+        assert!(!keys.is_empty());
+        for key in keys {
+            let deadline = client.true_time() + RECOVERY;
+            while !self.increment(&client, &host, &key).await {
+                if client.true_time() > deadline {
+                    return Err(Violation::new("writes-resume", key, deadline));
+                }
+                pace.tick().await;
+                host = any_host(&mut client);
+            }
+        }
+        self.violation.lock().unwrap().take().map_or(Ok(()), Err)
+    }
+}
+
+#[test]
+fn pipelined_increments_are_exact_under_faults() {
+    check(Simulation::new(|_| Counters::default()), 2);
+}
