@@ -3,6 +3,7 @@
 //! It shares the processors with the servers, and xtask is not optimised, so a real client would take more CPU than the
 //! server. Here a request costs little more than its system calls, whichever system gets it.
 
+use std::collections::VecDeque;
 use std::io::{ErrorKind, Read, Write};
 use std::ops::Range;
 use std::time::Duration;
@@ -19,7 +20,10 @@ use crate::clock::Stopwatch;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 const FILLING_CLIENTS: usize = 64;
 
-/// A closed-loop load: each client has one request in flight.
+/// The resolution of the timeout of a poll.
+const TICK: Duration = Duration::from_millis(1);
+
+/// A load in which each client has at most one request in flight.
 pub(super) struct Load {
     pub(super) protocol: Protocol,
     /// The addresses of the servers.
@@ -90,6 +94,49 @@ impl Load {
         Ok(sample)
     }
 
+    /// Starts `per_second` operations for `lasts`, however slowly they finish, and returns their latencies. These include
+    /// the wait for a free client, so a pause of the server counts for every operation that it delays. Blocks the thread.
+    pub(super) fn latencies(
+        &self,
+        per_second: f64,
+        lasts: Duration,
+    ) -> anyhow::Result<Vec<Duration>> {
+        let clients = usize::from(self.clients);
+        // The first operation of each client opens its connection, and does not count.
+        let (mut run, mut events) = Run::start(self, clients, clients)?;
+        run.finish(&mut events)?;
+        let (mut queue, mut due_at, mut latencies) =
+            (VecDeque::new(), vec![Duration::ZERO; clients], Vec::new());
+        let (watch, mut next) = (Stopwatch::start(), Duration::ZERO);
+        while next < lasts || !queue.is_empty() || run.idle.len() < clients {
+            let now = watch.elapsed();
+            ensure!(
+                now < lasts + RESPONSE_TIMEOUT,
+                "the server does not sustain {per_second:.0} operations per second"
+            );
+            while next < now.min(lasts) {
+                queue.push_back(now);
+                next += Duration::from_secs_f64(per_second.recip());
+            }
+            while let Some(&due) = queue.front()
+                && let Some(client) = run.idle.pop()
+            {
+                queue.pop_front();
+                due_at[client] = due;
+                run.start_operation(client)?;
+            }
+            let were_idle = run.idle.len();
+            run.receive_within(&mut events, TICK)?;
+            let now = watch.elapsed();
+            latencies.extend(
+                run.idle[were_idle..]
+                    .iter()
+                    .map(|client| now - due_at[*client]),
+            );
+        }
+        Ok(latencies)
+    }
+
     /// Sends every operation once, so that all keys exist. Blocks the thread.
     pub(super) fn fill(&self) -> anyhow::Result<()> {
         let count = self.operations.len();
@@ -107,6 +154,8 @@ struct Run<'a> {
     current: Vec<usize>,
     /// The number of operations to start.
     limit: usize,
+    /// The clients that have stopped because of `limit`.
+    idle: Vec<usize>,
     started: usize,
     finished: usize,
     buffer: Vec<u8>,
@@ -121,6 +170,7 @@ impl<'a> Run<'a> {
             connections: (0..slots).map(|_| None).collect(),
             current: vec![0; clients],
             limit,
+            idle: Vec::new(),
             started: 0,
             finished: 0,
             buffer: vec![0; 16 << 10],
@@ -164,14 +214,20 @@ impl<'a> Run<'a> {
         flush(stream, session)
     }
 
-    /// Waits for responses. A client that has finished its operation starts the next one.
     fn receive(&mut self, events: &mut Events) -> anyhow::Result<()> {
-        match self.poll.poll(events, Some(RESPONSE_TIMEOUT)) {
-            Err(error) if error.kind() == ErrorKind::Interrupted => return Ok(()),
-            polled => polled?,
+        self.receive_within(events, RESPONSE_TIMEOUT)?;
+        ensure!(
+            !events.is_empty(),
+            "no response within {RESPONSE_TIMEOUT:?}"
+        );
+        Ok(())
+    }
+
+    /// Waits for responses. A client that has finished its operation starts the next one.
+    fn receive_within(&mut self, events: &mut Events, timeout: Duration) -> anyhow::Result<()> {
+        while let Err(error) = self.poll.poll(events, Some(timeout)) {
+            ensure!(error.kind() == ErrorKind::Interrupted, error);
         }
-        let is_silent = events.is_empty();
-        ensure!(!is_silent, "no response within {RESPONSE_TIMEOUT:?}");
         let load = self.load;
         for event in events.iter() {
             let Token(slot) = event.token();
@@ -199,6 +255,8 @@ impl<'a> Run<'a> {
                 self.finished += 1;
                 if self.started < self.limit {
                     self.start_operation(client)?;
+                } else {
+                    self.idle.push(client);
                 }
             }
         }
@@ -241,6 +299,13 @@ mod tests {
         let (filled, requests) = on_echo(&["ok\n"], Load::fill);
         filled.unwrap();
         assert_eq!(requests, 1);
+    }
+
+    #[test]
+    fn a_paced_load_times_every_operation_even_if_the_server_falls_behind() {
+        let run = |load: &Load| load.latencies(1e6, Duration::from_micros(200));
+        let (latencies, requests) = on_echo(&["ok\n"], run);
+        assert_eq!((latencies.unwrap().len(), requests), (200, 201));
     }
 
     #[test]

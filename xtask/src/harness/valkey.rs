@@ -1,11 +1,12 @@
-//! [`Valkey`]: a local Valkey, or Redis, with one primary and two replicas. `bench` compares `kv` with it.
+//! [`Valkey`]: a local Valkey, or Redis, with one primary and two replicas. `bench` compares `kv` and `resp` with it.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use resp_rs::resp2::{Frame, frame_to_bytes, parse_frame};
 use tempfile::TempDir;
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
@@ -102,5 +103,28 @@ impl Valkey {
         }
         ensure!(responses == "+OK\r\n:2\r\n", "{responses}");
         Ok(())
+    }
+}
+
+/// Sends `command` to the server at `address`, and returns its reply, which must be a string.
+pub(crate) async fn valkey_command(address: &str, command: &'static str) -> anyhow::Result<String> {
+    let words = command
+        .split(' ')
+        .map(|word| Frame::BulkString(Some(word.into())));
+    let (mut stream, mut input) = (TcpStream::connect(address).await?, Vec::new());
+    stream
+        .write_all(&frame_to_bytes(&Frame::Array(Some(words.collect()))))
+        .await?;
+    loop {
+        ensure!(
+            stream.read_buf(&mut input).await? > 0,
+            "{address} closed the connection"
+        );
+        if let Ok((reply, _)) = parse_frame(input.clone().into()) {
+            let text = reply.as_str().filter(|_| !reply.is_error());
+            return Ok(text
+                .with_context(|| format!("{command}: {reply:?}"))?
+                .to_owned());
+        }
     }
 }

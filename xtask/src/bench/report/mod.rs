@@ -13,6 +13,7 @@ mod machine;
 pub(super) mod nodes;
 mod objects;
 mod programs;
+mod resp;
 mod row;
 mod services;
 mod throughput;
@@ -41,7 +42,7 @@ pub(super) struct ReportArgs {
     /// Measure only these sections.
     #[arg(long, value_enum, value_delimiter = ',', value_name = "SECTIONS")]
     only: Vec<Section>,
-    /// Build nothing, and take `kv`, `hooks`, `embed`, `measure`, `clusterkit`, `clusterkit-agent` and `kv-f3c2f78` from
+    /// Build nothing, and take `kv`, `resp`, `hooks`, `embed`, `measure`, `clusterkit`, `clusterkit-agent` and `kv-f3c2f78` from
     /// this directory. Rows whose program is missing are skipped.
     #[arg(long, value_name = "DIR")]
     programs: Option<PathBuf>,
@@ -63,6 +64,10 @@ enum Section {
     Commits,
     /// Writes and reads of `kv`, against Valkey.
     Kv,
+    /// Writes and reads of `resp`, against Valkey, with the same requests.
+    Resp,
+    /// The latency of `resp`'s writes on disk over a minute, against Valkey.
+    RespLatency,
     /// What request ids, subscribers and timers cost `kv`.
     Services,
     /// How even the balancer makes the load, and with how many handovers.
@@ -94,6 +99,7 @@ impl Section {
         match self {
             Self::Commits | Self::Idle => &[Program::Hooks],
             Self::Kv | Self::Services | Self::Balancing => &[Program::Kv],
+            Self::Resp | Self::RespLatency => &[Program::Resp],
             Self::Library => &[Program::Kv, Program::Measure],
             Self::GoClients => &[Program::Kv, Program::FirstKv],
             Self::Failover => &[Program::Kv, Program::Cli],
@@ -108,6 +114,8 @@ impl Section {
         match self {
             Self::Commits => Box::pin(throughput::commits(programs, turns)).await,
             Self::Kv => Box::pin(throughput::kv(programs, turns)).await,
+            Self::Resp => Box::pin(resp::rates(programs, turns)).await,
+            Self::RespLatency => Box::pin(resp::latency(programs)).await,
             Self::Services => Box::pin(services::rows(programs, turns)).await,
             Self::Balancing => Box::pin(balancing::rows(programs)).await,
             Self::Library => Box::pin(library::writes(programs, turns)).await,

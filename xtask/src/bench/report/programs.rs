@@ -11,6 +11,7 @@ use crate::harness::{ProgramArgs, build_first_kv, build_small};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Program {
     Kv,
+    Resp,
     Hooks,
     /// Optimised for size.
     Embed,
@@ -25,6 +26,7 @@ impl Program {
     const fn name(self) -> &'static str {
         match self {
             Self::Kv => "kv",
+            Self::Resp => "resp",
             Self::Hooks => "hooks",
             Self::Embed => "embed",
             Self::Measure => "measure",

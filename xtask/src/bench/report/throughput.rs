@@ -1,5 +1,7 @@
 //! The sections `commits`, `kv` and `go-clients`: operations per second, at equal durability.
 
+use std::slice::Chunks;
+
 use super::nodes::{self, FIRST, Nodes};
 use super::programs::{Program, Programs};
 use super::row::{Outcome, Row};
@@ -24,7 +26,7 @@ const COMMITS: [(&str, u16, usize, f64); 4] = [
     ("1 connection, 1,000 keys", 1, 1_000, 1.2),
 ];
 
-fn keys() -> impl Iterator<Item = String> {
+pub(super) fn keys() -> impl Iterator<Item = String> {
     (0..).map(|number: u32| format!("k{number}"))
 }
 
@@ -160,17 +162,35 @@ pub(super) async fn on_kv(
 
 fn on_valkey(valkey: &Outcome<Valkey>, access: Access) -> Outcome<Workload<'_>> {
     let valkey = valkey.as_ref()?;
-    let requests = keys().take(KEYS).map(|key| match access {
-        Access::Write => [resp(&["SET", &key, VALUE]), resp(&["WAIT", "2", "0"])].concat(),
-        Access::Read => resp(&["GET", &key]),
+    let keys = Vec::from_iter(keys().take(KEYS));
+    generated(resp_load(
+        valkey.address(),
+        valkey.pids(),
+        keys.chunks(1),
+        access,
+    ))
+}
+
+/// Returns a load in Valkey's protocol, with one packet for each of the equally long `pipelines`. Writes end with `WAIT`.
+pub(super) fn resp_load(
+    address: String,
+    pids: Vec<u32>,
+    pipelines: Chunks<'_, String>,
+    access: Access,
+) -> Load {
+    let depth = pipelines.clone().next().map_or(0, <[_]>::len);
+    let requests = pipelines.map(|keys| match access {
+        Access::Write => {
+            let writes = keys.iter().flat_map(|key| resp(&["SET", key, VALUE]));
+            writes.chain(resp(&["WAIT", "2", "0"])).collect()
+        }
+        Access::Read => keys.iter().flat_map(|key| resp(&["GET", key])).collect(),
     });
     let protocol = Protocol::Resp(match access {
-        Access::Write => String::from("+OK\r\n:2\r\n"),
-        Access::Read => format!("${}\r\n{VALUE}\r\n", VALUE.len()),
+        Access::Write => "+OK\r\n".repeat(depth) + ":2\r\n",
+        Access::Read => format!("${}\r\n{VALUE}\r\n", VALUE.len()).repeat(depth),
     });
-    let (address, pids) = (valkey.address(), valkey.pids());
-    let load = Load::on(address, protocol, requests, KV_CLIENTS, pids);
-    generated(load)
+    Load::on(address, protocol, requests, KV_CLIENTS, pids)
 }
 
 pub(super) async fn go_clients(programs: &Programs, turns: &mut Turns) -> Vec<Row> {
