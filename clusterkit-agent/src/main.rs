@@ -1,6 +1,19 @@
-//! `clusterkit-agent`: a node for an application that is another process, in any language. `docs/guides/agent/agent.md` is its manual.
+//! `clusterkit-agent`: a node for an application that is another process, in any language.
 //!
-//! It uses `clusterkit`, whose proxy rules it shares, and for `--state` `clusterkit-objects`. This file starts and stops the parts:
+//! The agent is a reverse proxy that passes each request to the instance of the application that owns its key. This
+//! command runs three agents, each with its own Flask process, and takes the key `ann` from the path `/carts/ann`:
+//!
+//! ```text
+//! clusterkit dev -- clusterkit-agent --key segment:1 -- sh -c 'exec flask run --port $PORT'
+//! ```
+//!
+//! Paths that begin with `docs/` name pages of the manual, which is in the repository. The agent's guide is
+//! `docs/guides/agent/agent.md`. The crate has no Cargo features.
+//!
+//! # Source layout
+//!
+//! The agent uses `clusterkit`, whose proxy rules it shares, and for `--state` `clusterkit-objects`.
+//! This file starts and stops the parts:
 //!
 //! | module | job |
 //! | --- | --- |

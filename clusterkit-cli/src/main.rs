@@ -1,5 +1,16 @@
 //! The `clusterkit` command: inspects and operates a cluster, and runs one on this machine.
 //!
+//! ```text
+//! clusterkit dev -- ./my-service     # runs three nodes of an application
+//! clusterkit status --wait healthy   # in a second terminal: succeeds once the cluster is healthy
+//! ```
+//!
+//! `clusterkit --help` lists the commands. The crate has no Cargo features.
+//!
+//! Paths that begin with `docs/` name pages of the manual, which is in the repository.
+//!
+//! # Source layout
+//!
 //! `args` defines the commands and their options. In `commands`, `inspect` only reads, `change` changes the cluster,
 //! `data` handles custom data, tokens and the CA, `new` writes a service, `dev` runs one as a local cluster, and `run`
 //! supervises one node. `cluster` sends the requests. There is no cluster logic here: the nodes validate, plan and explain.

@@ -6,6 +6,8 @@
 //! refreshes the topology when a key has moved, and otherwise retries with jittered exponential
 //! backoff. It never exceeds the deadline.
 //!
+//! This example writes to the key-value store that `cargo xtask dev` runs in the repository:
+//!
 //! ```no_run
 //! use clusterkit_client::Client;
 //! use clusterkit_client::http::{HttpClient, HttpRequest};
@@ -14,9 +16,10 @@
 //! async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //!     let client = Client::connect(["127.0.0.1:28001", "127.0.0.1:28002"]).await?;
 //!     let http = HttpClient::default();
-//!     let call = client.call(b"user:1").service("kv").idempotent(true);
-//!     let response = call.send_http(&http, HttpRequest::get("/kv/get?key=user:1")).await?;
-//!     println!("{}", String::from_utf8_lossy(response.body()));
+//!     let call = client.call(b"user:1").service("kv");
+//!     let request = HttpRequest::post("/kv/set").body(r#"{"key":"user:1","value":"Jane"}"#);
+//!     let response = call.send_http(&http, request).await?;
+//!     assert!(response.is_success());
 //!     Ok(())
 //! }
 //! ```
@@ -24,8 +27,18 @@
 //! A client needs a tokio runtime from [`Client::connect`] on: its background task runs there.
 //!
 //! [`Call::send`] takes a closure for any other protocol, and [`Client::scatter`] calls for many keys with one request
-//! per node. [`Call::deduplicated`] retries a write that must happen once, and [`lock`] has locks. The client stores no data, and is not a member of the cluster. The embedded node is in the crate
-//! `clusterkit`.
+//! per node. [`Call::deduplicated`] retries a write that must happen once, and [`lock`] has locks. The client stores no
+//! data, and is not a member of the cluster. The embedded node is in the crate `clusterkit`.
+//!
+//! Paths that begin with `docs/` name pages of the manual, which is in the repository.
+//!
+//! # Cargo features
+//!
+//! | feature | effect |
+//! | --- | --- |
+//! | `reqwest` | Implements [`CallFailure`] for the errors of reqwest |
+//! | `tonic` | Implements [`CallFailure`] for the errors of tonic |
+//! | `opentelemetry` | Sends the trace context with requests to nodes |
 
 mod backup;
 mod breaker;

@@ -1,5 +1,28 @@
 //! The sans-IO core of ClusterKit: membership, failure detection, partition placement and leases.
 //!
+//! This example forms a cluster by applying its first command, without a network or a clock:
+//!
+//! ```
+//! use clusterkit_core::id::{ClusterId, DiskId, LogIndex, NodeId};
+//! use clusterkit_core::{command::Command, config::ClusterConfig, node::NodeSpec};
+//! use clusterkit_core::{state::ClusterState, time::UnixMillis};
+//!
+//! fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     let bootstrap = Command::Bootstrap {
+//!         cluster: ClusterId::from_bytes([1; 16]),
+//!         config: ClusterConfig::default(),
+//!         node: NodeSpec::new(NodeId::new("node-1")?, DiskId::from_bytes([2; 16]), "node-1:7300"),
+//!         at: UnixMillis(0),
+//!     };
+//!     let mut state = ClusterState::new();
+//!     state.apply(LogIndex(1), &bootstrap)?;
+//!     assert!(state.node_by_id("node-1").is_some());
+//!     // A cluster forms only once, so every node rejects a second bootstrap.
+//!     assert!(state.apply(LogIndex(2), &bootstrap).is_err());
+//!     Ok(())
+//! }
+//! ```
+//!
 //! # How it works
 //! The cluster's metadata is a replicated state machine. A node proposes a [`Command`](command::Command), Raft commits
 //! it, and every node applies it to its [`ClusterState`](state::ClusterState). Applying a command is deterministic and
@@ -24,6 +47,15 @@
 //! decisions are return values. Raft is in `clusterkit-raft`, behind [`ControlPlane`](control::ControlPlane). HTTP is
 //! in `clusterkit-http`, and the embedded node, which applications use, in `clusterkit`. The application stores and
 //! replicates its own data, or uses `clusterkit-replica`.
+//!
+//! Paths that begin with `docs/` name pages of the manual, which is in the repository.
+//!
+//! # Cargo features
+//!
+//! | feature | effect |
+//! | --- | --- |
+//! | `schema` | Implements `schemars::JsonSchema` for the types that HTTP documents contain |
+//! | `planted` | Internal: lets the unit tests of the other crates plant a bug. The feature itself compiles no bug |
 #![no_std]
 #![deny(clippy::float_arithmetic)]
 

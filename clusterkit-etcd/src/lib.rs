@@ -18,11 +18,19 @@
 //!         .user("orders-client", password);
 //!     Ok(EtcdSource::new(&etcd, "orders")?.into_builder().connect().await?)
 //! }
+//!
+//! // Settings can be checked without connecting: `https://` needs a CA.
+//! assert!(Etcd::new("http://etcd-0:2379").validate().is_ok());
+//! assert!(Etcd::new("https://etcd-0:2379").validate().is_err());
 //! ```
 //!
 //! The crate uses three calls of etcd's v3 gRPC API: `Txn`, `Watch` and `Authenticate`. It builds without `protoc`. It
 //! keeps all keys of a cluster below one prefix, takes no etcd leases, and never compacts or defragments etcd. It does
 //! not discover etcd's members: it uses the endpoints that it is given.
+//!
+//! # Cargo features
+//!
+//! The only feature, `engine`, adds the control plane for nodes, and is on by default.
 
 mod client;
 mod clock;

@@ -5,8 +5,49 @@
 //! of a node, over a `backend::Backend`) and `transport` (requests between nodes). Clients turn this
 //! feature off, so that they do not link the control plane.
 //!
+//! ```
+//! use std::sync::Arc;
+//!
+//! use clusterkit_http::client::{HttpClient, HttpRequest};
+//! use clusterkit_http::server::{Handler, Request, Response, Server, ServerLimits};
+//!
+//! struct EchoPath;
+//!
+//! #[async_trait::async_trait]
+//! impl Handler for EchoPath {
+//!     async fn handle(&self, request: Request) -> Response {
+//!         Response::text(200, request.path())
+//!     }
+//! }
+//!
+//! #[tokio::main]
+//! async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     let server = Server::bind("127.0.0.1:0").await?;
+//!     let running = server.serve(Arc::new(EchoPath), ServerLimits::default());
+//!     let address = running.local_addr().to_string();
+//!     let response = HttpClient::default().send(&address, HttpRequest::get("/hello")).await?;
+//!     assert_eq!(response.into_body(), "/hello");
+//!     Ok(())
+//! }
+//! ```
+//!
 //! The embedded node, which implements the backend, is in the crate `clusterkit`. The rules of the cluster
 //! are in `clusterkit-core`. Public signatures contain no hyper types, except in the modules `tower` and `http2`.
+//!
+//! Paths that begin with `docs/` name pages of the manual, which is in the repository.
+//!
+//! # Cargo features
+//!
+//! | feature | effect |
+//! | --- | --- |
+//! | `server` (default) | Adds the server, the endpoints of a node and the transport between nodes |
+//! | `dashboard` | Serves the dashboard at `/ui/`. Enables `server` |
+//! | `tower` | Connects tower services with the server and the client. Enables `server` |
+//! | `http2` | Adds an HTTP/2 client connection over a [`net::Network`] |
+//! | `grpc` | Adds the gRPC service of a node, and gRPC between nodes. Enables `tower` and `http2` |
+//! | `openapi` | Adds `routes::openapi`, the OpenAPI document of the endpoints. Enables `server` |
+//! | `opentelemetry` | Propagates the trace context in requests |
+//! | `planted` | Deprecated: has no effect |
 
 pub mod api;
 #[cfg(feature = "server")]

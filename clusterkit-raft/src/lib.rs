@@ -32,6 +32,12 @@
 //! speak HTTP, admit nodes or detect failures (the embedding crate proposes commands for that). It
 //! recovers from a permanent loss of quorum only on an operator's order ([`order_recovery`]), and it
 //! rejects a member that returns with an empty disk under its old id.
+//!
+//! Paths that begin with `docs/` name pages of the manual, which is in the repository.
+//!
+//! # Cargo features
+//!
+//! The only feature, `planted`, is deprecated and has no effect.
 
 pub mod channel;
 pub mod codec;

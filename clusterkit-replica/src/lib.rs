@@ -2,8 +2,50 @@
 //! failover and exclusive jobs.
 //!
 //! An application describes the data of one partition and its operations as a [`State`]. [`Replica`] runs that state
-//! machine on several nodes; its page has an example. `docs/guides/replica/replicate.md` leads from a `BTreeMap` in one process to a
+//! machine on several nodes. `docs/guides/replica/replicate.md` leads from a `BTreeMap` in one process to a
 //! replicated service.
+//!
+//! ```
+//! use std::collections::BTreeMap;
+//!
+//! use clusterkit_replica::{Fresh, InMemory, Options, Replica, State, Write};
+//! use serde::{Deserialize, Serialize};
+//!
+//! #[derive(Clone, Default, Serialize, Deserialize)]
+//! struct Kv(BTreeMap<String, String>); // one partition
+//!
+//! #[derive(Serialize, Deserialize)]
+//! enum Op {
+//!     Set(String, String),
+//!     Delete(String),
+//! }
+//!
+//! impl State for Kv {
+//!     type Op = Op;
+//!     type Answer = Option<String>; // the previous value
+//!
+//!     fn apply(&mut self, write: Write<Op>) -> Option<String> {
+//!         match write.op {
+//!             Op::Set(key, value) => self.0.insert(key, value),
+//!             Op::Delete(key) => self.0.remove(&key),
+//!         }
+//!     }
+//! }
+//!
+//! #[tokio::main(flavor = "current_thread")]
+//! async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     let dir = tempfile::tempdir()?;
+//!     let options = Options::new("node-1", "127.0.0.1:0").data_dir(dir.path());
+//!     let kv = Replica::start(options, InMemory::<Kv>::default()).await?;
+//!     let at = kv.partition(b"user:1");
+//!     let written = kv.write(at, Op::Set("user:1".into(), "Ada".into())).await?;
+//!     let after = Fresh::After(written.position);
+//!     let name = kv.read(at, after, |kv| kv.0.get("user:1").cloned()).await?;
+//!     assert_eq!(name.as_deref(), Some("Ada"));
+//!     kv.shutdown().await;
+//!     Ok(())
+//! }
+//! ```
 //!
 //! # How it works
 //!
@@ -21,6 +63,17 @@
 //!   `axum`, locks. Any state can have [timers].
 //!
 //! Operations are ordered only within a partition: there are no transactions across partitions.
+//!
+//! Paths that begin with `docs/` name pages of the manual, which is in the repository.
+//!
+//! # Cargo features
+//!
+//! | feature | effect |
+//! | --- | --- |
+//! | `axum` | Re-exports `OwnerLayer`, turns errors into axum responses, reads `Idempotency-Key`, and serves locks |
+//! | `redb` | Adds `OnDisk`, a store for data that is larger than memory |
+//! | `testing` | Adds `testing::TestCluster`, which runs a [`Replica`] on several nodes in one process |
+//! | `planted` | Deprecated: has no effect |
 
 mod ack;
 mod backup;

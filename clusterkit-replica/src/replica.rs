@@ -49,49 +49,7 @@ pub enum Fresh {
 /// A write is acknowledged when every in-sync replica has fsynced it. It then survives as long as one of these disks
 /// does, even if all processes crash at once. See [`Self::start_in_memory`] for data that need not survive that.
 ///
-/// # Examples
-/// ```
-/// use std::collections::BTreeMap;
-///
-/// use clusterkit_replica::{Fresh, InMemory, Options, Replica, State, Write};
-/// use serde::{Deserialize, Serialize};
-///
-/// #[derive(Clone, Default, Serialize, Deserialize)]
-/// struct Kv(BTreeMap<String, String>); // one partition
-///
-/// #[derive(Serialize, Deserialize)]
-/// enum Op {
-///     Set(String, String),
-///     Delete(String),
-/// }
-///
-/// impl State for Kv {
-///     type Op = Op;
-///     type Answer = Option<String>; // the previous value
-///
-///     fn apply(&mut self, write: Write<Op>) -> Option<String> {
-///         match write.op {
-///             Op::Set(key, value) => self.0.insert(key, value),
-///             Op::Delete(key) => self.0.remove(&key),
-///         }
-///     }
-/// }
-///
-/// #[tokio::main(flavor = "current_thread")]
-/// async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// #   let dir = tempfile::tempdir()?;
-///     let options = Options::new("node-1", "127.0.0.1:0");
-/// #   let options = options.data_dir(dir.path());
-///     let kv = Replica::start(options, InMemory::<Kv>::default()).await?;
-///     let at = kv.partition(b"user:1");
-///     let written = kv.write(at, Op::Set("user:1".into(), "Ada".into())).await?;
-///     let after = Fresh::After(written.position);
-///     let name = kv.read(at, after, |kv| kv.0.get("user:1").cloned()).await?;
-///     assert_eq!(name.as_deref(), Some("Ada"));
-///     kv.shutdown().await;
-///     Ok(())
-/// }
-/// ```
+/// The [crate's front page](crate) has an example.
 pub struct Replica<S: Store>(pub(crate) Handle<S>);
 
 /// One state of a node.

@@ -5,7 +5,7 @@
 //! over an idealised Raft log: thousands of nodes and hours of virtual time in seconds. *Full* runs the complete
 //! product over a simulated network and simulated disks. Neither level reads a real clock, thread, socket, disk or
 //! source of entropy, so the same seed gives the same [`Trace`]. At the full level that needs `--cfg tokio_unstable`:
-//! see [`full`].
+//! see [`full`]. All randomness comes from an [`Rng`], which splits into independent named streams.
 //!
 //! The result of one seed is a [`SeedOutcome`]. An invariant that does not hold is a [`Violation`], which is a value
 //! and never a panic, because a panic inside a simulated host could stop the runtime. The checkers in [`check`] also
@@ -18,6 +18,7 @@
 //!
 //! ```
 //! use clusterkit::ClusterKit;
+//! use clusterkit::client::http::{ClientLimits, HttpClient, HttpRequest};
 //! use clusterkit_sim::{SimClient, Process, Program, ProgramError, Simulation, Violation};
 //!
 //! /// Stores a greeting in the cluster and waits until it is stopped.
@@ -36,9 +37,12 @@
 //!     }
 //!
 //!     async fn verify(&self, client: SimClient) -> Result<(), Violation> {
-//!         // Check over `client.network()` that every greeting is stored.
-//!         assert!(!client.seeds().is_empty());
-//!         Ok(())
+//!         let http = HttpClient::over(client.network(), ClientLimits::default());
+//!         let response = http.send(&client.seeds()[0], HttpRequest::get("/v1/data/node-1")).await;
+//!         match response.map(|response| response.into_body()) {
+//!             Ok(greeting) if greeting == "node-1 is here" => Ok(()),
+//!             other => Err(Violation::new("greeting", format!("{other:?}"), client.true_time())),
+//!         }
 //!     }
 //! }
 //!
@@ -51,21 +55,9 @@
 //!
 //! `cargo xtask sim` runs many seeds in parallel processes, using the binary of this crate.
 //!
-//! # Randomness
+//! # Cargo features
 //!
-//! All randomness comes from an [`Rng`], which splits into independent named streams:
-//!
-//! ```
-//! use clusterkit_sim::Rng;
-//!
-//! let root = Rng::new(42);
-//! let (mut network, mut clients) = (root.split("network"), root.split("clients"));
-//! let delays: Vec<u64> = (0..3).map(|_| network.below(100)).collect();
-//! // Numbers drawn from one stream do not change the other streams.
-//! let mut again = Rng::new(42).split("network");
-//! clients.u64();
-//! assert_eq!(delays, (0..3).map(|_| again.below(100)).collect::<Vec<_>>());
-//! ```
+//! The only feature, `planted`, is deprecated and has no effect.
 
 #[doc(hidden)]
 pub mod balancing;

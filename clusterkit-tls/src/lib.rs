@@ -8,9 +8,27 @@
 //! A token is an Ed25519 key, and authenticates both sides without being sent. Its holder presents a certificate signed
 //! by the token. A member presents a chain that contains an *introduction*: the CA's key, cross-signed by the token.
 //!
+//! ```
+//! use clusterkit_core::{security::Grant, time::UnixMillis};
+//! use clusterkit_tls::{NodeKey, Token, certified_key};
+//!
+//! fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     // An operator generates a token, and gives its text to a new node.
+//!     let text = Token::generate(Grant::Join)?.to_string();
+//!
+//!     // The node uses the token to sign a certificate for its own key.
+//!     let token: Token = text.parse()?;
+//!     let key = NodeKey::generate()?;
+//!     let now = UnixMillis(1_800_000_000_000);
+//!     let certificate = key.certificate_by(&token, now)?;
+//!     assert_eq!(certified_key(&certificate), Some(key.id()));
+//!     Ok(())
+//! }
+//! ```
+//!
 //! [`TlsClient`] is ordinary TLS for servers outside the cluster, such as etcd.
 //!
-//! Public signatures contain no types of rustls, rcgen or ring.
+//! Public signatures contain no types of rustls, rcgen or ring. The crate has no Cargo features.
 
 mod certificate;
 mod chain;

@@ -19,6 +19,7 @@
 //!     let node = ClusterKit::start(Options::new("node-1", "127.0.0.1:8080")).await?;
 //!     let found = node.locate(b"user:123")?;
 //!     println!("partition {} is on {} (epoch {})", found.partition, found.primary.id, found.epoch);
+//!     assert_eq!(found.primary.id.as_str(), "node-1"); // the only node
 //!     node.shutdown().await;
 //!     Ok(())
 //! }
@@ -31,6 +32,22 @@
 //!
 //! The protocol is in `clusterkit-core`, Raft in `clusterkit-raft`, the HTTP endpoints in `clusterkit-http`, and the
 //! client for applications outside the cluster in `clusterkit-client`.
+//!
+//! Paths that begin with `docs/` name pages of the manual, which is in the repository.
+//!
+//! # Cargo features
+//!
+//! | feature | effect |
+//! | --- | --- |
+//! | `dashboard` (default) | Every node serves a dashboard at `/ui/` |
+//! | `tower` | Adds `OwnerLayer` and `ClusterKit::serve`, for applications on axum, tonic or tower |
+//! | `axum` | Lets axum handlers take `OwnedKey`, and `OwnerLayer` work under `nest`. Enables `tower` |
+//! | `grpc` | Adds `Options::grpc`, and gRPC between nodes. Enables `tower` |
+//! | `etcd` | Adds `etcd::Etcd`, to use an existing etcd in place of embedded Raft |
+//! | `clap` | Adds `NodeArgs`: the options of a node as command-line flags |
+//! | `opentelemetry` | Continues the trace of the sender in the span of each request |
+//! | `testing` | Adds `testing::TestCluster`: a cluster in one process, for the tests of an application |
+//! | `planted` | Deprecated: has no effect |
 
 mod admin;
 mod config;
