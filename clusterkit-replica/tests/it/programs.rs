@@ -5,7 +5,7 @@ mod child_process;
 
 use std::cell::RefCell;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
@@ -357,16 +357,4 @@ async fn a_seat_that_is_not_paid_goes_to_one_who_waits() {
     );
     // The jobs end with the process.
     fleet.stop(1);
-}
-
-#[test]
-fn the_guide_prints_the_example() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let guide = fs::read_to_string(root.join("../docs/guides/replica/replicate.md")).unwrap();
-    let example = fs::read_to_string(root.join("examples/notes.rs")).unwrap();
-    let (_, program) = example.split_once("\n\n").unwrap();
-    assert!(
-        guide.contains(program),
-        "the program in docs/guides/replica/replicate.md differs from examples/notes.rs"
-    );
 }

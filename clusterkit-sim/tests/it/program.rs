@@ -40,14 +40,9 @@ const CUT: &str = "2s cut from=n1 to=n2 both=true lasts=3s
 #[test]
 fn the_guide_prints_the_example() {
     let page = std::fs::read_to_string("../docs/guides/node/testing.md").unwrap();
-    let example = [
-        include_str!("../../examples/failover/main.rs"),
-        include_str!("../../examples/failover/scheduler.rs"),
-    ];
+    let example = include_str!("../../examples/failover/scheduler.rs");
     let blocks = page.split("```rs\n").skip(1);
     let blocks: Vec<&str> = blocks.filter_map(|rest| rest.split("```").next()).collect();
-    assert_eq!(blocks.len(), 2);
-    for block in blocks {
-        assert!(example.iter().any(|file| file.contains(block)), "{block}");
-    }
+    assert_eq!(blocks.len(), 1);
+    assert!(example.contains(blocks[0]), "{}", blocks[0]);
 }

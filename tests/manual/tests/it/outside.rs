@@ -6,9 +6,10 @@ use std::path::Path;
 use std::process::Command;
 
 /// Our crates with the features that the documentation names.
-const OURS: [(&str, &str); 3] = [
+const OURS: [(&str, &str); 4] = [
     ("clusterkit", r#""clap", "testing", "tower""#),
     ("clusterkit-client", ""),
+    ("clusterkit-core", ""),
     ("clusterkit-replica", r#""axum", "redb", "testing""#),
 ];
 
