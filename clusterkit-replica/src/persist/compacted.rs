@@ -5,10 +5,12 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use clusterkit::{PartitionId, UnixMillis, describe};
 
 use crate::persist::record::{Change, Layout, encode};
-use crate::persist::wal::SYNC_BYTES;
 use crate::persist::writer::Disk;
 use crate::position::Position;
 use crate::store::{PAGE_BYTES, Snapshot, StoreError};
+
+/// The file gets an fsync after this many bytes. Those of the WAL wait behind each, so it must be short.
+const SYNC_BYTES: usize = 1 << 20;
 
 const CANCELLED: &str = "the compaction was cancelled";
 

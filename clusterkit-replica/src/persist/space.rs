@@ -21,6 +21,9 @@ const SMALL_WAL_BYTES: i64 = 8 << 20;
 /// The reserve is a sixteenth of the space that the WAL has or could take, and at least this many bytes.
 const RESERVE_MIN_BYTES: i64 = 4 << 20;
 
+/// With this headroom, not even the largest operation waits for a compaction.
+const AMPLE_HEADROOM_BYTES: i64 = 32 << 20;
+
 /// Not even a delete takes the last bytes.
 const FLOOR_BYTES: i64 = 32 << 10;
 
@@ -291,7 +294,9 @@ impl Space {
     /// Returns whether the compaction may take its time: nothing waits for it, and the WAL is only a little too large.
     pub(crate) fn is_compaction_routine(&self) -> bool {
         let limit = self.wal_limit();
-        (limit..limit + limit / 4).contains(&self.wal) && !self.wants_compaction() && !self.is_last
+        let is_awaited =
+            self.wants_compaction() || self.is_last || self.headroom() < AMPLE_HEADROOM_BYTES;
+        (limit..limit + limit / 8).contains(&self.wal) && !is_awaited
     }
 
     /// Starts a compaction if one is due. Returns whether it has.
@@ -333,4 +338,29 @@ impl Space {
 /// Returns whether `partition` has too few in-sync replicas with space to continue without one whose disk is full.
 pub(crate) fn needs_full_replicas(state: &ClusterState, partition: PartitionId) -> bool {
     state.full_replicas(partition).1 < state.config().min_in_sync
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_compaction_hurries_when_anything_depends_on_it() {
+        const PLENTY: Option<u64> = Some(1 << 30);
+        const LARGE: u64 = SMALL_WAL_BYTES.unsigned_abs() + 1;
+        let reasons: [fn(&mut Space); 5] = [
+            Space::request_last,
+            Space::request_compaction,
+            Space::refused,
+            |space| space.measured(PLENTY, 2 * LARGE, 0),
+            |space| space.measured(Some(20 << 20), LARGE, 0),
+        ];
+        for hurry in reasons {
+            let mut space = Space::default();
+            space.measured(PLENTY, LARGE, 0);
+            assert!(space.start_compaction() && space.is_compaction_routine());
+            hurry(&mut space);
+            assert!(!space.is_compaction_routine());
+        }
+    }
 }

@@ -15,8 +15,10 @@ use clusterkit_raft::codec;
 use clusterkit_raft::disk::wal::Tail;
 
 use crate::persist::record::encode_whole;
-use crate::persist::wal::SYNC_BYTES;
 use crate::position::Position;
+
+/// A spool gets an fsync after this many bytes. One long fsync at its end would delay those of the WAL.
+const SYNC_BYTES: usize = 4 << 20;
 
 /// The number of file names. A directory cannot be listed, so a start looks for each of them.
 const FILES_MAX: u8 = 16;

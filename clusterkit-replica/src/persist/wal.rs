@@ -42,9 +42,6 @@ const BALLAST_BYTES: u32 = 4 << 20;
 /// With fewer available bytes, the ballast is deleted and nothing is preallocated.
 const SCARCE_BYTES: u64 = 1 << 20;
 
-/// A large file gets an fsync after this many bytes. One long fsync at its end would delay those of the WAL.
-pub(super) const SYNC_BYTES: usize = 1 << 20;
-
 /// The name of the lock that the process holds.
 const LOCK: &str = "replica.lock";
 
