@@ -2,8 +2,7 @@
 //! failover and exclusive jobs.
 //!
 //! An application describes the data of one partition and its operations as a [`State`]. [`Replica`] runs that state
-//! machine on several nodes. `docs/guides/replica/replicate.md` leads from a `BTreeMap` in one process to a
-//! replicated service.
+//! machine on several nodes. `docs/tutorials/start.md` builds a replicated service with it.
 //!
 //! ```
 //! use std::collections::BTreeMap;
