@@ -4,7 +4,7 @@ use bytes::Bytes;
 use resp_rs::cluster::hash_slot;
 
 use super::protocol::{Reply, shown};
-use super::state::{Command, Condition, Query, integer, invalid_expiry};
+use super::state::{Command, Query, integer, invalid_expiry};
 
 /// What `COMMAND` tells clients about a command, so that they can find its keys.
 pub(super) struct Spec {
@@ -141,11 +141,11 @@ pub(super) fn is(word: &[u8], keyword: &str) -> bool {
 }
 
 fn set_with(key: Bytes, value: Bytes, options: &[Bytes]) -> Result<Command, Reply> {
-    let (mut only_if, mut ttl, mut options) = (None, None, options.iter());
+    let (mut if_exists, mut ttl, mut options) = (None, None, options.iter());
     while let Some(option) = options.next() {
         let is_valid = match &option.to_ascii_lowercase()[..] {
-            b"nx" => *only_if.get_or_insert(Condition::Missing) == Condition::Missing,
-            b"xx" => *only_if.get_or_insert(Condition::Present) == Condition::Present,
+            b"nx" => if_exists.replace(false) != Some(true),
+            b"xx" => if_exists.replace(true) != Some(false),
             name @ (b"ex" | b"px") => options.next().is_some_and(|amount| {
                 let unit_ms = if name == b"ex" { 1_000 } else { 1 };
                 ttl.replace((amount, unit_ms))
@@ -171,7 +171,7 @@ fn set_with(key: Bytes, value: Bytes, options: &[Bytes]) -> Result<Command, Repl
     Ok(Command::SetWith {
         key,
         value,
-        only_if,
+        if_exists,
         ttl_ms: ttl_ms.transpose()?,
     })
 }

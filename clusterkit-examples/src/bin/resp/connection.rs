@@ -13,24 +13,18 @@ use clusterkit_replica::{InMemory, PartitionId, Replica};
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use resp_rs::cluster::hash_slot;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf};
-use tokio::task::JoinSet;
+use tokio::io::{AsyncWriteExt as _, WriteHalf};
+use tokio::task::{JoinSet, unconstrained};
 use tokio::time::{sleep, timeout};
 
 use super::command::{Spec, is};
-use super::protocol::{REQUEST_MAX_BYTES, Reply, Requests};
-use super::slots::{self, REPLY_TIMEOUT};
+use super::protocol::{IO_BYTES, REQUEST_MAX_BYTES, Reply, Requests};
+use super::slots::{self, Prober, REPLY_TIMEOUT};
 use super::state::{Strings, integer};
 use super::store::{Failure, Group, Store};
 
 const CONNECTIONS_MAX: usize = 4_096;
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
-
-/// The size of a read, and the output from which a connection writes before its round has ended.
-const IO_BYTES: usize = 16 << 10;
-
-/// Many clients send a whole pipeline before they read a reply. A connection buffers this much of it.
-const READ_AHEAD_BYTES: usize = 32 << 20;
 
 /// Accepts clients. Dropping the future closes their connections.
 pub(super) async fn serve(
@@ -39,10 +33,9 @@ pub(super) async fn serve(
     listener: Box<dyn Listener>,
 ) -> Infallible {
     // The node needs files too.
-    let limit = network
-        .open_file_limit()
-        .map_or(CONNECTIONS_MAX, |files| CONNECTIONS_MAX.min(files / 4));
-    let (store, mut connections) = (Arc::new(Store::new(node)), JoinSet::new());
+    let limit = CONNECTIONS_MAX.min(network.open_file_limit().unwrap_or(usize::MAX) / 4);
+    let (store, prober) = (Arc::new(Store::new(node)), Arc::new(Prober::new(network)));
+    let mut connections = JoinSet::new();
     loop {
         let accepted = async { listener.accept().await?.greet.await }.await;
         let Ok((mut stream, _)) = accepted else {
@@ -51,25 +44,20 @@ pub(super) async fn serve(
         };
         while connections.try_join_next().is_some() {}
         if connections.len() >= limit {
-            drop(
-                stream
-                    .write_all(b"-ERR max number of clients reached\r\n")
-                    .await,
-            );
+            let refusal = b"-ERR max number of clients reached\r\n";
+            drop(stream.write_all(refusal).await);
             continue;
         }
         let (reader, writer) = tokio::io::split(stream);
         let connection = Connection {
             store: Arc::clone(&store),
-            network: Arc::clone(&network),
-            reader,
+            prober: Arc::clone(&prober),
             writer,
-            requests: Requests::default(),
+            requests: Requests::new(reader),
             output: Vec::new(),
             is_resp3: false,
             used: BTreeSet::new(),
             refused: BTreeMap::new(),
-            consumed: 0,
         };
         connections.spawn(connection.run());
     }
@@ -77,8 +65,7 @@ pub(super) async fn serve(
 
 struct Connection {
     store: Arc<Store>,
-    network: Arc<dyn Network>,
-    reader: ReadHalf<BoxStream>,
+    prober: Arc<Prober>,
     writer: WriteHalf<BoxStream>,
     requests: Requests,
     output: Vec<u8>,
@@ -88,8 +75,12 @@ struct Connection {
     /// Refusals, each with the amount of input that had arrived by then. A refusal applies to all of that input, or the
     /// client's retry would overwrite a later write of its pipeline.
     refused: BTreeMap<PartitionId, (Failure, u64)>,
-    /// The size of all requests so far.
-    consumed: u64,
+}
+
+#[derive(Default)]
+struct Round {
+    pending: Vec<Pending>,
+    groups: BTreeMap<PartitionId, Group>,
 }
 
 /// A request that waits for its turn to be answered.
@@ -101,93 +92,76 @@ enum Pending {
 
 impl Connection {
     async fn run(mut self) -> io::Result<()> {
-        let partition_count = self.store.cluster().topology().partition_count();
-        loop {
-            let (mut pending, mut groups) = (Vec::new(), BTreeMap::new());
-            let parsed = self.take_round(partition_count, &mut pending, &mut groups);
-            let is_idle = pending.is_empty();
-            self.run_round(pending, groups).await?;
-            if let Err(error) = parsed {
-                self.send(Reply::error(format!("Protocol error: {error}")))
-                    .await?;
-                self.flush().await?;
-                self.writer.shutdown().await?;
-                // Closing with unread input would reset the connection before the client has read the error.
-                return timeout(
-                    REPLY_TIMEOUT,
-                    tokio::io::copy(&mut self.reader, &mut tokio::io::sink()),
-                )
-                .await?
-                .map(drop);
-            }
-            if (is_idle || self.requests.buffered() == 0)
-                && !read(&mut self.reader, &mut self.requests).await
-            {
+        let error = loop {
+            let mut round = Round::default();
+            let is_full = self.fill(&mut round);
+            let left = self.requests.buffered();
+            self.run_round(round).await?;
+            let has_input = match is_full {
+                Ok(is_full) => is_full || self.requests.buffered() > left,
+                Err(error) => break Reply::error(format!("Protocol error: {error}")),
+            };
+            if !has_input && !self.requests.read().await {
                 return Ok(());
             }
-        }
+        };
+        self.send(error).await?;
+        self.flush().await?;
+        self.writer.shutdown().await?;
+        // Closing with unread input would reset the connection before the client has read the error.
+        let mut sink = tokio::io::sink();
+        let draining = tokio::io::copy(&mut self.requests.reader, &mut sink);
+        timeout(REPLY_TIMEOUT, draining).await?.map(drop)
     }
 
-    /// Adds the next requests to `pending`, and their commands to `groups`.
-    fn take_round(
-        &mut self,
-        partition_count: u32,
-        pending: &mut Vec<Pending>,
-        groups: &mut BTreeMap<PartitionId, Group>,
-    ) -> Result<(), String> {
-        let (end, mut buffered) = (
-            self.consumed + REQUEST_MAX_BYTES as u64,
-            self.requests.buffered(),
-        );
-        while self.consumed < end
-            && let Some(words) = self.requests.take()?
+    /// Adds the next requests to `round`. Returns whether it is full.
+    fn fill(&mut self, round: &mut Round) -> Result<bool, String> {
+        let end = self.requests.consumed + REQUEST_MAX_BYTES as u64;
+        while self.requests.consumed < end {
+            let start = self.requests.consumed;
+            let Some(words) = self.requests.take()? else {
+                return Ok(false);
+            };
+            let routed = self.route(words, start, round);
+            round.pending.push(routed.unwrap_or_else(Pending::Failed));
+        }
+        Ok(true)
+    }
+
+    /// Adds the request that began at the offset `start` to the group of its partition, if it has one.
+    fn route(&self, words: Vec<Bytes>, start: u64, round: &mut Round) -> Result<Pending, Reply> {
+        let spec = Spec::find(&words)?;
+        let Some(slot) = spec.slot(&words[1..])? else {
+            return Ok(Pending::Keyless(spec, words));
+        };
+        let command = spec.parse(&words[1..])?;
+        let partition = self.store.cluster().partition(&words[1]);
+        if let Some((failure, until)) = self.refused.get(&partition)
+            && start < *until
         {
-            let bytes = buffered - self.requests.buffered();
-            let routed = Spec::find(&words).and_then(|spec| {
-                let Some(slot) = spec.slot(&words[1..])? else {
-                    return Ok(Pending::Keyless(spec, words));
-                };
-                let (command, partition) = (
-                    spec.parse(&words[1..])?,
-                    slots::partition_of(slot, partition_count),
-                );
-                if let Some((failure, until)) = self.refused.get(&partition)
-                    && self.consumed < *until
-                {
-                    return Err(failure.reply(slot));
-                }
-                let group = groups.entry(partition).or_default();
-                group.commands.push(command);
-                group.bytes += bytes;
-                Ok(Pending::Keyed(partition, slot))
-            });
-            pending.push(routed.unwrap_or_else(Pending::Failed));
-            (self.consumed, buffered) = (self.consumed + bytes as u64, buffered - bytes);
+            return Err(failure.reply(slot));
         }
-        Ok(())
+        let group = round.groups.entry(partition).or_default();
+        group.commands.push(command);
+        group.bytes += self.requests.consumed - start;
+        Ok(Pending::Keyed(partition, slot))
     }
 
-    async fn run_round(
-        &mut self,
-        pending: Vec<Pending>,
-        groups: BTreeMap<PartitionId, Group>,
-    ) -> io::Result<()> {
+    async fn run_round(&mut self, round: Round) -> io::Result<()> {
         let store = &self.store;
-        let running = groups.into_iter().map(|(partition, group)| {
-            store
-                .execute(partition, group)
-                .map(move |outcome| (partition, outcome.map(Vec::into_iter)))
+        let running = round.groups.into_iter().map(|(partition, group)| {
+            let executing = store.execute(partition, group);
+            executing.map(move |outcome| (partition, outcome.map(Vec::into_iter)))
         });
         let mut outcomes = join_all(running).await;
         for (partition, outcome) in &outcomes {
             if let Err(failure @ (Failure::Moved(_) | Failure::Unavailable(_))) = outcome {
-                tokio::task::unconstrained(read_ahead(&mut self.reader, &mut self.requests))
-                    .now_or_never();
-                let until = self.consumed + self.requests.buffered() as u64;
+                unconstrained(self.requests.read_ahead()).now_or_never();
+                let until = self.requests.consumed + self.requests.buffered() as u64;
                 self.refused.insert(*partition, (failure.clone(), until));
             }
         }
-        for request in pending {
+        for request in round.pending {
             let reply = match request {
                 Pending::Keyed(partition, slot) => {
                     self.used.insert(partition);
@@ -229,34 +203,19 @@ impl Connection {
                 spec.unsupported(option)
             }
             ("hello", _) => {
-                self.is_resp3 = arguments
-                    .first()
-                    .map_or(self.is_resp3, |version| version == "3");
-                let facts = [
-                    ["server", "clusterkit"],
-                    ["version", env!("CARGO_PKG_VERSION")],
-                    ["mode", "cluster"],
-                    ["role", "master"],
-                ];
-                let version = [
-                    Reply::text("proto"),
-                    Reply::Integer(if self.is_resp3 { 3 } else { 2 }),
-                ];
-                Reply::Map(
-                    facts
-                        .as_flattened()
-                        .iter()
-                        .map(Reply::text)
-                        .chain(version)
-                        .collect(),
-                )
+                if let Some(version) = arguments.first() {
+                    self.is_resp3 = version == "3";
+                }
+                let facts = "server clusterkit version 1.0.0 mode cluster role master proto";
+                let proto = Reply::Integer(if self.is_resp3 { 3 } else { 2 });
+                Reply::Map(facts.split(' ').map(Reply::text).chain([proto]).collect())
             }
             ("info", _) => Reply::text("# Cluster\r\ncluster_enabled:1\r\n"),
             ("readonly", _) => Reply::OK,
             ("client", [what, ..]) if is(what, "setinfo") || is(what, "setname") => Reply::OK,
             ("command", []) => Spec::describe_all(),
             ("cluster", [what]) if is(what, "slots") => {
-                Box::pin(slots::await_primaries(cluster, &*self.network)).await;
+                Box::pin(self.prober.await_primaries(cluster)).await;
                 slots::describe_slots(&cluster.topology())
             }
             ("cluster", [what]) if is(what, "nodes") => slots::describe_nodes(&cluster.topology()),
@@ -272,12 +231,8 @@ impl Connection {
     async fn send(&mut self, reply: Reply) -> io::Result<()> {
         let (mut next, mut later) = (Some(reply), Vec::new());
         while let Some(reply) = next {
-            later.extend(
-                reply
-                    .encode(self.is_resp3, &mut self.output)
-                    .into_iter()
-                    .rev(),
-            );
+            let elements = reply.encode(self.is_resp3, &mut self.output);
+            later.extend(elements.into_iter().rev());
             if self.output.len() >= IO_BYTES {
                 self.flush().await?;
             }
@@ -290,23 +245,10 @@ impl Connection {
         tokio::select! {
             biased;
             written = self.writer.write_all(&self.output) => written?,
-            never = read_ahead(&mut self.reader, &mut self.requests) => match never {},
+            never = self.requests.read_ahead() => match never {},
         }
         self.output.clear();
+        self.output.shrink_to(2 * IO_BYTES);
         Ok(())
     }
-}
-
-/// Waits for input. Returns false if none will come.
-async fn read(reader: &mut ReadHalf<BoxStream>, requests: &mut Requests) -> bool {
-    requests.arrived.reserve(IO_BYTES);
-    reader
-        .read_buf(&mut requests.arrived)
-        .await
-        .is_ok_and(|bytes| bytes > 0)
-}
-
-async fn read_ahead(reader: &mut ReadHalf<BoxStream>, requests: &mut Requests) -> Infallible {
-    while requests.buffered() < READ_AHEAD_BYTES && read(reader, requests).await {}
-    std::future::pending().await
 }

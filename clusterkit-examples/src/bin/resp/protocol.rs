@@ -1,10 +1,13 @@
 //! The bytes of RESP: [`Requests`] from a client, and each [`Reply`] in version 2 or 3 of the protocol.
 
+use std::convert::Infallible;
 use std::fmt::Display;
 
-use bytes::{Bytes, BytesMut};
+use bytes::{Buf as _, Bytes};
+use clusterkit::net::BoxStream;
 use resp_rs::ParseError;
 use resp_rs::resp2::{Frame, parse_frame};
+use tokio::io::{AsyncReadExt as _, ReadHalf};
 
 /// The largest request. Two of them must fit into one operation, which may have 8 MiB.
 pub(super) const REQUEST_MAX_BYTES: usize = 1 << 20;
@@ -12,65 +15,82 @@ pub(super) const REQUEST_MAX_BYTES: usize = 1 << 20;
 /// An error repeats at most so much of the client's input.
 const SHOWN_MAX_BYTES: usize = 64;
 
+/// The size of a read and of a write, and of the buffers that an idle connection keeps.
+pub(super) const IO_BYTES: usize = 16 << 10;
+
+/// Many clients send a whole pipeline before they read a reply. A connection buffers this much of it.
+const READ_AHEAD_BYTES: usize = 32 << 20;
+
 /// The input of one connection.
-#[derive(Default)]
 pub(super) struct Requests {
+    pub(super) reader: ReadHalf<BoxStream>,
+    /// The size of all requests so far.
+    pub(super) consumed: u64,
     unparsed: Bytes,
     /// What has arrived after `unparsed`.
-    pub(super) arrived: BytesMut,
+    arrived: Vec<u8>,
 }
 
 impl Requests {
-    /// Returns the number of bytes that [`Self::take`] has not consumed yet.
-    pub(super) fn buffered(&self) -> usize {
+    pub(super) const fn new(reader: ReadHalf<BoxStream>) -> Self {
+        Self {
+            reader,
+            consumed: 0,
+            unparsed: Bytes::new(),
+            arrived: Vec::new(),
+        }
+    }
+
+    pub(super) const fn buffered(&self) -> usize {
         self.unparsed.len() + self.arrived.len()
+    }
+
+    /// Waits for input. Returns false if none will come.
+    pub(super) async fn read(&mut self) -> bool {
+        // An incomplete request is parsed again after each read, so the reads grow with it.
+        self.arrived.reserve(self.buffered().max(IO_BYTES));
+        matches!(self.reader.read_buf(&mut self.arrived).await, Ok(1..))
+    }
+
+    pub(super) async fn read_ahead(&mut self) -> Infallible {
+        while self.buffered() < READ_AHEAD_BYTES && self.read().await {}
+        std::future::pending().await
     }
 
     /// Returns the words of the next request, if it is complete. After an error, the connection is out of step.
     pub(super) fn take(&mut self) -> Result<Option<Vec<Bytes>>, String> {
-        loop {
-            if self.unparsed.first().is_some_and(|byte| *byte != b'*') {
-                return Err(format!(
-                    "the request begins with '{}', must begin with '*'",
-                    shown(&self.unparsed)
-                ));
+        let length = self.unparsed.len().min(REQUEST_MAX_BYTES);
+        let malformed = || format!("'{}' is no array of bulk strings", shown(&self.unparsed));
+        match parse_frame(self.unparsed.slice(..length)) {
+            Ok((frame, rest)) => {
+                let words = words(frame).ok_or_else(malformed)?;
+                self.consumed += (length - rest.len()) as u64;
+                self.unparsed.advance(length - rest.len());
+                Ok(Some(words))
             }
-            let parsed = parse_frame(self.unparsed.clone());
-            let length = self.unparsed.len() - parsed.as_ref().map_or(0, |(_, rest)| rest.len());
-            match parsed {
-                Ok(_) | Err(ParseError::Incomplete) if length > REQUEST_MAX_BYTES => {
-                    return Err(format!(
-                        "the request has {length} bytes or more, must have at most {REQUEST_MAX_BYTES}"
-                    ));
+            Err(ParseError::Incomplete) if length == REQUEST_MAX_BYTES => Err(format!(
+                "'{}' has more than {length} bytes",
+                shown(&self.unparsed)
+            )),
+            Err(ParseError::Incomplete) => {
+                // This also frees the requests that were taken.
+                self.unparsed = [&self.unparsed[..], &self.arrived].concat().into();
+                if self.arrived.is_empty() {
+                    return Ok(None);
                 }
-                Ok((frame, rest)) => {
-                    self.unparsed = rest;
-                    return Ok(Some(words(frame).ok_or(
-                        "a request must be an array of one or more bulk strings",
-                    )?));
-                }
-                Err(ParseError::Incomplete) if self.arrived.is_empty() => return Ok(None),
-                Err(ParseError::Incomplete) => {
-                    let more = self
-                        .arrived
-                        .split_to(self.arrived.len().min(REQUEST_MAX_BYTES));
-                    self.unparsed = [&self.unparsed[..], &more].concat().into();
-                }
-                Err(error) => return Err(format!("{error} in '{}'", shown(&self.unparsed))),
+                self.arrived.clear();
+                self.arrived.shrink_to(IO_BYTES);
+                self.take()
             }
+            Err(error) => Err(format!("{}: {error}", malformed())),
         }
     }
 }
 
 fn words(request: Frame) -> Option<Vec<Bytes>> {
-    let words = request
-        .into_array()
-        .ok()
-        .filter(|words| !words.is_empty())?;
-    words
-        .into_iter()
-        .map(|word| word.into_bulk_string().ok())
-        .collect()
+    let frames = request.into_array().ok()?.into_iter();
+    let words: Option<Vec<_>> = frames.map(|word| word.into_bulk_string().ok()).collect();
+    words.filter(|words| !words.is_empty())
 }
 
 /// Returns the start of a client's `input` as printable text.

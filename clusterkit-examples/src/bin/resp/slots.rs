@@ -1,12 +1,13 @@
 //! Valkey's 16,384 slots as partitions: the hash, and the replies to `CLUSTER`.
 
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 use std::time::Duration;
 
 use clusterkit::net::{Destination, Expect, Network};
 use clusterkit::{ClusterKit, KeyHasher, Node, PartitionId, Reduction, Topology};
-use futures_util::future::join_all;
 use resp_rs::cluster::hash_slot;
+use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 
 use super::protocol::Reply;
@@ -40,49 +41,45 @@ impl KeyHasher for SlotHasher {
     }
 }
 
-/// Returns the partition that [`SlotHasher`] gives the keys of `slot`.
-pub(super) fn partition_of(slot: u16, partition_count: u32) -> PartitionId {
-    PartitionId((u32::from(slot) * partition_count) >> SLOT_BITS)
-}
-
 /// Returns the host and the port on which `node` serves clients.
 pub(super) fn address(node: &Node) -> Option<(&str, u16)> {
     let (host, port) = node.service(SERVICE)?.rsplit_once(':')?;
     Some((host.trim_matches(['[', ']']), port.parse().ok()?))
 }
 
-/// Waits until every primary accepts connections. A client that has lost its connection fetches the slots and retries
-/// at once, and would otherwise spend all its attempts on the dead node before the failover.
-pub(super) async fn await_primaries(cluster: &ClusterKit, network: &dyn Network) {
-    let accepts = async |node: &Node| {
-        let (host, port) = address(node)?;
-        let destination = Destination {
-            host,
-            port,
-            expect: Expect::Any,
+/// Finds dead primaries before the cluster has replaced them. It is locked during a probe.
+pub(super) struct Prober(Mutex<Arc<dyn Network>>);
+
+impl Prober {
+    pub(super) fn new(network: Arc<dyn Network>) -> Self {
+        Self(Mutex::new(network))
+    }
+
+    /// Waits until every primary accepts connections. A client that has lost its connection fetches the slots and
+    /// retries at once, and would otherwise spend all its attempts on the dead node before the failover.
+    pub(super) async fn await_primaries(&self, cluster: &ClusterKit) {
+        let Ok(network) = self.0.try_lock() else {
+            // One probe serves all clients.
+            return drop(self.0.lock().await);
         };
-        timeout(PROBE_TIMEOUT, network.connect(&destination))
-            .await
-            .ok()?
-            .ok()
-            .map(drop)
-    };
-    let probing = async {
-        loop {
-            let topology = cluster.topology();
-            let probes = Vec::from_iter(
-                primaries(&topology)
-                    .into_iter()
-                    .map(|(node, _)| accepts(node)),
-            );
-            if !join_all(probes).await.contains(&None) {
-                break;
+        let probing = async {
+            while probe(&cluster.topology(), &**network).await.is_none() {
+                sleep(PROBE_INTERVAL).await;
             }
-            sleep(PROBE_INTERVAL).await;
-        }
-    };
-    // After a timeout, clients can still use the other primaries.
-    let _ = timeout(REPLY_TIMEOUT, probing).await;
+        };
+        // After a timeout, clients can still use the other primaries.
+        let _ = timeout(REPLY_TIMEOUT, probing).await;
+    }
+}
+
+async fn probe(topology: &Topology, network: &dyn Network) -> Option<()> {
+    for (node, _) in primaries(topology) {
+        let ((host, port), expect) = (address(node)?, Expect::Any);
+        let destination = Destination { host, port, expect };
+        let connecting = timeout(PROBE_TIMEOUT, network.connect(&destination));
+        connecting.await.ok()?.ok()?;
+    }
+    Some(())
 }
 
 /// Returns the nodes that have slots. Clients refuse a cluster with a gap, so this node stands in for missing primaries.

@@ -21,13 +21,13 @@ pub(super) struct Strings {
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum Command {
-    /// A read between the writes of a pipeline. Other reads do not enter the log.
+    /// A read between the writes of a pipeline. Most other reads do not enter the log.
     Query(Query),
     Set(Bytes, Bytes),
     SetWith {
         key: Bytes,
         value: Bytes,
-        only_if: Option<Condition>,
+        if_exists: Option<bool>,
         ttl_ms: Option<i64>,
     },
     SetAll(Vec<[Bytes; 2]>),
@@ -47,21 +47,6 @@ pub(super) enum Query {
     GetAll(Vec<Bytes>),
     Exists(Vec<Bytes>),
     Ttl(Bytes),
-}
-
-#[derive(PartialEq, Serialize, Deserialize)]
-pub(super) enum Condition {
-    Missing,
-    Present,
-}
-
-impl Command {
-    pub(super) const fn as_query(&self) -> Option<&Query> {
-        match self {
-            Self::Query(query) => Some(query),
-            _ => None,
-        }
-    }
 }
 
 impl State for Strings {
@@ -105,7 +90,24 @@ impl State for Strings {
 }
 
 impl Strings {
-    pub(super) fn query(&self, query: &Query, now: UnixMillis) -> Reply {
+    /// Returns the replies to `commands`, unless they must pass through the log. That holds for a key that has expired but
+    /// is still there: an earlier `EXPIRE` may be in flight, and would bring it back.
+    pub(super) fn read(&self, commands: &[Command], now: UnixMillis) -> Option<Vec<Reply>> {
+        let is_current = |key: &Bytes| self.expiries.get(key).is_none_or(|expiry| now < expiry);
+        let read = |command: &Command| {
+            let Command::Query(query) = command else {
+                return None;
+            };
+            let is_certain = match query {
+                Query::Get(key) | Query::Ttl(key) => is_current(key),
+                Query::GetAll(keys) | Query::Exists(keys) => keys.iter().all(is_current),
+            };
+            is_certain.then(|| self.query(query, now))
+        };
+        commands.iter().map(read).collect()
+    }
+
+    fn query(&self, query: &Query, now: UnixMillis) -> Reply {
         let value = |key| self.get(key, now).cloned().map_or(Reply::Null, Reply::Bulk);
         match query {
             Query::Get(key) => value(key),
@@ -134,14 +136,11 @@ impl Strings {
             Command::SetWith {
                 key,
                 value,
-                only_if,
+                if_exists,
                 ttl_ms,
             } => {
                 let expiry = ttl_ms.map(|ttl_ms| after(ttl_ms, "set")).transpose()?;
-                let found = self
-                    .get(&key, now)
-                    .map_or(Condition::Missing, |_| Condition::Present);
-                if only_if.is_some_and(|wanted| wanted != found) {
+                if if_exists.is_some_and(|wanted| wanted != self.get(&key, now).is_some()) {
                     return Ok(Reply::Null);
                 }
                 self.set(key, value, expiry);

@@ -6,7 +6,6 @@
 use std::mem::take;
 use std::sync::{Mutex, PoisonError};
 
-use clusterkit::describe;
 use clusterkit_replica::{ClusterKit, Error, Fresh, InMemory, PartitionId, Replica, State as _};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -16,7 +15,7 @@ use super::slots::{self, REPLY_TIMEOUT};
 use super::state::{Command, Strings};
 
 /// Connections share an operation up to this size of their requests.
-const SHARED_MAX_BYTES: usize = 256 << 10;
+const SHARED_MAX_BYTES: u64 = 256 << 10;
 
 pub(super) struct Store {
     node: Replica<InMemory<Strings>>,
@@ -36,7 +35,7 @@ enum Kind {
 #[derive(Default)]
 pub(super) struct Group {
     pub(super) commands: Vec<Command>,
-    pub(super) bytes: usize,
+    pub(super) bytes: u64,
 }
 
 #[derive(Default)]
@@ -74,12 +73,8 @@ impl Failure {
 
 impl Store {
     pub(super) fn new(node: Replica<InMemory<Strings>>) -> Self {
-        let batches = node
-            .cluster()
-            .topology()
-            .partitions()
-            .map(|_| Default::default())
-            .collect();
+        let partitions = node.cluster().topology().partitions();
+        let batches = partitions.map(|_| Default::default()).collect();
         Self { node, batches }
     }
 
@@ -89,11 +84,8 @@ impl Store {
 
     /// Returns one reply for each command of `group`.
     pub(super) async fn execute(&self, partition: PartitionId, group: Group) -> Outcome {
-        let kind = if group
-            .commands
-            .iter()
-            .all(|command| command.as_query().is_some())
-        {
+        let is_query = |command| matches!(command, &Command::Query(_));
+        let kind = if group.commands.iter().all(is_query) {
             Kind::Read
         } else if Strings::is_delete(&group.commands) {
             Kind::Delete
@@ -123,28 +115,29 @@ impl Store {
     }
 
     async fn run(&self, partition: PartitionId, kind: Kind, commands: Vec<Command>) -> Outcome {
-        let result = if kind == Kind::Read {
-            let read = |strings: &Strings| {
-                let now = self.cluster().wall();
-                let queries = commands.iter().filter_map(Command::as_query);
-                queries.map(|query| strings.query(query, now)).collect()
-            };
-            self.node.read(partition, Fresh::Latest, read).await
-        } else {
-            let written = timeout(REPLY_TIMEOUT, self.node.write(partition, commands)).await;
-            let written = written.map_err(|_| Failure::unknown())?;
-            written.map(|written| written.answer)
+        let running = async {
+            let read = |strings: &Strings| strings.read(&commands, self.cluster().wall());
+            if kind == Kind::Read
+                && let Some(replies) = self.node.read(partition, Fresh::Latest, read).await?
+            {
+                return Ok(replies);
+            }
+            Ok(self.node.write(partition, commands).await?.answer)
         };
-        match result {
-            Ok(replies) => Ok(replies),
-            Err(error) => Err(Box::pin(self.explain(partition, error)).await),
+        match timeout(REPLY_TIMEOUT, running).await {
+            Ok(Ok(replies)) => Ok(replies),
+            Ok(Err(Error::Unknown { .. })) | Err(_) if kind == Kind::Read => {
+                Err(Failure::Unavailable("the read has timed out".into()))
+            }
+            Ok(Err(Error::Unknown { .. })) | Err(_) => Err(Failure::unknown()),
+            Ok(Err(error)) => Err(Box::pin(self.explain(partition, error)).await),
         }
     }
 
+    /// Translates an error after which nothing was written.
     async fn explain(&self, partition: PartitionId, error: Error) -> Failure {
         let cluster = self.cluster();
         match error {
-            Error::Unknown { .. } => Failure::unknown(),
             Error::NotPrimary { .. } => {
                 // With an outdated topology, a new primary would send the client back to the old one.
                 drop(timeout(slots::PROBE_TIMEOUT, cluster.read_barrier()).await);
@@ -154,11 +147,11 @@ impl Store {
                 });
                 match primary.as_deref().and_then(slots::address) {
                     Some((host, port)) => Failure::Moved(format!("{host}:{port}")),
-                    None => Failure::Unavailable(describe(&error)),
+                    None => Failure::Unavailable(error.to_string()),
                 }
             }
-            _ if error.status() == 503 => Failure::Unavailable(describe(&error)),
-            _ => Failure::Final(describe(&error)),
+            _ if error.status() == 503 => Failure::Unavailable(error.to_string()),
+            _ => Failure::Final(error.to_string()),
         }
     }
 }

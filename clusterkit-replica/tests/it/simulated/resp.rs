@@ -5,7 +5,7 @@ use std::sync::Mutex;
 
 use async_trait::async_trait;
 use clusterkit::net::{Destination, Expect};
-use clusterkit_replica::{InMemory, Replica};
+use clusterkit_replica::{InMemory, Position, Replica, State, UnixMillis, Write};
 use clusterkit_sim::{Process, Program, ProgramError, SimClient, Simulation, Violation};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::time::timeout;
@@ -134,14 +134,17 @@ impl Program for Counters {
 
     async fn client(&self, mut client: SimClient) {
         let (mut pace, mut host) = (pace(&mut client, 2), any_host(&mut client));
-        // Two connections with keys of one slot, which can share an operation.
-        let keys = ["a", "b"].map(|name| format!("{{{}}}{name}", client.number()));
+        let mut failures = 0;
         while !client.is_closing() {
             pace.tick().await;
+            // Two connections with keys of one slot can share an operation. Unknown outcomes widen the bounds, so keys change.
+            let keys =
+                ["a", "b"].map(|name| format!("{{{}}}{name}{}", client.number(), failures / 16));
             let [first, second] = keys
                 .each_ref()
                 .map(|key| self.increment(&client, &host, key));
             if tokio::join!(first, second) != (true, true) {
+                failures += 1;
                 host = any_host(&mut client);
             }
         }
@@ -171,4 +174,28 @@ impl Program for Counters {
 #[test]
 fn pipelined_increments_are_exact_under_faults() {
     check(Simulation::new(|_| Counters::default()), 2);
+}
+
+#[test]
+fn a_read_does_not_decide_alone_that_a_key_has_expired() {
+    let parse = |line: &'static str| {
+        let words = Vec::from_iter(line.split(' ').map(bytes::Bytes::from));
+        vec![
+            command::Spec::find(&words)
+                .and_then(|spec| spec.parse(&words[1..]))
+                .ok()
+                .unwrap(),
+        ]
+    };
+    let mut strings = state::Strings::default();
+    strings.apply(Write::new(
+        Position::START,
+        UnixMillis(0),
+        parse("SET k v PX 10"),
+    ));
+    assert!(strings.read(&parse("GET k"), UnixMillis(9)).is_some());
+    assert!(strings.read(&parse("GET k"), UnixMillis(10)).is_none());
+    let (time, purge) = strings.next_timer().unwrap();
+    strings.apply(Write::new(Position::START, time, purge));
+    assert!(strings.read(&parse("GET k"), time).is_some() && strings.next_timer().is_none());
 }
