@@ -71,7 +71,7 @@ def test_no_acknowledged_write_is_lost_through_a_kill_and_a_join(servers, store)
     assert redis.RedisCluster(HOST, port).mget_nonatomic(keys) == keys
 
 
-@pytest.mark.parametrize("partitions", ["7", "24"])
+@pytest.mark.parametrize("partitions", ["7", "32"])
 def test_slots_redirections_and_the_cluster_agree_on_each_key(servers, partitions):
     servers.form(3, CLUSTERKIT_PARTITIONS=partitions, CLUSTERKIT_PROFILE="wan")
     client, raw = valkey.ValkeyCluster(HOST, servers.ports[0]), Raw(servers.ports[0])
@@ -97,3 +97,25 @@ def test_a_client_does_not_repeat_a_write_whose_outcome_is_unknown(servers):
         process.send_signal(signal.SIGCONT)
     eventually(lambda: servers.get(primary, "/v1/settled"))
     assert client.get("k") in (b"1", b"2")
+
+
+def test_a_handover_redirects_pipelines_and_never_refuses_them(servers):
+    servers.form(3, CLUSTERKIT_PROFILE="wan")
+    commands, codes = [["INCR", f"k{number}"] for number in range(100)], set()
+    with ThreadPoolExecutor(1) as pool:
+        raw, joining = Raw(servers.ports[0]), pool.submit(servers.start, 3)
+        while not joining.done():
+            codes |= {reply.split()[0] for reply in raw.pipeline(commands) if reply.startswith(b"-")}
+        joining.result()
+    servers.processes[1].terminate()
+    while servers.processes[1].poll() is None:
+        codes |= {reply.split()[0] for reply in raw.pipeline(commands) if reply.startswith(b"-")}
+    assert codes - {b"-ERR"} == {b"-MOVED"}
+
+
+def test_a_directory_with_a_wal_is_not_served_from_memory(servers):
+    servers.form(1)
+    servers.kill(0)
+    variables = {"NODE_ID": "node-0", "DATA_DIR": "node-0", "HTTP_ADDR": f"{HOST}:0", "PORT": "0", "STORE": "memory"}
+    refused = servers.spawn(servers.processes[0].args, env=variables, stderr=subprocess.PIPE)
+    assert b"must be disk" in refused.communicate(timeout=TIMEOUT)[1] and refused.returncode == 1

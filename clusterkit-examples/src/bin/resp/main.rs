@@ -16,8 +16,8 @@ use clusterkit::input;
 use clusterkit_replica::{InMemory, Options, Replica};
 use tracing_subscriber::EnvFilter;
 
-/// With few partitions, more commands share an operation. This number divides evenly among 2, 3, 4, 6, 8 or 12 nodes.
-const PARTITIONS: u32 = 24;
+/// With few partitions, more commands share an operation. Balancing by load needs 10 for each node.
+const PARTITIONS: u32 = 32;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -25,6 +25,9 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 // One thread serves all clients, as in Valkey: a command costs less than waking a second thread.
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> anyhow::Result<()> {
+    if let Some(argument) = std::env::args_os().nth(1) {
+        bail!("`resp` takes no {argument:?}: set NODE_ID, HTTP_ADDR, PORT, BIND and STORE");
+    }
     clusterkit::net::raise_open_file_limit();
     let filter = EnvFilter::new(variable("RUST_LOG", "info,openraft=warn"));
     tracing_subscriber::fmt().with_env_filter(filter).init();
@@ -33,6 +36,10 @@ async fn main() -> anyhow::Result<()> {
         options = options.partitions(PARTITIONS);
     }
     let settings = options.validate()?;
+    let wal = settings.directory().open("replica.log");
+    let has_wal = wal
+        .with_context(|| format!("cannot read {:?}", settings.directory().path()))?
+        .is_some();
     ensure!(
         !settings.is_secured(),
         "the cluster is secured, but `resp` would serve its data without authentication"
@@ -50,6 +57,7 @@ async fn main() -> anyhow::Result<()> {
 
     let node = match variable("STORE", "disk").to_ascii_lowercase().as_str() {
         "disk" => Replica::start(options, InMemory::default()).await?,
+        "memory" if has_wal => bail!("STORE is memory, must be disk: DATA_DIR has a WAL"),
         "memory" => Replica::start_in_memory(options, InMemory::default()).await?,
         other => bail!("STORE is {other:?}, must be memory or disk"),
     };

@@ -21,7 +21,7 @@ const SLOT_BITS: u32 = 14;
 pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(4);
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(50);
-pub(super) const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Gives each partition a range of slots, so that clients, nodes and `clusterkit locate` agree on every key.
 #[derive(Debug)]
@@ -42,9 +42,24 @@ impl KeyHasher for SlotHasher {
 }
 
 /// Returns the host and the port on which `node` serves clients.
-pub(super) fn address(node: &Node) -> Option<(&str, u16)> {
+fn address(node: &Node) -> Option<(&str, u16)> {
     let (host, port) = node.service(SERVICE)?.rsplit_once(':')?;
     Some((host.trim_matches(['[', ']']), port.parse().ok()?))
+}
+
+/// Waits until `partition` has a primary, which may be this node by then, and returns its address.
+pub(super) async fn find_primary(cluster: &ClusterKit, partition: PartitionId) -> String {
+    // With an outdated topology, a new primary would send the client back to the old one.
+    drop(timeout(PROBE_TIMEOUT, cluster.read_barrier()).await);
+    loop {
+        if let Some(node) = cluster.primary(partition)
+            && (node.id != *cluster.node_id() || cluster.ownership(partition).is_ok())
+            && let Some((host, port)) = address(&node)
+        {
+            return format!("{host}:{port}");
+        }
+        sleep(PROBE_INTERVAL).await;
+    }
 }
 
 /// Finds dead primaries before the cluster has replaced them. It is locked during a probe.

@@ -5,6 +5,7 @@
 
 use std::mem::take;
 use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
 
 use clusterkit_replica::{ClusterKit, Error, Fresh, InMemory, PartitionId, Replica, State as _};
 use tokio::sync::oneshot;
@@ -16,6 +17,9 @@ use super::state::{Command, Strings};
 
 /// Connections share an operation up to this size of their requests.
 const SHARED_MAX_BYTES: u64 = 256 << 10;
+
+/// How long a redirection waits for a handover. After `CLUSTERDOWN`, some clients retry a pipeline out of order.
+const REDIRECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct Store {
     node: Replica<InMemory<Strings>>,
@@ -136,19 +140,15 @@ impl Store {
 
     /// Translates an error after which nothing was written.
     async fn explain(&self, partition: PartitionId, error: Error) -> Failure {
-        let cluster = self.cluster();
         match error {
             Error::NotPrimary { .. } => {
-                // With an outdated topology, a new primary would send the client back to the old one.
-                drop(timeout(slots::PROBE_TIMEOUT, cluster.read_barrier()).await);
-                let primary = cluster.primary(partition);
-                let primary = primary.filter(|node| {
-                    node.id != *cluster.node_id() || cluster.ownership(partition).is_ok()
-                });
-                match primary.as_deref().and_then(slots::address) {
-                    Some((host, port)) => Failure::Moved(format!("{host}:{port}")),
-                    None => Failure::Unavailable(error.to_string()),
-                }
+                let found = timeout(
+                    REDIRECT_TIMEOUT,
+                    slots::find_primary(self.cluster(), partition),
+                );
+                found
+                    .await
+                    .map_or_else(|_| Failure::Unavailable(error.to_string()), Failure::Moved)
             }
             _ if error.status() == 503 => Failure::Unavailable(error.to_string()),
             _ => Failure::Final(error.to_string()),
