@@ -7,17 +7,24 @@ use std::io;
 use clusterkit::PartitionId;
 use clusterkit_raft::codec;
 use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::persist::record::{Owner, encode_whole};
 use crate::persist::writer::Disk;
 
 const FILE: &str = "replica.stopped";
 
+/// How much of the WAL's end the marker has a hash of, in bytes.
+const HASHED_BYTES: u64 = 64 << 10;
+
 #[derive(Serialize, Deserialize)]
 struct Marker {
     /// Its label changes with every start, which makes the marker void.
     owner: Owner,
     wal_bytes: u64,
+    /// A copy from before a compaction can have the same size. Earlier builds wrote no hash.
+    #[serde(default)]
+    end_hash: Option<u64>,
     /// The replicas that were still unclean from an earlier crash.
     unclean: BTreeSet<PartitionId>,
 }
@@ -25,15 +32,16 @@ struct Marker {
 impl Disk {
     /// Writes the marker. Nothing may be appended to the WAL afterwards.
     pub(crate) fn mark_clean_shutdown(&self, unclean: BTreeSet<PartitionId>) -> io::Result<()> {
+        // An earlier shutdown has closed the WAL, and the directory may have another process by now.
+        if self.wal().size() == 0 {
+            return Ok(());
+        }
         let marker = Marker {
             owner: self.owner(),
             wal_bytes: self.wal().size(),
+            end_hash: Some(self.end_hash()?),
             unclean,
         };
-        // An earlier shutdown has closed the WAL, and the directory may have another process by now.
-        if marker.wal_bytes == 0 {
-            return Ok(());
-        }
         self.directory().publish(FILE, &encode_whole(&marker)?)
     }
 
@@ -45,7 +53,42 @@ impl Disk {
         }
         let bytes = self.directory().read(FILE).ok()??;
         let marker: Marker = codec::decode(FILE, &bytes).ok()?;
-        (marker.owner == self.owner() && marker.wal_bytes == self.wal().size())
-            .then_some(marker.unclean)
+        let is_same = marker.owner == self.owner()
+            && marker.wal_bytes == self.wal().size()
+            && (marker.end_hash.is_none() || marker.end_hash == self.end_hash().ok());
+        is_same.then_some(marker.unclean)
+    }
+
+    fn end_hash(&self) -> io::Result<u64> {
+        let (wal, end) = self.wal().reader().map_err(io::Error::other)?;
+        let mut bytes = vec![0; end.min(HASHED_BYTES) as usize];
+        wal.file.read(end - bytes.len() as u64, &mut bytes)?;
+        Ok(xxh3_64(&bytes))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clusterkit::{Execution, ProgramStore as _};
+    use clusterkit_sim::Rng;
+    use clusterkit_sim::disk::SimDisk;
+
+    use super::*;
+
+    #[test]
+    fn the_marker_does_not_vouch_for_another_wal_of_the_same_owner_and_size() {
+        let [stopped, other] = ["a", "b"].map(|earlier| {
+            let directory = SimDisk::new("disk", Rng::new(1)).directory();
+            let (disk, _) = Disk::open(&directory, Execution::Inline, &|_| Ok(())).unwrap();
+            disk.label().write_label(earlier).unwrap();
+            disk.label().write_label("last").unwrap();
+            disk
+        });
+        assert_eq!(stopped.wal().size(), other.wal().size());
+        stopped.mark_clean_shutdown(BTreeSet::new()).unwrap();
+        let marker = stopped.directory().read(FILE).unwrap().unwrap();
+        other.directory().publish(FILE, &marker).unwrap();
+        assert_eq!(stopped.unclean_replicas(), Some(BTreeSet::new()));
+        assert_eq!(other.unclean_replicas(), None);
     }
 }
