@@ -206,7 +206,8 @@ impl Connection {
                 if let Some(version) = arguments.first() {
                     self.is_resp3 = version == "3";
                 }
-                let facts = "server clusterkit version 1.0.0 mode cluster role master proto";
+                let version = env!("CARGO_PKG_VERSION");
+                let facts = format!("server resp version {version} mode cluster role master proto");
                 let proto = Reply::Integer(if self.is_resp3 { 3 } else { 2 });
                 Reply::Map(facts.split(' ').map(Reply::text).chain([proto]).collect())
             }

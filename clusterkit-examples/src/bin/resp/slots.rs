@@ -121,19 +121,12 @@ pub(super) fn describe_slots(topology: &Topology) -> Reply {
     let mut rows = Vec::new();
     for (node, ranges) in primaries(topology) {
         let (host, port) = address(node).unwrap_or_default();
-        let primary = vec![
-            Reply::text(host),
-            Reply::Integer(port.into()),
-            Reply::text(id(node)),
-        ];
+        let port = Reply::Integer(port.into());
+        let primary = Reply::Array(vec![Reply::text(host), port, Reply::text(id(node))]);
         for range in ranges {
-            let [first, last] =
-                [range.start(), range.end()].map(|slot| Reply::Integer((*slot).into()));
-            rows.push(Reply::Array(vec![
-                first,
-                last,
-                Reply::Array(primary.clone()),
-            ]));
+            let first = Reply::Integer((*range.start()).into());
+            let last = Reply::Integer((*range.end()).into());
+            rows.push(Reply::Array(vec![first, last, primary.clone()]));
         }
     }
     Reply::Array(rows)
@@ -141,36 +134,26 @@ pub(super) fn describe_slots(topology: &Topology) -> Reply {
 
 /// Returns the reply to `CLUSTER NODES`.
 pub(super) fn describe_nodes(topology: &Topology) -> Reply {
-    let lines = primaries(topology).into_iter().map(|(node, ranges)| {
-        let (host, port) = address(node).unwrap_or_default();
-        let myself = if topology.node_id() == Some(&node.id) {
-            "myself,"
-        } else {
-            ""
-        };
-        let slots = String::from_iter(
-            ranges
-                .iter()
-                .map(|range| format!(" {}-{}", range.start(), range.end())),
-        );
-        format!(
-            "{} {host}:{port}@0 {myself}master - 0 0 {} connected{slots}\n",
-            id(node),
-            topology.epoch()
-        )
-    });
-    Reply::text(String::from_iter(lines))
+    let (mut lines, epoch) = (String::new(), topology.epoch());
+    for (node, ranges) in primaries(topology) {
+        let (id, (host, port)) = (id(node), address(node).unwrap_or_default());
+        let is_myself = topology.node_id() == Some(&node.id);
+        let flags = if is_myself { "myself,master" } else { "master" };
+        lines += &format!("{id} {host}:{port}@0 {flags} - 0 0 {epoch} connected");
+        for range in ranges {
+            lines += &format!(" {}-{}", range.start(), range.end());
+        }
+        lines.push('\n');
+    }
+    Reply::text(lines)
 }
 
 /// Returns the reply to `CLUSTER INFO`.
 pub(super) fn describe_state(topology: &Topology) -> Reply {
-    let is_served = topology
-        .partitions()
-        .all(|partition| topology.primary(partition).is_some());
-    Reply::text(format!(
-        "cluster_state:{}\r\n",
-        if is_served { "ok" } else { "fail" }
-    ))
+    let has_primary = |partition| topology.primary(partition).is_some();
+    let is_served = topology.partitions().all(has_primary);
+    let state = if is_served { "ok" } else { "fail" };
+    Reply::text(format!("cluster_state:{state}\r\n"))
 }
 
 fn id(node: &Node) -> String {

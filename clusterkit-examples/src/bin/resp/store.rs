@@ -5,7 +5,6 @@
 
 use std::mem::take;
 use std::sync::{Mutex, PoisonError};
-use std::time::Duration;
 
 use clusterkit_replica::{ClusterKit, Error, Fresh, InMemory, PartitionId, Replica, State as _};
 use tokio::sync::oneshot;
@@ -17,9 +16,6 @@ use super::state::{Command, Strings};
 
 /// Connections share an operation up to this size of their requests.
 const SHARED_MAX_BYTES: u64 = 256 << 10;
-
-/// How long a redirection waits for a handover. After `CLUSTERDOWN`, some clients retry a pipeline out of order.
-const REDIRECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct Store {
     node: Replica<InMemory<Strings>>,
@@ -118,41 +114,42 @@ impl Store {
         outcome
     }
 
+    /// One timeout covers all steps: the other replies of the round wait too, and a client would repeat their writes.
     async fn run(&self, partition: PartitionId, kind: Kind, commands: Vec<Command>) -> Outcome {
+        let mut may_write = kind != Kind::Read;
         let running = async {
-            let read = |strings: &Strings| strings.read(&commands, self.cluster().wall());
-            if kind == Kind::Read
-                && let Some(replies) = self.node.read(partition, Fresh::Latest, read).await?
-            {
-                return Ok(replies);
-            }
-            Ok(self.node.write(partition, commands).await?.answer)
+            Err(match self.submit(partition, kind, commands).await {
+                Ok(replies) => return Ok(replies),
+                Err(Error::Unknown { .. }) => Failure::unknown(),
+                // This waits for a handover: after `CLUSTERDOWN`, some clients retry a pipeline out of order.
+                Err(Error::NotPrimary { .. }) => {
+                    may_write = false;
+                    Failure::Moved(Box::pin(slots::find_primary(self.cluster(), partition)).await)
+                }
+                Err(error) if error.status() == 503 => Failure::Unavailable(error.to_string()),
+                Err(error) => Failure::Final(error.to_string()),
+            })
         };
         match timeout(REPLY_TIMEOUT, running).await {
-            Ok(Ok(replies)) => Ok(replies),
-            Ok(Err(Error::Unknown { .. })) | Err(_) if kind == Kind::Read => {
-                Err(Failure::Unavailable("the read has timed out".into()))
-            }
-            Ok(Err(Error::Unknown { .. })) | Err(_) => Err(Failure::unknown()),
-            Ok(Err(error)) => Err(Box::pin(self.explain(partition, error)).await),
+            Ok(outcome) => outcome,
+            Err(_) if may_write => Err(Failure::unknown()),
+            Err(_) => Err(Failure::Unavailable("no primary serves the slot".into())),
         }
     }
 
-    /// Translates an error after which nothing was written.
-    async fn explain(&self, partition: PartitionId, error: Error) -> Failure {
-        match error {
-            Error::NotPrimary { .. } => {
-                let found = timeout(
-                    REDIRECT_TIMEOUT,
-                    slots::find_primary(self.cluster(), partition),
-                );
-                found
-                    .await
-                    .map_or_else(|_| Failure::Unavailable(error.to_string()), Failure::Moved)
-            }
-            _ if error.status() == 503 => Failure::Unavailable(error.to_string()),
-            _ => Failure::Final(error.to_string()),
+    async fn submit(
+        &self,
+        partition: PartitionId,
+        kind: Kind,
+        commands: Vec<Command>,
+    ) -> Result<Vec<Reply>, Error> {
+        let read = |strings: &Strings| strings.read(&commands, self.cluster().wall());
+        if kind == Kind::Read
+            && let Some(replies) = self.node.read(partition, Fresh::Latest, read).await?
+        {
+            return Ok(replies);
         }
+        Ok(self.node.write(partition, commands).await?.answer)
     }
 }
 
