@@ -191,7 +191,7 @@ impl Connection {
                 let followers = used
                     .into_iter()
                     .map(|partition| topology.in_sync(partition).skip(1).count());
-                let invalid = integer(replicas).and(integer(timeout)).err();
+                let invalid = integer(replicas).and_then(|_| integer(timeout)).err();
                 invalid.unwrap_or_else(|| Reply::count(followers.min().unwrap_or(0)))
             }
             ("ping", []) => Reply::Status("PONG"),
