@@ -273,6 +273,8 @@ impl<T: DiskState> Store for OnDisk<T> {
         )
     }
 
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
     const APPLIES_GROUPS: bool = true;
 
     fn apply_group(
