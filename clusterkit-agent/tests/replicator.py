@@ -1,7 +1,8 @@
-"""The carts of the examples without `--state`: in memory, and replicated by hooks as `docs/guides/agent/agent-api.md` describes.
+"""The carts of the examples without `--state`: in memory, and replicated by hooks.
 
 The owner of a cart sends each change to the other nodes of its partition. A node that is new to the partition copies
 it from the owner. No change is acknowledged while fewer than `min_in_sync` replicas are in sync.
+`docs/guides/agent/agent-api.md` describes the hooks.
 """
 
 import asyncio
