@@ -128,11 +128,11 @@ impl Run {
             2 => self.model.silent = Some(node),
             3 => self.model.join((1, ZONES[self.rng.usize(..self.zones)])),
             4 if before.outages(node).is_none() && before.config().replication_factor > 1 => {
-                let (is_due, primaries) = (self.plan_effect() != (0, 0), primaries(&before));
+                let is_due = self.plan_effect(Some(node)) != (0, 0);
                 self.model.apply(&down);
                 self.model.apply(&Command::MarkUp { nodes, at });
                 self.model.settle();
-                if !is_due && self::primaries(&self.model.state) != primaries {
+                if !is_due && primaries(&self.model.state) != primaries(&before) {
                     let detail = format_args!("node {node} has not got its primaries back");
                     return Err(self.violation("failover-keeps-balance", detail));
                 }
@@ -195,9 +195,9 @@ impl Run {
                 return Err(self.violation("swap-has-room", detail));
             }
         }
-        let effect = self.plan_effect();
+        let effect = self.plan_effect(None);
         let after = std::mem::replace(&mut self.model.state, before);
-        let due = self.plan_effect();
+        let due = self.plan_effect(None);
         self.model.state = after;
         if effect.0 > due.0 || (due == (0, 0) && effect.1 > 0) {
             let detail = format_args!(
@@ -209,9 +209,13 @@ impl Run {
     }
 
     /// Returns how many replicas and how many primaries a plan would move if no disk were full. Which of these moves a
-    /// full disk prevents depends on ties.
-    fn plan_effect(&self) -> (u32, u32) {
+    /// full disk prevents depends on ties. A failover ends an operator's pin, so the primaries of `failing` have none.
+    fn plan_effect(&self, failing: Option<RaftId>) -> (u32, u32) {
         let mut request = self.model.plan_request();
+        let pins = request.input.frozen.iter_mut();
+        for (is_pinned, primary) in pins.zip(primaries(&self.model.state)) {
+            *is_pinned &= primary != failing;
+        }
         request
             .input
             .nodes
