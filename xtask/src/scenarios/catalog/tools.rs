@@ -59,6 +59,7 @@ impl Scenario {
                 ("docker", "docker.io"),
                 ("docker-compose", "docker-compose"),
             ],
+            Self::Strangers => &[("faketime", "faketime")],
             Self::Systemd => &[
                 ("systemd-nspawn", "systemd-container"),
                 ("nsenter", "util-linux"),
