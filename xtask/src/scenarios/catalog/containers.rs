@@ -42,14 +42,13 @@ impl Test {
         }
         self.healthy(&started, "node-1")?;
         // Docker runs the health check every 5 s.
-        while started
-            .docker(
-                "node-1",
-                &["inspect", "--format", "{{.State.Health.Status}}"],
-            )?
-            .trim()
-            != "healthy"
-        {
+        let health = ["inspect", "--format", "{{.State.Health.Status}}"];
+        let watch = Stopwatch::start();
+        while started.docker("node-1", &health)?.trim() != "healthy" {
+            ensure!(
+                watch.elapsed() < RECOVERY_TIMEOUT,
+                "Docker does not report node-1 as healthy"
+            );
             tokio::time::sleep(Duration::from_millis(500)).await;
         }
         self.more_writes().await?;
