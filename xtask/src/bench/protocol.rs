@@ -33,7 +33,7 @@ pub(super) enum Protocol {
     HttpWithIds(AtomicU64),
     /// Requests of [`etcd_put`], over gRPC. etcd's JSON gateway would cost it much more CPU.
     EtcdPut,
-    /// Requests of [`resp`]. A success is exactly this response.
+    /// Commands of Valkey. A success is exactly this response.
     Resp(String),
 }
 
@@ -52,12 +52,6 @@ pub(super) fn etcd_put(key: &str, value: &str) -> Vec<u8> {
     let (key, value) = (key.as_bytes(), value.as_bytes());
     let message = [&[0x0a, length(key)], key, &[0x12, length(value)], value].concat();
     [&[0, 0, 0, 0, length(&message)], &message[..]].concat()
-}
-
-/// Returns a command of Valkey.
-pub(super) fn resp(words: &[&str]) -> Vec<u8> {
-    let strings = words.iter().map(|it| format!("${}\r\n{it}\r\n", it.len()));
-    format!("*{}\r\n{}", words.len(), String::from_iter(strings)).into()
 }
 
 /// The state of one connection, with at most one request in flight.

@@ -64,7 +64,7 @@ pub(crate) use secured::build_key_eraser;
 use service_proxy::ServiceProxy;
 pub(crate) use systemd::SystemdContainer;
 use tokio::sync::mpsc::Receiver;
-pub(crate) use valkey::{Valkey, valkey_command};
+pub(crate) use valkey::{Valkey, resp, valkey_command};
 
 use crate::clock::Stopwatch;
 use crate::skipped::Skipped;

@@ -106,15 +106,17 @@ impl Valkey {
     }
 }
 
+/// Encodes a command of Valkey.
+pub(crate) fn resp(words: &[&str]) -> Vec<u8> {
+    let string = |word: &&str| Frame::BulkString(Some(word.as_bytes().to_vec().into()));
+    frame_to_bytes(&Frame::Array(Some(words.iter().map(string).collect()))).into()
+}
+
 /// Sends `command` to the server at `address`, and returns its reply, which must be a string.
-pub(crate) async fn valkey_command(address: &str, command: &'static str) -> anyhow::Result<String> {
-    let words = command
-        .split(' ')
-        .map(|word| Frame::BulkString(Some(word.into())));
+pub(crate) async fn valkey_command(address: &str, command: &str) -> anyhow::Result<String> {
+    let words = Vec::from_iter(command.split(' '));
     let (mut stream, mut input) = (TcpStream::connect(address).await?, Vec::new());
-    stream
-        .write_all(&frame_to_bytes(&Frame::Array(Some(words.collect()))))
-        .await?;
+    stream.write_all(&resp(&words)).await?;
     loop {
         ensure!(
             stream.read_buf(&mut input).await? > 0,

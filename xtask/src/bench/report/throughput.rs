@@ -8,9 +8,9 @@ use super::row::{Outcome, Row};
 use super::turns::{Turns, Workload, generated, on_nodes, rate};
 use crate::bench::failover::Subject;
 use crate::bench::generator::{Load, Sample};
-use crate::bench::protocol::{Protocol, etcd_put, http, resp};
+use crate::bench::protocol::{Protocol, etcd_put, http};
 use crate::bench::writes::{VALUE, go_client_writes};
-use crate::harness::{Etcd, NodeArgs, Store, Valkey};
+use crate::harness::{Etcd, NodeArgs, Store, Valkey, resp};
 use crate::kv::Records;
 
 /// Number of different keys of a load on `kv`.
