@@ -37,7 +37,8 @@ def state(node, path, method="GET", body=None, **headers):
 
 def cli(node, *arguments):
     token = ["--token-file", node.directory / "operator"] if "TOKEN" in node.environment else []
-    subprocess.run([CLI, "--connect", f"127.0.0.1:{node.port}", *token, *arguments], check=True, timeout=2 * LIMIT)
+    command = [CLI, "--connect", f"127.0.0.1:{node.port}", *token, *arguments]
+    return subprocess.check_output(command, text=True, timeout=2 * LIMIT)
 
 
 def count(nodes, target, request_id):
@@ -279,7 +280,7 @@ def test_counters_and_alarms_are_exact_through_faults_and_a_restore(cluster, kin
 
     check(first)
     count(nodes, "fails?alarm=0", "before the backup")
-    cli(first, "verify")
+    assert f"the replicas of all {PARTITIONS} partitions are equal" in cli(first, "verify")
     cli(first, "backup", cluster.directory / "backup")
     cluster.close()
 

@@ -403,6 +403,12 @@ fn the_wait_for_a_move_fails_if_its_receiver_is_dead() {
     let movable = |dev: &Dev| (0..64).find(|it| to_fourth(dev, *it, "--dry-run").status.success());
     let moved = to_fourth(&dev, movable(&dev).unwrap(), "--wait");
     assert!(moved.status.success(), "{moved:?}");
+    check_sample("$ clusterkit move", str::from_utf8(&moved.stdout).unwrap());
+    let refused = dev.ask(1, &["verify"]);
+    assert!(
+        refused.contains("does not use clusterkit-replica"),
+        "{refused}"
+    );
     dev.wait_settled();
     let second = movable(&dev);
     dev.tell("k 4");

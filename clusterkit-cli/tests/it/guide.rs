@@ -11,14 +11,16 @@ use crate::dev::{Dev, program, wait_for_voters};
 
 /// How many lines of a long output the page shows.
 const SHOWN: usize = 6;
-/// Other tests run these and call [`check_sample`]: they never exit, write files, or need a special cluster state.
-const ELSEWHERE: [&str; 6] = [
+/// Other tests run these, most with [`check_sample`]: they never exit, write files, or need a special cluster.
+const ELSEWHERE: [&str; 8] = [
     "clusterkit new ",
     "clusterkit dev ",
     "clusterkit watch ",
     "clusterkit apply ",
     "clusterkit operations cancel ",
     "clusterkit recover ",
+    "clusterkit move ",
+    "clusterkit verify",
 ];
 
 #[test]
