@@ -93,7 +93,7 @@ impl Strings {
     /// Returns the replies to `commands`, unless they must pass through the log. That holds for a key that has expired but
     /// is still there: an earlier `EXPIRE` may be in flight, and would bring it back.
     pub(super) fn read(&self, commands: &[Command], now: UnixMillis) -> Option<Vec<Reply>> {
-        let is_current = |key: &Bytes| self.expiries.get(key).is_none_or(|expiry| now < expiry);
+        let is_current = |key: &Bytes| is_before(now, self.expiries.get(key));
         let read = |command: &Command| {
             let Command::Query(query) = command else {
                 return None;
@@ -185,7 +185,7 @@ impl Strings {
     }
 
     fn get(&self, key: &Bytes, now: UnixMillis) -> Option<&Bytes> {
-        let is_live = self.expiries.get(key).is_none_or(|expiry| now < expiry);
+        let is_live = is_before(now, self.expiries.get(key));
         self.values.get(key).filter(|_| is_live)
     }
 
@@ -199,9 +199,13 @@ impl Strings {
 
     /// Returns whether the key existed and had not expired.
     fn delete(&mut self, key: &Bytes, now: UnixMillis) -> bool {
-        let is_live = self.expiries.cancel(key).is_none_or(|expiry| now < expiry);
+        let is_live = is_before(now, self.expiries.cancel(key));
         self.values.remove(key).is_some() && is_live
     }
+}
+
+fn is_before(now: UnixMillis, expiry: Option<UnixMillis>) -> bool {
+    expiry.is_none_or(|expiry| now < expiry)
 }
 
 /// Parses an integer as Valkey does: without a plus sign, spaces or leading zeros.
