@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import redis
 import valkey
-from conftest import HOST, TIMEOUT, Raw, eventually
+from conftest import HOST, TIMEOUT, Raw, encode, eventually
 
 
 def run(line):
@@ -111,6 +111,24 @@ def test_a_handover_redirects_pipelines_and_never_refuses_them(servers):
     while servers.processes[1].poll() is None:
         codes |= {reply.split()[0] for reply in raw.pipeline(commands) if reply.startswith(b"-")}
     assert codes - {b"-ERR"} == {b"-MOVED"}
+
+
+def test_a_refusal_holds_for_the_rest_of_a_pipeline_although_the_node_has_become_primary(servers):
+    servers.form(3, CLUSTERKIT_PROFILE="wan")
+    raw, other = Raw(servers.ports[0]), Raw(servers.ports[0])
+    is_own = {f"k{number}": other.call("EXISTS", f"k{number}") == b":0\r\n" for number in range(100)}
+    own, foreign = next(key for key in is_own if is_own[key]), [key for key in is_own if not is_own[key]]
+    other.call("SET", own, bytes(500_000))
+    writes = [["INCR", key] for key in foreign]
+    # The reply to MGET blocks the connection until it is read, and PING pushes the later writes out of the first read.
+    commands = [*writes, ["MGET", *[own] * 100], ["PING", bytes(20_000)], *writes]
+    raw.socket.sendall(b"".join(encode(*command) for command in commands))
+    assert all(raw.reply().startswith(b"-MOVED") for _ in writes)
+    servers.processes[1].terminate()
+    eventually(lambda: b":0\r\n" in other.pipeline([["EXISTS", key] for key in foreign]))
+    assert (raw.reply()[:1], raw.reply()[:1]) == (b"*", b"$")
+    assert all(raw.reply().startswith(b"-MOVED") for _ in writes)
+    assert b":1\r\n" in raw.pipeline(writes)
 
 
 def test_a_directory_with_a_wal_is_not_served_from_memory(servers):
