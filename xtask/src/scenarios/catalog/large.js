@@ -14,10 +14,11 @@
       epochs: partitions.map(() => topology.epoch), behind: undefined, joining: undefined };
   };
   window.looks = 0;
-  window.fetch = async (path, options) => {
+  window.fetch = async (url, options) => {
+    const path = new URL(url, location).pathname;
     if (path === "/v1/status") window.looks++;
-    if (String(path).startsWith("/v1/watch")) return nothingNew();
-    const found = await real(path, options);
+    if (path === "/v1/watch") return nothingNew();
+    const found = await real(url, options);
     return path === "/v1/topology" ? answer(grow(await found.json())) : found;
   };
 
