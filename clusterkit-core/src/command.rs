@@ -192,7 +192,7 @@ pub enum Command {
     },
     /// Reports replicas that a primary has admitted to its in-sync replica set: it no longer acknowledges a write
     /// without this node. Unlike [`Self::Synced`], the report is valid only in the epoch of that primary, because its
-    /// successor does not know of the admission. In a later epoch, the node must sync again.
+    /// successor does not know of the admission. If it first arrives in a later epoch, the node must sync again.
     Admitted {
         /// The node with the replicas.
         node: RaftId,

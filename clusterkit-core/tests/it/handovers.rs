@@ -207,3 +207,31 @@ fn the_leader_ends_a_handover_after_its_deadline() {
     world.run(Duration::from_millis(500));
     assert_eq!(led(&world), 0);
 }
+
+#[test]
+fn an_admission_that_is_repeated_after_the_handover_does_not_restart_the_transfer() {
+    let mut world = World::placed(3, 1, &[1, 2]);
+    world.configure(ConfigChange {
+        handover_deadline_ms: Some(10_000),
+        ..ConfigChange::default()
+    });
+    world.start(&[(0, &[2, 3])]);
+    let partition = world.state.partition(ZERO).unwrap();
+    let repeated = Command::Admitted {
+        node: RaftId(3),
+        stages: vec![(
+            ZERO,
+            partition.stage_of(RaftId(3)).unwrap(),
+            partition.epoch,
+        )],
+        at: AT,
+    };
+    world.sync(3);
+    world.switch();
+    let (_, stage) = open(&world).unwrap();
+    answer(&mut world, 1, stage);
+    assert_eq!(world.row(0), [2, 1]);
+    assert!(told(&world.ok(repeated)).is_empty());
+    world.switch();
+    assert_eq!(world.row(0), [2, 3]);
+}
