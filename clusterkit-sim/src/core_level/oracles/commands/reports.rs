@@ -1,11 +1,51 @@
-//! Checks what a primary's report of unreachable replicas may change.
+//! Checks what reports of admitted and of unreachable replicas may change.
 
 use clusterkit_core::command::Command;
+use clusterkit_core::id::LogIndex;
+use clusterkit_core::level::ALARMS;
 
 use crate::core_level::oracles::facts::Step;
 use crate::core_level::oracles::violation::{Check, ensure};
 
 pub(super) fn check(step: &Step<'_>) -> Check {
+    check_repeated_admission(step)?;
+    check_unreachable(step)
+}
+
+/// A node repeats its report until it sees it applied. Few runs delay one beyond a change of the primary, so this
+/// delivers it to a copy of the state.
+fn check_repeated_admission(step: &Step<'_>) -> Check {
+    if step.after.feature_level() < ALARMS {
+        return Ok(());
+    }
+    for (id, new, old) in step
+        .changed()
+        .filter(|(_, new, old)| new.epoch != old.epoch)
+    {
+        for joining in new.joining().iter().filter(|joining| joining.synced) {
+            let repeated = Command::Admitted {
+                node: joining.node,
+                stages: vec![(id, joining.stage, old.epoch)],
+                at: joining.asked_at,
+            };
+            let mut state = step.after.clone();
+            drop(state.apply(LogIndex(state.applied().0 + 1), &repeated));
+            ensure(
+                state.partition(id) == Some(new),
+                "admissions-are-idempotent",
+                || {
+                    format!(
+                        "{id}: a repeated report of {} changes {new:?}",
+                        joining.node
+                    )
+                },
+            )?;
+        }
+    }
+    Ok(())
+}
+
+fn check_unreachable(step: &Step<'_>) -> Check {
     let Command::Lagging {
         reporter,
         copies,
