@@ -43,6 +43,11 @@ const WIPE_DURING_ROLLOUT: &str = "\
     5.5s wipe node=2 lasts=0.1s\n\
     5.5s delay extra=0.001s lasts=1s\n";
 
+/// Two nodes are down for longer than any repair delay.
+const TWO_STAY_DOWN: &str = "\
+    2s crash node=4 unsynced=kept operation=0 lasts=20s\n\
+    2s crash node=5 unsynced=kept operation=0 lasts=20s\n";
+
 const fn core(name: &'static str, limit: u64, breaks: &'static str) -> Row {
     let level = Level::Core;
     Row {
@@ -131,16 +136,22 @@ const TABLE: &[Row] = &[
         50,
         "a plan made for another topology is accepted",
     ),
-    core(
-        "copy-while-protected",
-        50,
-        "transfers start while too many nodes are down",
-    ),
-    core(
-        "max-down-off-by-one",
-        50,
-        "transfers start while one node too many is down",
-    ),
+    Row {
+        scene: Some((5, TWO_STAY_DOWN)),
+        ..core(
+            "copy-while-protected",
+            50,
+            "transfers start while too many nodes are down",
+        )
+    },
+    Row {
+        scene: Some((5, TWO_STAY_DOWN)),
+        ..core(
+            "max-down-off-by-one",
+            50,
+            "transfers start while one node too many is down",
+        )
+    },
     core(
         "ignore-pause",
         500,
