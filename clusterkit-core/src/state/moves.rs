@@ -339,12 +339,11 @@ impl ClusterState {
                 continue;
             }
             change.refused.push((id, stage));
-            // If the report was applied before, every later primary has required this replica from its start.
             let mut joining = open.into_iter().flat_map(Partition::joining);
             let is_repeated = self.feature_level >= ALARMS
                 && joining.any(|joining| joining.node == node && joining.synced);
             if self.is_live(node) && !is_repeated {
-                // The current primary does not know this replica.
+                // The current primary knows this replica only if the report was applied before its epoch.
                 let partition = self.partitions[id.index()].clone();
                 self.copy_again(id, partition, node, change);
             }
