@@ -18,8 +18,8 @@ use clusterkit_core::id::{ClusterId, DiskId, LogIndex, NodeId, PartitionId, Raft
 use clusterkit_core::lease::{LeadershipProof, LeaseTiming};
 use clusterkit_core::member::message::Wanted;
 use clusterkit_core::member::{
-    Input, Member, MemberSettings, MemberView, NoReply, Output, PeerRequest, Receiver, RequestId,
-    Ticket, Time,
+    Input, Member, MemberSettings, MemberView, NoReply, Output, Participation, PeerRequest,
+    Receiver, RequestId, Ticket, Time,
 };
 use clusterkit_core::node::NodeSpec;
 use clusterkit_core::partition::{Partition, Stage};
@@ -369,6 +369,15 @@ impl Cluster {
     pub(crate) fn resume(&mut self, node: RaftId) {
         self.processes.get_mut(&node).unwrap().up = true;
         let at = self.wall();
+        // It was marked down before it saw its announcement, and repeats it. `send` drops such requests.
+        let is_down = self
+            .state
+            .node(node)
+            .is_some_and(|record| !record.status.is_live());
+        if is_down && self.view(node).status == Participation::Announcing {
+            let spec = self.processes[&node].spec.clone();
+            self.apply(&Command::Announce { node, spec, at }).unwrap();
+        }
         let (mut copied, mut released) = (Vec::new(), Vec::new());
         for (id, partition) in self.state.partitions_by_id() {
             let joining = partition.joining().iter().filter(|j| j.node == node);
