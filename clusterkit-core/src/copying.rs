@@ -114,10 +114,8 @@ impl CopyReport {
     pub fn is_awaited(&self, state: &ClusterState) -> bool {
         let partition = state.partition(self.partition);
         partition.is_some_and(|partition| {
-            let mut joining = partition.joining().iter();
-            // Nodes that join in one move share its stage.
-            let done = joining.any(|joining| joining.node == self.node && joining.synced);
-            partition.is_syncing(self.node, self.stage) && !done
+            partition.is_syncing(self.node, self.stage)
+                && !partition.has_synced(self.node, self.stage)
         })
     }
 }

@@ -241,6 +241,12 @@ impl Partition {
         self.joining().iter().any(joins) || self.behind.iter().any(catches_up)
     }
 
+    /// Returns whether `node` joins under `stage` and has reported its replica as complete.
+    pub(crate) fn has_synced(&self, node: RaftId, stage: StageId) -> bool {
+        let mut joining = self.joining().iter();
+        joining.any(|joining| joining.node == node && joining.stage == stage && joining.synced)
+    }
+
     /// Returns the stage under which `node` is asked to copy the partition.
     #[must_use]
     pub fn stage_of(&self, node: RaftId) -> Option<StageId> {

@@ -213,11 +213,7 @@ impl HookAnswer {
     pub fn is_awaited(self, state: &ClusterState, me: RaftId, open: OpenStage) -> bool {
         let (id, stage) = open;
         state.partition(id).is_some_and(|partition| match self {
-            Self::Synced => {
-                let mut joining = partition.joining().iter();
-                let mine = joining.find(|joining| joining.node == me && joining.stage == stage);
-                partition.is_syncing(me, stage) && !mine.is_some_and(|joining| joining.synced)
-            }
+            Self::Synced => partition.is_syncing(me, stage) && !partition.has_synced(me, stage),
             Self::Released => partition.is_releasing(me, stage),
             Self::WorkEnded => state.is_handing_over(me, id, stage),
         })

@@ -339,9 +339,8 @@ impl ClusterState {
                 continue;
             }
             change.refused.push((id, stage));
-            let mut joining = open.into_iter().flat_map(Partition::joining);
             let is_repeated = self.feature_level >= ALARMS
-                && joining.any(|joining| joining.node == node && joining.synced);
+                && open.is_some_and(|partition| partition.has_synced(node, stage));
             if self.is_live(node) && !is_repeated {
                 // The current primary knows this replica only if the report was applied before its epoch.
                 let partition = self.partitions[id.index()].clone();
