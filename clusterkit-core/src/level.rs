@@ -40,7 +40,7 @@ pub const LEVELS: &[(u32, &str)] = &[
     ),
     (
         9,
-        "alarms and records of lost data; the length of leases is agreed; a restore raises the epochs; applications have versions; ephemeral nodes, requests to stop, and the time of the last backup; a move that keeps the primary keeps the epoch",
+        "alarms and records of lost data; the length of leases is agreed; a restore raises the epochs; applications have versions; ephemeral nodes, requests to stop, and the time of the last backup; a move that keeps the primary keeps the epoch; a repeated admission changes nothing",
     ),
 ];
 
