@@ -29,13 +29,13 @@ fn check_repeated_admission(step: &Step<'_>) -> Check {
                 at: joining.asked_at,
             };
             let mut state = step.after.clone();
-            drop(state.apply(LogIndex(state.applied().0 + 1), &repeated));
+            let result = state.apply(LogIndex(state.applied().0 + 1), &repeated);
             ensure(
-                state.partition(id) == Some(new),
+                result.is_ok() && state.partition(id) == Some(new),
                 "admissions-are-idempotent",
                 || {
                     format!(
-                        "{id}: a repeated report of {} changes {new:?}",
+                        "{id}: a repeated report of {} is rejected or changes {new:?}: {result:?}",
                         joining.node
                     )
                 },
