@@ -17,12 +17,22 @@ struct Row {
     level: Level,
     /// Number of seeds within which the simulator must find the bug.
     limit: u64,
+    /// A seed within the limit that has found the bug. It runs first, and saves a long search for as long as it still does.
+    known_seed: Option<u64>,
     /// Effect of the bug, for humans.
     breaks: &'static str,
     /// Number of nodes and a fixed fault schedule, for bugs that random faults trigger too rarely.
     scene: Option<(u32, &'static str)>,
     is_on_etcd: bool,
     has_objects: bool,
+}
+
+impl Row {
+    const fn with_known_seed(mut self, seed: u64) -> Self {
+        assert!(seed <= self.limit);
+        self.known_seed = Some(seed);
+        self
+    }
 }
 
 /// The leader decides to mark a crashed node down and is cut off before the decision is committed.
@@ -54,6 +64,7 @@ const fn core(name: &'static str, limit: u64, breaks: &'static str) -> Row {
         name,
         level,
         limit,
+        known_seed: None,
         breaks,
         scene: None,
         is_on_etcd: false,
@@ -62,15 +73,9 @@ const fn core(name: &'static str, limit: u64, breaks: &'static str) -> Row {
 }
 
 const fn full(name: &'static str, limit: u64, breaks: &'static str) -> Row {
-    let level = Level::Full;
     Row {
-        name,
-        level,
-        limit,
-        breaks,
-        scene: None,
-        is_on_etcd: false,
-        has_objects: false,
+        level: Level::Full,
+        ..core(name, limit, breaks)
     }
 }
 
@@ -109,7 +114,8 @@ const TABLE: &[Row] = &[
         "accept-late-answer",
         500,
         "a response to an earlier stage is accepted",
-    ),
+    )
+    .with_known_seed(136),
     core(
         "never-revert",
         200,
@@ -156,7 +162,8 @@ const TABLE: &[Row] = &[
         "ignore-pause",
         500,
         "work starts that the operator has paused",
-    ),
+    )
+    .with_known_seed(132),
     core(
         "epoch-stands-still",
         20,
@@ -236,7 +243,8 @@ const TABLE: &[Row] = &[
         "former-primary-reports",
         1_500,
         "a replica that has every write stops counting",
-    ),
+    )
+    .with_known_seed(197),
     core(
         "report-ignores-minimum",
         500,
@@ -301,7 +309,8 @@ const TABLE: &[Row] = &[
         "replace-last-holder",
         300,
         "empty nodes expel those with the data",
-    ),
+    )
+    .with_known_seed(33),
     etcd(
         "ignore-etcd-id",
         200,
@@ -311,12 +320,14 @@ const TABLE: &[Row] = &[
         "replace-last-holder",
         300,
         "empty nodes expel those with the data",
-    ),
+    )
+    .with_known_seed(34),
     full(
         "lease-length-is-local",
         500,
         "two processes hold a token of one partition",
-    ),
+    )
+    .with_known_seed(19),
     full(
         "trust-raft-wal-end",
         500,
@@ -332,17 +343,20 @@ const TABLE: &[Row] = &[
         "ignore-fork",
         500,
         "writes that a restored majority lacks are deleted",
-    ),
+    )
+    .with_known_seed(75),
     full(
         "skip-unreadable-entry",
         200,
         "a rolling upgrade of the application loses writes",
-    ),
+    )
+    .with_known_seed(46),
     full(
         "no-time-to-connect",
         500,
         "after one lost connection, no quorum confirms the leader",
-    ),
+    )
+    .with_known_seed(106),
     Row {
         scene: Some((3, "1.2s platform ephemeral=true")),
         ..full("move-fails-guard", 20, "a write fails in a rollout")
@@ -360,7 +374,7 @@ const TABLE: &[Row] = &[
         )
     },
     full("two-bootstraps", 20, "one cluster becomes two"),
-    full("reuse-raft-id", 100, "two disks share one internal id"),
+    full("reuse-raft-id", 100, "two disks share one internal id").with_known_seed(26),
     full("skip-event-on-resume", 20, "a hook never receives an event"),
     full(
         "quorum-off-by-one",
@@ -382,7 +396,8 @@ const TABLE: &[Row] = &[
         "accept-removed-key",
         100,
         "a removed member gets into a secured cluster",
-    ),
+    )
+    .with_known_seed(26),
     full(
         "refuse-newer-member",
         100,
@@ -392,12 +407,14 @@ const TABLE: &[Row] = &[
         "prefer-live-replica",
         10_000,
         "a stale replica overwrites one with acknowledged writes",
-    ),
+    )
+    .with_known_seed(625),
     full(
         "prefer-live-replica",
         1_000,
         "a stale replica overwrites one with acknowledged writes",
-    ),
+    )
+    .with_known_seed(132),
     full(
         "commit-below-minimum",
         1_500,
@@ -492,13 +509,13 @@ pub(crate) fn run(cli: &Cli) -> Result<bool, String> {
     let (mut found_all, mut bugs) = (true, 0);
     println!(
         "{:<26} {:<5} {:>8} {:>7}  {:<28} breaks",
-        "bug", "level", "found in", "limit", "rule"
+        "bug", "level", "seed", "limit", "rule"
     );
     for row in rows {
         bugs += 1;
         let found = find(cli, row)?;
-        let (seeds, rule) = match &found {
-            Some((seeds, rule)) => (seeds.to_string(), rule.as_str()),
+        let (seed, rule) = match &found {
+            Some((seed, rule)) => (seed.to_string(), rule.as_str()),
             None => (String::from("-"), "not found"),
         };
         let rule = if found.is_some() {
@@ -507,7 +524,7 @@ pub(crate) fn run(cli: &Cli) -> Result<bool, String> {
             style(rule).red().bold()
         };
         println!(
-            "{:<26} {:<5} {seeds:>8} {:>7}  {rule:<28} {}",
+            "{:<26} {:<5} {seed:>8} {:>7}  {rule:<28} {}",
             row.name, row.level, row.limit, row.breaks
         );
         found_all &= found.is_some();
@@ -520,8 +537,7 @@ pub(crate) fn run(cli: &Cli) -> Result<bool, String> {
     Ok(found_all)
 }
 
-/// Runs seeds with the bug of `row` until one fails. Returns the number of seeds and the broken
-/// rule.
+/// Runs seeds with the bug of `row` until one fails. Returns that seed and the broken rule.
 fn find(cli: &Cli, row: &Row) -> Result<Option<(u64, String)>, String> {
     let cli = Cli {
         level: Some(row.level),
@@ -531,8 +547,14 @@ fn find(cli: &Cli, row: &Row) -> Result<Option<(u64, String)>, String> {
         ..cli.clone()
     };
     let pool = Pool::new(&cli, Some(row.name));
-    if let Some((_, faults)) = row.scene {
-        let faults: FaultSchedule = faults.parse().map_err(|error| format!("{error}"))?;
+    let faults = row.scene.map(|(_, faults)| faults.parse::<FaultSchedule>());
+    let faults = faults.transpose().map_err(|error| error.to_string())?;
+    if let Some(seed) = row.known_seed
+        && let Some(violation) = pool.once(seed, faults.as_ref())?.violation
+    {
+        return Ok(Some((seed, violation.rule)));
+    }
+    if let Some(faults) = faults {
         for seed in 1..=row.limit {
             if let Some(violation) = pool.once(seed, Some(&faults))?.violation {
                 return Ok(Some((seed, violation.rule)));
