@@ -35,7 +35,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -158,7 +157,7 @@ impl SimDisk {
     }
 
     /// Returns the disk for the process that runs now. Each returned directory counts its own
-    /// pending latency.
+    /// pending latency, for each task.
     #[must_use]
     pub fn directory(&self) -> Arc<dyn Directory> {
         let boot = self.lock().boot;
@@ -408,16 +407,14 @@ impl State {
         self.unsynced_names.clear();
     }
 
-    /// Counts a sync and adds its duration to `account`, in nanoseconds.
-    fn count_sync(&mut self, account: &AtomicU64) {
+    /// Counts a sync. Returns its duration if the disk is slow or hangs.
+    fn count_sync(&mut self) -> Option<Duration> {
         self.figures.syncs += 1;
-        // Any latency lasts until the end of a hang.
-        account.fetch_max(u64::from(!self.hangs_for.is_zero()), Ordering::Relaxed);
         if *self.sync_takes.end() > Duration::ZERO {
-            let takes = self.rng.duration(self.sync_takes.clone());
-            let nanos = u64::try_from(takes.as_nanos()).unwrap_or(u64::MAX);
-            account.fetch_add(nanos, Ordering::Relaxed);
+            return Some(self.rng.duration(self.sync_takes.clone()));
         }
+        // `pending_latency` extends it to the end of the hang.
+        (!self.hangs_for.is_zero()).then_some(Duration::ZERO)
     }
 }
 

@@ -1,12 +1,13 @@
 //! Implements the traits of `clusterkit_raft::disk` for one process.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use clusterkit_raft::disk::{Directory, DirectoryLock, DiskFile, LockId};
+use tokio::task;
 
 use super::{File, NameChange, State, broken, lock};
 
@@ -22,8 +23,8 @@ pub(super) struct Handle {
 struct Run {
     state: Arc<Mutex<State>>,
     boot: u64,
-    /// Pending latency of the disk, in nanoseconds.
-    late: Arc<AtomicU64>,
+    /// The pending latency of each task. A task stands for a thread, which waits only for its own syncs.
+    late: Arc<Mutex<BTreeMap<Option<task::Id>, Duration>>>,
 }
 
 impl Handle {
@@ -51,6 +52,14 @@ impl Run {
         let state = lock(&self.state);
         state.admit(self.boot)?;
         Ok(state)
+    }
+
+    fn count_sync(&self, state: &mut State) {
+        if let Some(takes) = state.count_sync() {
+            let mut late = lock(&self.late);
+            let pending = late.entry(task::try_id()).or_default();
+            *pending = pending.saturating_add(takes);
+        }
     }
 
     /// Admits a change. Returns an error if the operation must fail without an effect.
@@ -125,7 +134,7 @@ impl Directory for Handle {
 
     fn sync(&self) -> io::Result<()> {
         let mut state = self.run.change()?;
-        state.count_sync(&self.run.late);
+        self.run.count_sync(&mut state);
         state.sync_names();
         Ok(())
     }
@@ -137,10 +146,9 @@ impl Directory for Handle {
     }
 
     fn pending_latency(&self) -> Duration {
-        match self.run.late.swap(0, Ordering::Relaxed) {
-            0 => Duration::ZERO,
-            late => Duration::from_nanos(late).max(lock(&self.run.state).hangs_for),
-        }
+        let hangs_for = lock(&self.run.state).hangs_for;
+        let late = lock(&self.run.late).remove(&task::try_id());
+        late.map_or(Duration::ZERO, |late| late.max(hangs_for))
     }
 }
 
@@ -216,7 +224,7 @@ impl DiskFile for OpenFile {
     fn sync(&self) -> io::Result<()> {
         let mut state = lock(&self.run.state);
         let fails = state.admit_change(self.run.boot)?;
-        state.count_sync(&self.run.late);
+        self.run.count_sync(&mut state);
         let mut file = lock(&self.file);
         if fails {
             file.abandon();

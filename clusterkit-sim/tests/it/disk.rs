@@ -376,6 +376,23 @@ fn a_slow_disk_is_late_by_its_syncs() {
     assert!(takes.contains(&other.pending_latency()));
 }
 
+#[tokio::test]
+async fn a_task_waits_only_for_its_own_syncs() {
+    let disk = SimDisk::new("node", Rng::new(1));
+    let takes = Duration::from_millis(20);
+    disk.slow(takes..=takes);
+    let directory = disk.directory();
+    directory.publish("cursor", b"1").unwrap();
+
+    let shared = Arc::clone(&directory);
+    let writer = tokio::spawn(async move {
+        shared.create("wal").unwrap().sync().unwrap();
+        shared.pending_latency()
+    });
+    assert_eq!(writer.await.unwrap(), takes);
+    assert_eq!(directory.pending_latency(), takes * 2);
+}
+
 #[test]
 fn a_lock_ends_with_its_process_and_a_dead_process_cannot_release_it() {
     let disk = SimDisk::new("node", Rng::new(1));
