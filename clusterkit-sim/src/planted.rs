@@ -58,6 +58,17 @@ const TWO_STAY_DOWN: &str = "\
     2s crash node=4 unsynced=kept operation=0 lasts=20s\n\
     2s crash node=5 unsynced=kept operation=0 lasts=20s\n";
 
+/// Two replicas crash with writes in flight, and the third loses its data. Raft would have no quorum.
+const LAST_REPLICA_IS_LOST: &str = "\
+    2s crash node=2 unsynced=lost operation=0 lasts=3s\n\
+    2s crash node=3 unsynced=lost operation=0 lasts=3s\n\
+    4.5s lose-store node=1 all=false lasts=0.5s\n";
+
+const FLIPPED_BITS: &str = "2.5s damage node=2 pages=false lasts=0.2s";
+
+/// Both followers are unreachable when the primary offers them a restored snapshot.
+const RESET_DURING_RESTORE: &str = "2.17s reset nodes=2,3 waits=true lasts=0.4s";
+
 const fn core(name: &'static str, limit: u64, breaks: &'static str) -> Row {
     let level = Level::Core;
     Row {
@@ -415,18 +426,31 @@ const TABLE: &[Row] = &[
         "a stale replica overwrites one with acknowledged writes",
     )
     .with_known_seed(132),
-    full(
-        "commit-below-minimum",
-        1_500,
-        "one lost disk undoes a write that was read",
-    ),
-    full("trust-stored-records", 1_000, "a damaged record is served"),
-    full(
-        "store-panic-is-skipped",
-        1_000,
-        "a damaged replica skips writes and stays in sync",
-    ),
-    full("stranded-replica-stays", 1_000, "a restore never ends"),
+    Row {
+        scene: Some((3, LAST_REPLICA_IS_LOST)),
+        ..etcd(
+            "commit-below-minimum",
+            20,
+            "one lost disk undoes a write that was read",
+        )
+    },
+    Row {
+        scene: Some((3, FLIPPED_BITS)),
+        ..full("trust-stored-records", 500, "a damaged record is served").with_known_seed(50)
+    },
+    Row {
+        scene: Some((3, FLIPPED_BITS)),
+        ..full(
+            "store-panic-is-skipped",
+            500,
+            "a damaged replica skips writes and stays in sync",
+        )
+        .with_known_seed(50)
+    },
+    Row {
+        scene: Some((3, RESET_DURING_RESTORE)),
+        ..full("stranded-replica-stays", 1_000, "a restore never ends").with_known_seed(36)
+    },
     full(
         "ignore-ids-in-flight",
         20,
@@ -461,7 +485,8 @@ const TABLE: &[Row] = &[
         "split-keeps-wrong-keys",
         100,
         "a restore into more partitions loses keys",
-    ),
+    )
+    .with_known_seed(22),
     core(
         "balancer-overshoots",
         50,

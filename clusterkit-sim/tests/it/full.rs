@@ -220,7 +220,7 @@ fn flipped_bits_are_not_served_and_the_replica_is_repaired() {
 /// Seed 36 restores a backup, and finds the planted bug `stranded-replica-stays` with these faults.
 #[test]
 fn a_restore_ends_although_connections_are_reset() {
-    let resets = "2.5s reset nodes=1,2,3 waits=true lasts=0.4s\n\
+    let resets = "2.17s reset nodes=2,3 waits=true lasts=0.4s\n\
                   4s reset nodes=2,3 waits=true lasts=0.4s\n\
                   5.5s reset nodes=1,2,3 waits=true lasts=0.4s";
     survives(36, 3, resets);
