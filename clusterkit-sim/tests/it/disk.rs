@@ -385,11 +385,12 @@ async fn a_task_waits_only_for_its_own_syncs() {
     directory.publish("cursor", b"1").unwrap();
 
     let shared = Arc::clone(&directory);
-    let writer = tokio::spawn(async move {
+    let mut writer = tokio::task::JoinSet::new();
+    writer.spawn(async move {
         shared.create("wal").unwrap().sync().unwrap();
         shared.pending_latency()
     });
-    assert_eq!(writer.await.unwrap(), takes);
+    assert_eq!(writer.join_all().await, [takes]);
     assert_eq!(directory.pending_latency(), takes * 2);
 }
 
