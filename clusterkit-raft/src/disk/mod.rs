@@ -122,7 +122,7 @@ pub trait Directory: Debug + Send + Sync + 'static {
         Ok(())
     }
 
-    /// Returns the time that the caller must still wait for the operations since the last call.
+    /// Returns the time that the caller must still wait for the operations of its task since the last call.
     ///
     /// Only a simulated disk returns more than zero. It must not block the thread, so its callers wait for
     /// this time before they report an operation as done.
