@@ -562,26 +562,43 @@ pub(crate) fn run(cli: &Cli) -> Result<bool, String> {
     Ok(found_all)
 }
 
-/// Runs seeds with the bug of `row` until one fails. Returns that seed and the broken rule.
+/// Returns a seed that fails with the bug of `row`, and the broken rule. It is an error if that seed also fails without the bug.
 fn find(cli: &Cli, row: &Row) -> Result<Option<(u64, String)>, String> {
-    let cli = Cli {
+    let mut cli = Cli {
         level: Some(row.level),
         external_log: row.is_on_etcd,
         objects: row.has_objects,
         nodes: row.scene.map(|(nodes, _)| nodes),
+        plant: Some(row.name.to_owned()),
         ..cli.clone()
     };
-    let pool = Pool::new(&cli, Some(row.name));
     let faults = row.scene.map(|(_, faults)| faults.parse::<FaultSchedule>());
     let faults = faults.transpose().map_err(|error| error.to_string())?;
+    let found = search(&Pool::new(&cli), row, faults.as_ref())?;
+    cli.plant = None;
+    if let Some((seed, _)) = found
+        && let Some(violation) = Pool::new(&cli).once(seed, faults.as_ref())?.violation
+    {
+        let (name, rule) = (row.name, violation.rule);
+        return Err(format!("seed {seed} breaks `{rule}` even without `{name}`"));
+    }
+    Ok(found)
+}
+
+/// Runs the seeds of `row` until one fails. Returns that seed and the broken rule.
+fn search(
+    pool: &Pool<'_>,
+    row: &Row,
+    faults: Option<&FaultSchedule>,
+) -> Result<Option<(u64, String)>, String> {
     if let Some(seed) = row.known_seed
-        && let Some(violation) = pool.once(seed, faults.as_ref())?.violation
+        && let Some(violation) = pool.once(seed, faults)?.violation
     {
         return Ok(Some((seed, violation.rule)));
     }
-    if let Some(faults) = faults {
+    if faults.is_some() {
         for seed in 1..=row.limit {
-            if let Some(violation) = pool.once(seed, Some(&faults))?.violation {
+            if let Some(violation) = pool.once(seed, faults)?.violation {
                 return Ok(Some((seed, violation.rule)));
             }
         }

@@ -94,7 +94,7 @@ fn run_level(cli: &Cli, level: Level, tally: &mut Tally) -> Result<(), String> {
     } else {
         Vec::new()
     };
-    let pool = Pool::new(cli, None);
+    let pool = Pool::new(cli);
     let times = if cli.twice { 2 } else { 1 };
     let bar = progress(regressions.len() as u64 + cli.seeds * times);
     let mut ranges: Vec<(u64, u64)> = regressions.iter().map(|&seed| (seed, 1)).collect();
@@ -229,7 +229,7 @@ fn explain(cli: &Cli, outcome: &SeedOutcome) -> Result<(), String> {
     let Some(whole) = faults_of(cli, seed) else {
         return Ok(());
     };
-    let pool = Pool::new(cli, None);
+    let pool = Pool::new(cli);
     let mut failed = None;
     let shrunk = whole.shrink(SHRINK_TRIES, |faults| match pool.once(seed, Some(faults)) {
         Ok(again) => rule(&again) == violation.rule,
@@ -260,13 +260,11 @@ fn faults_of(cli: &Cli, seed: u64) -> Option<FaultSchedule> {
 /// Runs seeds in worker processes, `--jobs` at a time.
 pub(crate) struct Pool<'a> {
     cli: &'a Cli,
-    plant: Option<&'a str>,
 }
 
 impl<'a> Pool<'a> {
-    /// Returns a pool whose workers run with the bug `plant`.
-    pub(crate) const fn new(cli: &'a Cli, plant: Option<&'a str>) -> Self {
-        Self { cli, plant }
+    pub(crate) const fn new(cli: &'a Cli) -> Self {
+        Self { cli }
     }
 
     /// Runs every range of seeds, `(from, count)`, and passes each outcome to `each`. Stops when
@@ -400,7 +398,7 @@ impl<'a> Pool<'a> {
         if self.cli.external_log {
             command.arg("--external-log");
         }
-        if let Some(bug) = self.plant.or(self.cli.plant.as_deref()) {
+        if let Some(bug) = &self.cli.plant {
             command.args(["--plant", bug]);
         }
         let stdin = if faults.is_some() {
