@@ -9,10 +9,12 @@ use std::process::Command;
 
 use crate::dev::check_three_nodes;
 use crate::harness::ControlPlane;
-use crate::workspace::{cargo, root, run_cargo, run_command};
+use crate::workspace::{self, root, run_command};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const CLI: &str = "clusterkit-cli";
+/// All builds share this target directory, and with it the third-party crates.
+const TARGET: &str = "target/packages";
 /// What the application depends on, with the features that need further files or crates. These crates depend on all our
 /// other libraries.
 const DEPENDENCIES: [(&str, &[&str]); 4] = [
@@ -38,6 +40,16 @@ pub(crate) fn check() -> anyhow::Result<()> {
     test_new_service(&git)
 }
 
+/// Returns a command that builds in [`TARGET`].
+fn cargo(root: &Path, subcommand: &str) -> Command {
+    let mut cargo = workspace::cargo();
+    // The workspace's profiles do not apply to packages. These two would take most of the disk space.
+    cargo.envs([("CARGO_PROFILE_DEV_DEBUG", "0"), ("CARGO_INCREMENTAL", "0")]);
+    cargo.args([subcommand, "--target-dir"]);
+    cargo.arg(root.join(TARGET));
+    cargo
+}
+
 /// Runs `clusterkit new` with the CLI that is installed in `directory`, and the test of the package that it writes.
 fn test_new_service(directory: &Path) -> anyhow::Result<()> {
     let (root, service) = (root()?, directory.join("my-service"));
@@ -47,10 +59,7 @@ fn test_new_service(directory: &Path) -> anyhow::Result<()> {
             .arg(&service),
     )?;
     fs::copy(root.join("Cargo.lock"), service.join("Cargo.lock"))?;
-    let mut test = cargo();
-    test.env("CARGO_PROFILE_DEV_DEBUG", "0");
-    test.args(["test", "--target-dir"])
-        .arg(root.join("target/packages"));
+    let mut test = cargo(&root, "test");
     run_command(test.arg("--manifest-path").arg(service.join("Cargo.toml")))
 }
 
@@ -58,12 +67,11 @@ fn test_new_service(directory: &Path) -> anyhow::Result<()> {
 /// in the place of those on crates.io.
 fn unpack(root: &Path, directory: &Path) -> anyhow::Result<String> {
     // This also builds each package, with its binaries, from its archive.
-    let package =
-        "package --package clusterkit* --allow-dirty --locked --quiet --target-dir target/packages";
-    run_cargo(&Vec::from_iter(package.split(' ')), &[])?;
+    let options = "--package clusterkit* --allow-dirty --locked --quiet";
+    run_command(cargo(root, "package").args(options.split(' ')))?;
     fs::create_dir_all(directory)?;
     let mut patches = String::from("[patch.crates-io]\n");
-    for entry in fs::read_dir(root.join("target/packages/package"))? {
+    for entry in fs::read_dir(root.join(TARGET).join("package"))? {
         let archive = entry?.path();
         let file = archive.file_name().unwrap_or_default().to_string_lossy();
         let name = file.strip_suffix(&format!("-{VERSION}.crate"));
@@ -109,22 +117,15 @@ fn use_from(
     // The versions of third-party crates that the workspace is tested with.
     fs::copy(root.join("Cargo.lock"), app.join("Cargo.lock"))?;
 
-    // One target directory, so that both sources share the third-party crates.
-    let target = root.join("target/packages");
-    let cargo = |subcommand: &str| {
-        let mut cargo = cargo();
-        cargo.env("CARGO_PROFILE_DEV_DEBUG", "0");
-        cargo.args([subcommand, "--target-dir"]).arg(&target);
-        cargo
-    };
-    let mut build = cargo("build");
+    let mut build = cargo(&root, "build");
     build.arg("--manifest-path").arg(app.join("Cargo.toml"));
     run_command(build.args(build_args))?;
-    let mut install = cargo("install");
+    let mut install = cargo(&root, "install");
     install.args(["--debug", "--root"]).arg(directory);
     run_command(install.args(install_args))?;
 
-    let (cli, app) = (directory.join("bin/clusterkit"), target.join("debug/app"));
+    let cli = directory.join("bin/clusterkit");
+    let app = root.join(TARGET).join("debug/app");
     check_three_nodes(
         &cli,
         &mut Command::new(&cli),

@@ -7,11 +7,6 @@ use anyhow::{Context, ensure};
 use serde_json::Value;
 pub(crate) use xtask_launcher::{cargo, root};
 
-/// Runs cargo with these arguments and variables, as [`run_command`] does.
-pub(crate) fn run_cargo(args: &[&str], env: &[(&str, &str)]) -> anyhow::Result<()> {
-    run_command(cargo().args(args).envs(env.iter().copied()))
-}
-
 /// Runs `command` in the root of the workspace, with its output on the terminal.
 pub(crate) fn run_command(command: &mut Command) -> anyhow::Result<()> {
     Ok(xtask_launcher::run_command(command)?)
