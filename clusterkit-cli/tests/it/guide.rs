@@ -57,7 +57,7 @@ fn compare(page_name: &str) {
         }
         let actual = run(&dev, command);
         let shown: Vec<&str> = actual.lines().take(SHOWN).map(without_secret).collect();
-        renewed += &format!("{}\n", shown.join("\n"));
+        renewed.extend(shown.iter().flat_map(|line| [line, "\n"]));
         if actual.lines().count() > SHOWN {
             renewed += "...\n";
         }
@@ -106,6 +106,7 @@ fn run(dev: &Dev, command: &str) -> String {
     let path = std::env::var("PATH").unwrap();
     let output = Command::new("sh")
         .args(["-ec", command])
+        .current_dir(dev.directory())
         .env("PATH", format!("{}:{path}", directory.display()))
         .env("CLUSTERKIT_CONNECT", dev.address(1))
         .env("CLUSTERKIT_CLI_TOKEN_FILE", operator(dev))
