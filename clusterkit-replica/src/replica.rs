@@ -85,7 +85,7 @@ impl<S: Store> Replica<S> {
         })
     }
 
-    fn host(&self) -> &Host {
+    pub(crate) fn host(&self) -> &Host {
         self.0.engine.host()
     }
 

@@ -17,6 +17,7 @@ use crate::admin::placement::{Explained, RebalanceReport};
 use crate::config::options::Options;
 use crate::error::NodeError;
 use crate::node::ClusterKit;
+use crate::node::replica_handle::ReplicaHandle;
 
 #[doc(hidden)]
 #[deprecated(note = "use `CopyState`")]
@@ -83,7 +84,9 @@ impl ClusterKit {
     #[doc(hidden)]
     #[deprecated(note = "use `shutdown`")]
     pub async fn stop(&self) {
-        self.stop_without_leaving().await;
+        ReplicaHandle::new(self.clone())
+            .stop_without_leaving()
+            .await;
     }
 
     /// Returns the last report of `node` if it is a member and has reported itself unhealthy.

@@ -115,6 +115,12 @@ pub mod proxy {
     pub use clusterkit_http::tower::{is_grpc, rules};
 }
 
+/// Unstable: only for the crates of ClusterKit.
+#[doc(hidden)]
+pub mod replica {
+    pub use crate::node::replica_handle::ReplicaHandle;
+}
+
 pub use admin::Admin;
 pub use admin::custom_data::{Cas, DataValue, DataWatch};
 pub use admin::placement::{Explained, RebalanceReport};

@@ -63,17 +63,12 @@ impl Backups {
         partition: PartitionId,
         nodes: &[RaftId],
     ) -> Result<Survey, Problem> {
-        let (drift, view, mut survey) = (
-            &self.machine.drift,
-            self.host.node().log_view(),
-            Survey::default(),
-        );
-        if view.state.feature_level() < ALARMS || !self.machine.stores().any(AnyStore::may_keep) {
+        let (drift, view, mut survey) = (&self.machine.drift, self.host.view(), Survey::default());
+        if !view.has_level(ALARMS) || !self.machine.stores().any(AnyStore::may_keep) {
             return Ok(survey);
         }
-        let me = self
-            .host
-            .member_in(&view)
+        let me = view
+            .me()
             .ok_or_else(|| try_again(partition, "this node is starting"))?;
         let mark = drift.get(partition);
         survey.marked.extend(mark.map(|_| me));
@@ -97,20 +92,15 @@ impl Backups {
 
     /// Returns false if the rollout has not ended.
     async fn align(self: &Arc<Self>, partition: PartitionId) -> Result<bool, StoreError> {
-        let (drift, view) = (&self.machine.drift, self.host.node().log_view());
-        let state = &view.state;
+        let (drift, view) = (&self.machine.drift, self.host.view());
         self.partitions.clear_early_drift(partition);
-        let (Some(mark), Some(record), Some(me)) = (
-            drift.get(partition),
-            state.partition(partition),
-            self.host.member_in(&view),
-        ) else {
+        let (Some(mark), Some(record), Some(me)) =
+            (drift.get(partition), view.partition(partition), view.me())
+        else {
             return Ok(true);
         };
         let members = Vec::from_iter(record.members());
-        let is_ready = |node: &RaftId| {
-            state.is_live(*node) && record.is_in_sync(*node) && !state.is_halted(*node, partition)
-        };
+        let is_ready = |node: &RaftId| view.is_live(*node) && record.is_applied_on(*node);
         if !members.contains(&me) || !members.iter().all(is_ready) {
             return Ok(true);
         }
@@ -125,13 +115,13 @@ impl Backups {
             return Ok(false);
         }
         let source = record
-            .primary
+            .primary()
             .into_iter()
             .chain(members)
             .find(|node| !marked.contains(node));
         // One replica of a partition at a time.
         let Some(source) = source.filter(|_| marked.first() == Some(&me)) else {
-            if source.is_none() && record.primary == Some(me) {
+            if source.is_none() && record.primary() == Some(me) {
                 drift.clear_until(partition, mark);
             }
             return Ok(true);
@@ -145,7 +135,7 @@ impl Backups {
                 comparison
                     .replicas
                     .iter()
-                    .any(|replica| state.node(node).is_some_and(|node| node.id == replica.node))
+                    .any(|replica| view.node(node).is_some_and(|node| node.id == replica.node))
             };
             if !is_compared(source) {
                 return Err("the unmarked replica was not compared".into());

@@ -44,16 +44,13 @@ impl Backups {
     ) -> Result<Comparison, Problem> {
         self.refuse_during_restore()?;
         let (_, applied) = self.catch_up_as_owner(partition).await?;
-        let (me, view) = (self.host.node().node_id(), self.host.node().log_view());
-        let record = view.state.partition(partition);
+        let (me, view) = (self.host.node().node_id(), self.host.view());
+        let record = view.partition(partition);
         let record = record.ok_or_else(|| try_again(partition, "it is not placed"))?;
-        let others = record.members().filter_map(|it| view.state.node(it));
-        let (followers, skipped): (Vec<_>, Vec<_>) =
-            others.filter(|it| it.id != *me).partition(|it| {
-                it.status.is_live()
-                    && record.is_in_sync(it.raft_id)
-                    && !view.state.is_halted(it.raft_id, partition)
-            });
+        let others = record.members().filter_map(|it| view.node(it));
+        let (followers, skipped): (Vec<_>, Vec<_>) = others
+            .filter(|it| it.id != *me)
+            .partition(|it| it.status.is_live() && record.is_applied_on(it.raft_id));
         // A replica may get or lose its mark during the comparison.
         let nodes = Vec::from_iter(followers.iter().map(|follower| follower.raft_id));
         let mut marked = self.survey(partition, &nodes).await?.marked;
@@ -78,9 +75,8 @@ impl Backups {
             marked.extend(self.survey(partition, &nodes).await?.marked);
             // `align` is going to replace the marked replicas that equal no unmarked one.
             let is_marked = |replica: &ReplicaDigest| {
-                view.state
-                    .node_by_id(replica.node.as_str())
-                    .is_some_and(|node| marked.contains(&node.raft_id))
+                let mut marked = marked.iter().filter_map(|node| view.node(*node));
+                marked.any(|node| node.id == replica.node)
             };
             let mut unmarked = Vec::from_iter(
                 replicas

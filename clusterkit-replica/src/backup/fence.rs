@@ -1,7 +1,6 @@
 //! Keeps the application away from all partitions while a restore is unfinished. It would read partitions that are still
 //! empty, and the restore would replace its writes. Its requests wait in `Host::pass_fence`; its jobs end here.
 
-use clusterkit_http::api::backup::RestoreMarker;
 use clusterkit_http::api::{Problem, ProblemCode};
 
 use super::Backups;
@@ -9,7 +8,7 @@ use super::Backups;
 impl Backups {
     /// Returns whether `run` is the one that may replace partitions.
     pub(super) fn is_current_run(&self, run: u64) -> bool {
-        RestoreMarker::of(&self.host.node().log_view().state).is_some_and(|it| it.run == run)
+        self.host.view().restore_run() == Some(run)
     }
 
     /// Logs the beginning and the end of a restore.

@@ -204,7 +204,7 @@ impl Backups {
             .ask(to, PROTOCOL, message.into(), REQUEST_TIMEOUT)
             .await;
         let response = response.map_err(|error| {
-            let name = node.log_view().state.name_of(to);
+            let name = self.host.view().name_of(to);
             try_again(partition, format_args!("{name}: {error}"))
         })?;
         codec::decode_own(PROTOCOL, &response).map_err(internal)?
@@ -272,8 +272,8 @@ impl BackupHandler {
     /// Waits for the start of the node. Also returns its id, if the cluster knows this process.
     async fn started(&self) -> Result<(Arc<Backups>, Option<RaftId>), Problem> {
         let backups = self.0.upgrade().ok_or_else(stopped)?;
-        let view = backups.host.started().await.log_view();
-        let me = backups.host.member_in(&view);
+        backups.host.started().await;
+        let me = backups.host.view().me();
         Ok((backups, me))
     }
 

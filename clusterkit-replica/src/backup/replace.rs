@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::transfers::Receiving;
 use super::{Backups, Request, Response, try_again};
+use crate::host::view::PartitionView;
 use crate::partitions::fetched::FetchedSnapshot;
 use crate::partitions::local::LocalPartition;
 use crate::position::Position;
@@ -40,15 +41,15 @@ pub(super) fn no_space(partition: PartitionId) -> Problem {
 impl Backups {
     /// Returns the problem of a partition that cannot take a snapshot now, and what its members report.
     pub(super) fn not_ready(&self, partition: PartitionId) -> Problem {
-        let state = &self.host.node().log_view().state;
-        let record = state.partition(partition).into_iter();
+        let view = self.host.view();
+        let record = view.partition(partition).into_iter();
         let mut causes = record
             .flat_map(|it| it.members().map(move |node| (it, node)))
             .filter_map(|(record, node)| {
-                let name = state.name_of(node);
-                match state.unhealthy_report(node) {
-                    _ if !state.is_live(node) => Some(format!("{name} is down")),
-                    Some(report) => Some(format!("{name} reports: {}", report.reason)),
+                let name = view.name_of(node);
+                match view.unhealthy_reason(node) {
+                    _ if !view.is_live(node) => Some(format!("{name} is down")),
+                    Some(reason) => Some(format!("{name} reports: {reason}")),
                     None => record
                         .is_behind(node)
                         .then(|| format!("{name} is catching up")),
@@ -63,10 +64,9 @@ impl Backups {
 
     /// Returns whether every live member of `partition` is in sync, and these are enough for a write.
     pub(super) fn is_whole(&self, partition: PartitionId, local: &LocalPartition) -> bool {
-        let view = self.host.node().log_view();
-        let behind = view.state.partition(partition).into_iter();
-        let mut behind = behind.flat_map(|record| &record.behind);
-        local.has_min_in_sync() && !behind.any(|it| view.state.is_live(it.node))
+        let view = self.host.view();
+        let record = view.partition(partition);
+        local.has_min_in_sync() && !record.is_some_and(PartitionView::has_live_member_behind)
     }
 
     /// Replaces `partition` by the complete `upload`, as its primary.

@@ -27,7 +27,10 @@ const REST_MAX: Duration = Duration::from_hours(1);
 impl Backups {
     pub(crate) async fn scrub(self: Arc<Self>, monitor: Arc<Monitor>, disk: Option<Arc<Disk>>) {
         let node = self.host.node();
-        let (interval, count) = (node.scrub_interval(), node.topology().partition_count());
+        let (interval, count) = (
+            self.host.scrub_interval(),
+            node.topology().partition_count(),
+        );
         if interval.is_zero() {
             return;
         }
@@ -77,9 +80,7 @@ impl Backups {
                 "the replicas of partition {partition} differ on {}",
                 nodes.join(", ")
             );
-            self.host
-                .node()
-                .raise_alarm(AlarmKind::Divergence, &text, 1);
+            self.host.raise_alarm(AlarmKind::Divergence, &text, 1);
         }
         Ok(())
     }

@@ -40,18 +40,9 @@ impl Backups {
         Split(before): Split,
         page: Bytes,
     ) -> Result<Option<Bytes>, Problem> {
-        let node = self.host.node();
-        let (wall, window) = (node.checked_wall(), node.request_id_window());
+        let (wall, window) = (self.host.checked_wall(), self.host.request_id_window());
         let topology = self.host.node().topology();
-        let reduction = self
-            .host
-            .node()
-            .log_view()
-            .state
-            .config()
-            .hash
-            .algorithm
-            .reduction();
+        let reduction = self.host.view().reduction();
         let splitting = self.machine.call_store(move |machine| {
             let parent = |child| reduction.parent(child, before, topology.partition_count());
             let has_stray = Cell::new(false);

@@ -25,7 +25,7 @@ impl Engine {
         let NamedState { name, versions, .. } = &self.machine.states[state];
         if versions.cluster() < version {
             self.machine
-                .observe_versions(&self.host.node().log_view().state);
+                .observe_versions(self.host.view().state_versions());
         }
         let used = versions.cluster();
         (version <= used).then_some(()).ok_or_else(|| Error::NotUpgraded { needs: format!("the operation needs version {version} of the state `{name}`, but the cluster uses version {used}") })
@@ -65,13 +65,8 @@ impl Engine {
         if state.is_used() {
             return Ok(());
         }
-        let (view, query) = (
-            self.host.node().log_view(),
-            Query::State(state.name.clone()),
-        );
-        let me = self.host.node().node_id();
-        let others = view.state.nodes();
-        let others = others.filter(|it| it.status.is_live() && it.id != *me);
+        let (view, query) = (self.host.view(), Query::State(state.name.clone()));
+        let others = view.live_peers().into_iter();
         let replies = join_all(others.map(async |node| {
             let reply = self.peers.query(node.raft_id, &query, QUERY_TIMEOUT).await;
             (&node.id, reply)

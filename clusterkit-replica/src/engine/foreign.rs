@@ -7,10 +7,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use clusterkit::PartitionId;
 use clusterkit::alarm::AlarmKind;
-use clusterkit::{ClusterKit, PartitionId};
 
 use crate::engine::Engine;
+use crate::host::DIVERGED_FILE;
 use crate::machine::chunks::Chunks;
 use crate::machine::pages::Purpose;
 use crate::partitions::fetched::FetchedSnapshot;
@@ -25,10 +26,10 @@ impl Engine {
     /// Sets `replicas` aside if the WAL is from another cluster. After an error, the node must not run.
     pub(super) async fn set_other_cluster_aside(
         &self,
-        node: &ClusterKit,
         disk: &Disk,
         replicas: &mut BTreeMap<PartitionId, ReplicaState>,
     ) -> Result<(), StoreError> {
+        let node = self.host.node();
         if disk.cluster().as_deref() == Some(&node.cluster().id) {
             return Ok(());
         }
@@ -61,10 +62,10 @@ impl Engine {
                 "{} had the data of another cluster: {ADVICE}",
                 node.node_id()
             );
-            node.raise_alarm(AlarmKind::DataLoss, &text, 0);
+            self.host.raise_alarm(AlarmKind::DataLoss, &text, 0);
         }
         // After the deletion, no restart would raise the alarm again.
-        node.alarm_committed(AlarmKind::DataLoss).await;
+        self.host.alarm_committed(AlarmKind::DataLoss).await;
         Ok(())
     }
 
@@ -72,7 +73,7 @@ impl Engine {
     /// peer or hook sees them. After an error, the node must not run.
     pub(super) async fn set_lost_history_aside(&self, disk: &Disk) -> Result<(), StoreError> {
         let directory = disk.directory();
-        if directory.open(ClusterKit::DIVERGED_FILE)?.is_none() {
+        if directory.open(DIVERGED_FILE)?.is_none() {
             return Ok(());
         }
         for partition in self.partitions.ids() {
@@ -83,7 +84,7 @@ impl Engine {
                 return Err(format!("cannot set partition {partition} aside, whose writes the cluster may have lost: {error}").into());
             }
         }
-        directory.remove(ClusterKit::DIVERGED_FILE)?;
+        directory.remove(DIVERGED_FILE)?;
         Ok(directory.sync()?)
     }
 

@@ -13,7 +13,7 @@ use clusterkit_http::api::backup::RESTORE_KEY;
 use crate::backup::{self, BackupHandler};
 use crate::engine::Engine;
 use crate::engine::queries::QueryHandler;
-use crate::host::{STOPPED, WAIT_TIMEOUT, awaits_restore};
+use crate::host::{STOPPED, WAIT_TIMEOUT};
 use crate::net::envelope::PROTOCOL;
 use crate::net::queries;
 use crate::partitions::fetched::FetchedSnapshot;
@@ -21,10 +21,7 @@ use crate::replication::handlers::RequestHandler;
 
 impl Engine {
     /// Starts the node on which this engine runs.
-    pub(super) async fn start_node(
-        self: &Arc<Self>,
-        options: Options,
-    ) -> Result<ClusterKit, StartError> {
+    pub(super) async fn start_node(self: &Arc<Self>, options: Options) -> Result<(), StartError> {
         // The engine owns the node. With a strong handle in the node, the store would never be dropped.
         let engine = Arc::downgrade(self);
         let options = options
@@ -40,27 +37,23 @@ impl Engine {
             )
             .answer(queries::PROTOCOL, QueryHandler(Arc::downgrade(self)))
             .snapshots(BackupHandler(Arc::downgrade(&self.backups)));
-        ClusterKit::start(options).await
+        self.host.attach(ClusterKit::start(options).await?);
+        Ok(())
     }
 
     /// Updates each replica whose record in the cluster state has changed.
     pub(super) async fn watch_assignments(self: Arc<Self>) {
-        let node = self.host.node().clone();
-        let mut view = node.log_view();
+        let mut view = self.host.view();
         self.partitions.update_all();
-        self.backups.report_restore(false, awaits_restore(&view));
+        self.backups.report_restore(false, view.awaits_restore());
         loop {
-            let next = node.log_changed_for(view.version, Some(RESTORE_KEY)).await;
+            let next = view.next(Some(RESTORE_KEY)).await;
             self.backups.cancel_jobs_for_restore();
             self.backups
-                .report_restore(awaits_restore(&view), awaits_restore(&next));
+                .report_restore(view.awaits_restore(), next.awaits_restore());
             self.partitions.update_changed(&view, &next);
             // A follower that is about to stop must learn the commit index, or its next build would apply the last entries.
-            if next
-                .state
-                .nodes()
-                .any(|node| next.state.is_stopping(node.raft_id))
-            {
+            if next.has_stopping_node() {
                 self.partitions.tick_active(|_, _| ());
             }
             view = next;

@@ -19,20 +19,19 @@ impl Engine {
         let (mut published, mut health) = (BTreeMap::new(), LocalHealth::default());
         loop {
             let counts_until = self.host.sleep_with_grace(INTERVAL, &mut health).await;
-            let view = self.host.node().log_view();
+            let view = self.host.view();
             let mut unresponsive = self.peers.unresponsive_since();
             unresponsive.retain(|_, since| counts_until.saturating_since(*since) >= INTERVAL);
             // Dropped at the end: writes that they wake must not take the second budget before all operations have
             // moved.
             let mut released = Vec::new();
             let mut lags = BTreeMap::new();
-            for (partition, record) in self.partitions.ids().zip(view.state.partitions().iter()) {
-                let joining = record.joining().iter().map(|it| it.node);
-                let mut required = record.in_sync().chain(joining);
+            for record in view.partitions() {
+                let mut required = record.in_sync().chain(record.joining());
                 // Below `min_in_sync`, the operations in flight wait for a replica that has left the ISR.
                 let is_stalled = required.any(|node| unresponsive.contains_key(&node))
-                    || view.state.is_below_min_in_sync(record);
-                self.partitions.try_peek(partition, |local| {
+                    || record.is_below_min_in_sync();
+                self.partitions.try_peek(record.id(), |local| {
                     local.is_stalled = is_stalled;
                     if is_stalled {
                         released.extend(local.permits().filter_map(|it| self.stalled.adopt(it)));
@@ -42,7 +41,7 @@ impl Engine {
                     }
                 });
             }
-            let named = |(node, lag)| Some((view.state.node(node)?.id.clone(), lag));
+            let named = |(node, lag)| Some((view.node(node)?.id.clone(), lag));
             let lags = lags.into_iter().filter_map(named).collect();
             self.host.metrics.set_lags(&lags, &published);
             published = lags;

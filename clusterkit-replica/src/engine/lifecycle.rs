@@ -6,7 +6,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use clusterkit::{ClusterKit, Options, PartitionId, StartError, Volatile};
+use clusterkit::{Options, PartitionId, StartError, Volatile};
 
 use crate::compaction::Compactor;
 use crate::engine::Engine;
@@ -48,16 +48,13 @@ impl Engine {
         let disk = Arc::new(disk);
         let options = options.store(disk.label());
         let engine = Arc::new(Self::new(machine, Some(Arc::clone(&disk)), execution));
-        let node = engine.start_node(options).await?;
-        if let Err(error) = engine
-            .set_other_cluster_aside(&node, &disk, &mut replicas)
-            .await
-        {
-            node.stop_without_leaving().await;
+        engine.start_node(options).await?;
+        if let Err(error) = engine.set_other_cluster_aside(&disk, &mut replicas).await {
+            engine.host.stop_without_leaving().await;
             disk.close();
             return Err(storage_error(error).into());
         }
-        disk.claim(&node.cluster().id)
+        disk.claim(&engine.host.node().cluster().id)
             .await
             .map_err(storage_error)?;
         let is_unclean = |partition| {
@@ -65,7 +62,7 @@ impl Engine {
                 .as_ref()
                 .is_none_or(|unclean| unclean.contains(&partition))
         };
-        engine.begin(node, replicas, is_unclean).await
+        engine.begin(replicas, is_unclean).await
     }
 
     pub(crate) async fn start_in_memory(
@@ -75,18 +72,17 @@ impl Engine {
         let settings = options.validate_for_start().map_err(StartError::Config)?;
         let execution = settings.execution();
         let engine = Arc::new(Self::new(machine, None, execution));
-        let node = engine.start_node(options.store(Volatile)).await?;
-        engine.begin(node, BTreeMap::new(), |_| false).await
+        engine.start_node(options.store(Volatile)).await?;
+        engine.begin(BTreeMap::new(), |_| false).await
     }
 
-    /// Runs the engine on `node`, which has just started, with the `replicas` from the WAL.
+    /// Runs the engine on its node, which has just started, with the `replicas` from the WAL.
     async fn begin(
         self: Arc<Self>,
-        node: ClusterKit,
         replicas: BTreeMap<PartitionId, ReplicaState>,
         is_unclean: impl Fn(PartitionId) -> bool,
     ) -> Result<Arc<Self>, Error> {
-        let loaded = self.partitions.load(&node, replicas).await;
+        let loaded = self.partitions.load(replicas).await;
         loaded.map_err(Error::Store)?;
         for partition in self
             .partitions
@@ -97,7 +93,7 @@ impl Engine {
                 .peek(partition, |local| local.replica.mark_unclean());
         }
         self.host.metrics.sample(&self.machine);
-        self.host.attach(node);
+        self.host.node().register_metrics(self.host.metrics.all());
         if self.machine.is_blocking() {
             self.host
                 .tasks
@@ -108,7 +104,7 @@ impl Engine {
                 .tasks
                 .spawn(Arc::clone(&self).write_wal(Arc::clone(disk)));
             if let Err(source) = self.set_lost_history_aside(disk).await {
-                self.host.node().stop_without_leaving().await;
+                self.host.stop_without_leaving().await;
                 self.shutdown().await;
                 let path = disk.directory().path();
                 return Err(StartError::Storage { path, source }.into());
@@ -159,7 +155,7 @@ impl Engine {
         disk.write_changes(host, calls, on_durable).await;
         // Fail the writes that wait for an fsync which will never complete.
         self.partitions.update_all();
-        self.host.node().stop_without_leaving().await;
+        self.host.stop_without_leaving().await;
     }
 
     async fn stop_when_failed(self: Arc<Self>) {
@@ -168,7 +164,7 @@ impl Engine {
         tracing::error!(error, "the store has failed; stopping this node");
         // Fail the writes that would never be applied.
         self.partitions.update_all();
-        self.host.node().stop_without_leaving().await;
+        self.host.stop_without_leaving().await;
     }
 
     /// Returns the failure of the store or the WAL that has stopped the node, if there is one.

@@ -77,16 +77,10 @@ impl Engine {
         op: &Encoded,
     ) -> bool {
         let name = Operation::decode(&op.bytes).state;
-        let newest = self
-            .host
-            .node()
-            .log_view()
-            .state
-            .newest_versions()
-            .remove(name);
+        let newest = self.host.view().newest_version(name);
         self.machine.index_of(name).is_ok_and(|index| {
             let versions = &self.machine.states[index].versions;
-            versions.before(partition, position.seq) < newest.unwrap_or(0).max(versions.own)
+            versions.before(partition, position.seq) < newest.max(versions.own)
         })
     }
 
@@ -110,9 +104,9 @@ impl Engine {
             return Some(answer);
         }
         // The store has kept the operation, and this node crashed before its WAL had the answer.
-        let (view, query) = (self.host.node().log_view(), Query::Write(partition, id));
-        let me = self.host.member_in(&view);
-        let others = view.state.partition(partition)?.members();
+        let (view, query) = (self.host.view(), Query::Write(partition, id));
+        let me = view.me();
+        let others = view.partition(partition)?.members();
         let others = others.filter(|it| Some(*it) != me);
         let replies = join_all(others.map(|it| self.peers.query(it, &query, QUERY_TIMEOUT))).await;
         replies.into_iter().find_map(|reply| match reply? {
@@ -127,10 +121,12 @@ impl Engine {
         self.machine.ids.expire(UnixMillis(0));
         loop {
             self.machine.ids.filled().await;
-            if let Some(wall) = node.checked_wall() {
-                self.machine
-                    .ids
-                    .expire(clock.horizon(wall, node.now(), node.request_id_window()));
+            if let Some(wall) = self.host.checked_wall() {
+                self.machine.ids.expire(clock.horizon(
+                    wall,
+                    node.now(),
+                    self.host.request_id_window(),
+                ));
             }
             tokio::time::sleep(EXPIRY_INTERVAL).await;
         }

@@ -178,8 +178,8 @@ impl Engine {
         if let Some(first) = self.find_first(partition, local, op)? {
             return Ok((first, None));
         }
-        let view = self.host.node().log_view();
-        let (full, others) = view.state.full_replicas(partition);
+        let view = self.host.view();
+        let (full, others) = view.full_replicas(partition);
         if !op.is_delete && full > 0 && others < need.max(local.min_in_sync) {
             return Err(Error::DiskFull { partition });
         }

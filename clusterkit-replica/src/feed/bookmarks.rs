@@ -60,7 +60,7 @@ impl Feeds {
         if base.is_none() {
             let text = cursor.to_string();
             // Earlier builds read only whole cursors.
-            if text.len() <= max_len || self.host.node().log_view().state.feature_level() < ALARMS {
+            if text.len() <= max_len || !self.host.view().has_level(ALARMS) {
                 return Ok(text);
             }
         }

@@ -26,8 +26,8 @@ impl Feeds {
             }
             if has_failed {
                 tokio::time::sleep(RETRY_BACKOFF).await;
-                let view = node.log_view();
-                let current = view.state.node(other.raft_id);
+                let view = self.host.view();
+                let current = view.node(other.raft_id);
                 left.extend(
                     current
                         .filter(|other| other.feature_level >= ALARMS)
@@ -39,13 +39,13 @@ impl Feeds {
 
     /// Fetches the older changes of `state` that `node` has. Returns false if it is live and has not responded.
     async fn refill_from(&self, node: RaftId, state: &NamedState) -> bool {
-        let view = self.host.node().log_view();
-        let Some(history) = state.history.as_ref().filter(|_| view.state.is_live(node)) else {
+        let view = self.host.view();
+        let Some(history) = state.history.as_ref().filter(|_| view.is_live(node)) else {
             return true;
         };
         let mut wanted = history.starts();
         wanted.retain(|partition, start| {
-            let record = view.state.partition(*partition);
+            let record = view.partition(*partition);
             start.has_primary() && record.is_some_and(|record| record.is_member(node))
         });
         while !wanted.is_empty() {

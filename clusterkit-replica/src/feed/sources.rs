@@ -6,12 +6,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use clusterkit::{PartitionId, RaftId, View};
+use clusterkit::{PartitionId, RaftId};
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 
 use super::Feeds;
+use crate::host::view::ClusterView;
 use crate::machine::history::{Found, History, Record, Wanted};
 use crate::net::queries::{Query, QueryReply};
 use crate::position::Position;
@@ -42,16 +43,18 @@ pub(super) struct Seen {
 }
 
 /// Returns the nodes that may serve `partition`, the best one first.
-fn sources(view: &View, me: Option<RaftId>, wanted: Wanted) -> impl Iterator<Item = RaftId> {
-    let record = view.state.partition(wanted.0).into_iter();
+fn sources(
+    view: &ClusterView<'_>,
+    me: Option<RaftId>,
+    wanted: Wanted,
+) -> impl Iterator<Item = RaftId> {
+    let record = view.partition(wanted.0).into_iter();
     record.flat_map(move |record| {
         let is_enough = wanted.1.is_some();
-        let me = me.filter(|me| {
-            is_enough && record.is_in_sync(*me) && !view.state.is_halted(*me, wanted.0)
-        });
-        let primary = record.primary.filter(|it| Some(*it) != me);
+        let me = me.filter(|me| is_enough && record.is_applied_on(*me));
+        let primary = record.primary().filter(|it| Some(*it) != me);
         let others = record.in_sync().filter(move |it| {
-            is_enough && ![me, primary].contains(&Some(*it)) && view.state.is_live(*it)
+            is_enough && ![me, primary].contains(&Some(*it)) && view.is_live(*it)
         });
         me.into_iter().chain(primary).chain(others)
     })
@@ -65,9 +68,9 @@ impl Feeds {
 
     /// Asks for each partition, until a replica serves it or all have been asked.
     pub(super) async fn fetch_round(&self, state: usize, wanted: Vec<Wanted>) -> Round {
-        let view = self.host.node().log_view();
-        let (me, mut round) = (self.host.member_in(&view), Round::default());
-        (round.seen.view, round.seen.local) = (view.version, self.own_history(state).version());
+        let view = self.host.view();
+        let (me, mut round) = (view.me(), Round::default());
+        (round.seen.view, round.seen.local) = (view.version(), self.own_history(state).version());
         // The partitions that are left, each with the number of replicas that have evicted its position.
         let mut left: Vec<(Wanted, usize)> = wanted.into_iter().map(|it| (it, 0)).collect();
         for rank in 0.. {
@@ -210,7 +213,7 @@ impl Feeds {
         tokio::select! {
             biased;
             () = self.own_history(state).changed(seen.local) => {}
-            _ = self.host.node().log_changed(seen.view) => {}
+            _ = self.host.view_after(seen.view) => {}
             Some(()) = remote.next() => {}
         }
     }

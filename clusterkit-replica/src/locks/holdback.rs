@@ -6,8 +6,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use clusterkit::{ClusterKit, Epoch, Instant, PartitionId};
+use clusterkit::{Epoch, Instant, PartitionId};
 use clusterkit_core::state::Loss;
+
+use crate::host::Host;
 
 #[derive(Default)]
 pub(super) struct Holdback {
@@ -52,27 +54,26 @@ impl Holdback {
     /// Returns for how long the free lock `name` must not be granted to a caller that asks for `ttl`.
     pub(super) fn left(
         &mut self,
-        node: &ClusterKit,
+        host: &Host,
         partition: PartitionId,
         name: &str,
         ttl: Duration,
     ) -> Duration {
-        let (view, now, grace) = (node.log_view(), node.now(), node.lock_grace());
+        let (view, now, grace) = (host.view(), host.now(), host.lock_grace());
         let mut left_of = |loss: Option<Loss>, wait: Duration| {
             let Loss { epoch, at, .. } = loss?;
             let (met, age) = *self
                 .losses
                 .entry(epoch)
-                .or_insert_with(|| (now, node.wall().saturating_since(at)));
+                .or_insert_with(|| (now, host.node().wall().saturating_since(at)));
             Some(wait.saturating_sub(age + now.saturating_since(met)))
         };
-        let after_loss = left_of(view.state.last_loss(partition), grace)
-            .max(left_of(view.state.last_set_aside(), grace));
-        let after_restore = left_of(view.state.last_restore(), grace.min(ttl));
+        let after_loss =
+            left_of(view.last_loss(partition), grace).max(left_of(view.last_set_aside(), grace));
+        let after_restore = left_of(view.last_restore(), grace.min(ttl));
         // A restore raises the epoch, but keeps the primary.
-        let epoch = view.topology.partition_epoch(partition);
+        let epoch = view.epoch_of(partition);
         let is_restored = view
-            .state
             .last_restore()
             .is_some_and(|restore| restore.epoch == epoch);
         let promise = self

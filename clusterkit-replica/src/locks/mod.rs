@@ -135,7 +135,9 @@ async fn acquire(
         let writes_in = match standing {
             Standing::Free => {
                 let ttl = Duration::from_millis(ttl_ms);
-                held_back = service.holdback().left(cluster, partition, &name, ttl);
+                held_back = service
+                    .holdback()
+                    .left(service.node.host(), partition, &name, ttl);
                 turn.map(|reserved| reserved.max(held_back))
             }
             Standing::Own => Some(Duration::ZERO),
@@ -215,13 +217,13 @@ async fn write(
     name: &str,
     action: Action,
 ) -> Result<Response, Error> {
-    let cluster = service.node.cluster();
-    let now = cluster.now();
+    let host = service.node.host();
+    let now = host.now();
     let until = match action {
         Action::Acquire { ttl_ms, .. } | Action::Renew { ttl_ms, .. } => {
             let ttl = Duration::from_millis(ttl_ms);
-            if ttl > cluster.lock_grace() {
-                cluster.warn_in_status(OUTLIVES_GRACE);
+            if ttl > host.lock_grace() {
+                host.warn_in_status(OUTLIVES_GRACE);
             }
             Some(now + ttl)
         }

@@ -21,11 +21,11 @@ pub(crate) mod pages;
 pub(crate) mod results;
 pub(crate) mod versions;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use clusterkit::{ClusterState, ConfigError, Epoch, Execution, PartitionId, StartError};
+use clusterkit::{ConfigError, Epoch, Execution, PartitionId, StartError};
 use clusterkit_core::planted;
 use tokio::sync::{Notify, Semaphore};
 use xxhash_rust::xxh3::xxh3_64;
@@ -193,9 +193,9 @@ impl Machine {
         states.filter_map(|(index, it)| Some((index, it.history.as_ref()?)))
     }
 
-    /// Takes the versions that the cluster uses from `cluster`.
-    pub(crate) fn observe_versions(&self, cluster: &ClusterState) {
-        for (name, &version) in cluster.application_versions() {
+    /// Takes the versions that the cluster uses.
+    pub(crate) fn observe_versions(&self, versions: &BTreeMap<String, u32>) {
+        for (name, &version) in versions {
             if let Ok(index) = self.index_of(name) {
                 self.states[index].versions.raise_cluster(version);
             }

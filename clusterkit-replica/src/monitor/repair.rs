@@ -9,9 +9,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use clusterkit::{Epoch, PartitionId, View};
+use clusterkit::{Epoch, PartitionId};
 use clusterkit_core::planted;
 
+use crate::host::view::PartitionView;
 use crate::monitor::Monitor;
 use crate::position::Position;
 
@@ -34,14 +35,17 @@ impl Monitor {
             };
             self.list_damage(&mut listed).await;
             if has_damage {
-                let _ = tokio::time::timeout(EVENT_TIMEOUT, self.known_as_unhealthy()).await;
+                let recorded = self.host.wait_until(|view| {
+                    view.me()
+                        .is_some_and(|me| view.unhealthy_reason(me).is_some())
+                });
+                let _ = tokio::time::timeout(EVENT_TIMEOUT, recorded).await;
             }
             let mut lost = self.damaged.take(usize::MAX);
             let damaged = self.machine.damaged();
             lost.retain(|it| damaged.contains(it));
             lost.extend(self.stranded.take(usize::MAX));
-            let view = node.log_view();
-            lost.retain(|it| self.is_dispensable(&view, *it));
+            lost.retain(|partition| self.is_dispensable(*partition));
             let Some(first) = lost.first() else { continue };
             tracing::warn!(partitions = lost.len(), %first, "replicas on this node are unusable; fetching them again");
             if let Err(error) = node.report_lost(&lost).await {
@@ -50,27 +54,10 @@ impl Monitor {
         }
     }
 
-    async fn known_as_unhealthy(&self) {
-        let mut view = self.host.node().log_view();
-        while self
-            .host
-            .member_in(&view)
-            .is_none_or(|me| view.state.unhealthy_report(me).is_none())
-        {
-            view = self.host.node().log_changed(view.version).await;
-        }
-    }
-
-    /// Returns whether this node is in the ISR of `partition`, and another member has every acknowledged write.
-    fn is_dispensable(&self, view: &View, partition: PartitionId) -> bool {
-        let found = view
-            .state
-            .partition(partition)
-            .zip(self.host.member_in(view));
-        found.is_some_and(|(record, me)| {
-            let eligible = view.state.eligible_replicas(partition).iter().copied();
-            record.is_in_sync(me) && record.in_sync().chain(eligible).any(|it| it != me)
-        })
+    fn is_dispensable(&self, partition: PartitionId) -> bool {
+        let view = self.host.view();
+        view.partition(partition)
+            .is_some_and(PartitionView::can_spare_own_replica)
     }
 
     /// Handles the announcement of the primary of `epoch`, which has `applied`. Returns whether the replica is given up.
@@ -84,8 +71,7 @@ impl Monitor {
             local.replica.epoch() == epoch
                 && (local.awaits_restore || local.replica.last() < applied)
         });
-        let is_given_up = is_obsolete == Some(true)
-            && self.is_dispensable(&self.host.node().log_view(), partition);
+        let is_given_up = is_obsolete == Some(true) && self.is_dispensable(partition);
         if is_given_up {
             self.stranded.add([partition]);
         }

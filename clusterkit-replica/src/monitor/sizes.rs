@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use clusterkit::PartitionId;
 
+use crate::host::view::PartitionView;
 use crate::monitor::Monitor;
 use crate::position::Position;
 
@@ -16,14 +17,15 @@ impl Monitor {
     pub(crate) async fn report_sizes(self: Arc<Self>) {
         let (load, mut known) = (self.host.node().load(), Known::new());
         loop {
-            let view = self.host.node().log_view();
-            let me = self.host.member_in(&view);
-            let held = view
-                .state
-                .partitions_by_id()
-                .filter(|it| me.is_some_and(|me| it.1.involves(me)));
+            let view = self.host.view();
+            let me = view.me();
+            let held: Vec<PartitionId> = view
+                .partitions()
+                .filter(|record| me.is_some_and(|me| record.involves(me)))
+                .map(PartitionView::id)
+                .collect();
             let mut current = Known::new();
-            for partition in held.map(|it| it.0).collect::<Vec<_>>() {
+            for partition in held {
                 let applied = self
                     .partitions
                     .peek(partition, |it| it.replica.applied())

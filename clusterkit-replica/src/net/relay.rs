@@ -17,6 +17,7 @@ use clusterkit_raft::codec;
 use futures_util::future::{join, join_all};
 use tokio::sync::watch;
 
+use crate::host::view::ClusterView;
 use crate::net::envelope::{PROTOCOL, Request, Response};
 
 /// How long a request may take before its route is probed.
@@ -89,14 +90,13 @@ impl Routes {
     }
 
     async fn probe(&self, node: &ClusterKit, to: RaftId, round: usize) {
-        let view = node.log_view();
+        let view = ClusterView::of(node);
         let known = self.relays.borrow().get(&to).copied();
-        let live = view.state.nodes().filter(|it| it.status.is_live());
-        let others = live.filter(|it| it.id != *node.node_id() && it.raft_id != to);
-        let mut candidates: Vec<RaftId> = others.map(|it| it.raft_id).collect();
+        let live = view.live_peers().into_iter().map(|peer| peer.raft_id);
+        let mut candidates: Vec<RaftId> = live.filter(|peer| *peer != to).collect();
         let turn = round.checked_rem(candidates.len()).unwrap_or(0);
         candidates.rotate_left(turn);
-        candidates.sort_by_key(|it| (Some(*it) != known, Some(*it) != view.leadership.leader));
+        candidates.sort_by_key(|it| (Some(*it) != known, Some(*it) != view.leader()));
         candidates.truncate(CANDIDATES);
         let works = async |relay| {
             let Ok(probe) = encode(&Request::Intact(Vec::new())) else {
@@ -106,7 +106,7 @@ impl Routes {
         };
         let mut relay = None;
         // Builds below this feature level do not relay.
-        if view.state.is_live(to) && view.state.feature_level() >= ELIGIBLE_REPLICAS {
+        if view.is_live(to) && view.has_level(ELIGIBLE_REPLICAS) {
             let relayed = join_all(candidates.iter().map(|&it| works(Some(it))));
             let (is_direct, relayed) = join(works(None), relayed).await;
             let first = relayed.into_iter().position(|works| works && !is_direct);
@@ -118,10 +118,10 @@ impl Routes {
         if relay == known {
             return;
         }
-        let peer = view.state.name_of(to);
+        let peer = view.name_of(to);
         match relay {
             Some(relay) => {
-                let through = view.state.name_of(relay);
+                let through = view.name_of(relay);
                 tracing::warn!(peer, through, "cannot reach a replica directly; relaying");
                 self.relays.send_modify(|it| _ = it.insert(to, relay));
             }

@@ -30,12 +30,11 @@ impl Partitions {
 
     /// Submits the new checkpoints to the WAL. Builds below feature level 5 cannot read them.
     pub(crate) fn write_checkpoints(&self) {
-        let is_readable = self.host.node().log_view().state.enforces_min_in_sync();
+        let is_readable = self.host.view().enforces_min_in_sync();
         let Some(disk) = self.disk.as_ref().filter(|_| is_readable) else {
             return;
         };
-        let logs_results = self.machine.encodes_answers()
-            && self.host.node().log_view().state.feature_level() >= ALARMS;
+        let logs_results = self.machine.encodes_answers() && self.host.view().has_level(ALARMS);
         for partition in self.uncheckpointed.take(usize::MAX) {
             self.peek(partition, |local| {
                 local.awaits_checkpoint = false;

@@ -17,7 +17,6 @@ use crate::partitions::Partitions;
 use crate::partitions::fetched::FetchedSnapshot;
 use crate::partitions::local::LocalPartition;
 use crate::persist::record::{Change, Layout};
-use crate::persist::space::needs_full_replicas;
 use crate::persist::spool::Spool;
 use crate::position::Position;
 use crate::protocol::ReplicaState;
@@ -232,8 +231,11 @@ impl Partitions {
         Ok(())
     }
 
+    /// Returns whether `partition` has too few in-sync replicas with space to continue without one whose disk is full.
     fn is_needed(&self, partition: PartitionId) -> bool {
-        needs_full_replicas(&self.host.node().log_view().state, partition)
+        let view = self.host.view();
+        let (_, with_space) = view.full_replicas(partition);
+        with_space < view.min_in_sync()
     }
 
     pub(crate) fn has_space_for_entries(&self, partition: PartitionId, bytes: usize) -> bool {

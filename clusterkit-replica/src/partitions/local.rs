@@ -3,16 +3,16 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use clusterkit::{ClusterKit, Epoch, PartitionId, UnixMillis, View};
+use clusterkit::{Epoch, PartitionId, UnixMillis};
 use clusterkit_core::time::Instant;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use crate::ack::Ack;
-use crate::host::awaits_restore;
+use crate::host::view::{ClusterView, PartitionView};
 use crate::machine::AnyAnswer;
 use crate::partitions::alarms::Timing;
 use crate::position::Position;
-use crate::protocol::{Assignment, ReplicaState};
+use crate::protocol::ReplicaState;
 
 /// A partition accepts a further operation, of any size, while at most this many bytes are in flight.
 const IN_FLIGHT_MAX_BYTES: usize = 4 << 20;
@@ -124,32 +124,21 @@ impl LocalPartition {
     }
 
     /// Gives the replica its assignment in `view`, unless it has seen that view or a newer one.
-    pub(super) fn observe(&mut self, node: &ClusterKit, partition: PartitionId, view: &View) {
-        if self.version >= view.version {
+    pub(super) fn observe(&mut self, partition: PartitionId, view: &ClusterView<'_>) {
+        if self.version >= view.version() {
             return;
         }
-        self.version = view.version;
-        self.awaits_restore = awaits_restore(view);
-        let me = view.state.node_by_id(node.node_id().as_str());
-        // This process has no assignments until the cluster state knows its incarnation.
-        let me = me.filter(|me| me.incarnation == node.incarnation());
-        let record = view.state.partition(partition).zip(me);
-        let is_below_minimum = record.is_some_and(|(it, _)| view.state.is_below_min_in_sync(it));
-        let assignment = record.map(|(record, me)| Assignment::of(record, me.raft_id));
-        let mut assignment = assignment.unwrap_or_default();
-        assignment.is_below_minimum = is_below_minimum && view.state.enforces_min_in_sync();
+        self.version = view.version();
+        self.awaits_restore = view.awaits_restore();
+        self.min_in_sync = view.min_in_sync();
+        let record = view.partition(partition);
+        let assignment = record.and_then(PartitionView::assignment);
+        let awaits_member =
+            assignment.is_some() && record.is_some_and(PartitionView::awaits_member);
+        let assignment = assignment.unwrap_or_default();
         self.members = u32::try_from(assignment.members).unwrap_or(u32::MAX);
-        assignment.is_shrinking = self.members > view.state.config().replication_factor;
-        self.min_in_sync = view.state.config().min_in_sync;
         self.replica.set_assignment(assignment);
-        let has_log = |node| {
-            view.state
-                .node(node)
-                .is_some_and(|node| node.has_durable_store() && !node.evicted)
-        };
-        let mut behind = record.iter().flat_map(|(record, _)| &record.behind);
-        self.replica
-            .set_awaits_member(behind.any(|behind| !behind.empty && has_log(behind.node)));
+        self.replica.set_awaits_member(awaits_member);
     }
 
     /// Appends `op` as the primary, and holds `permit` until it is complete. Also returns the receiver of its answer.

@@ -23,12 +23,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, TryLockError};
 use std::time::Duration;
 
-use clusterkit::{ClusterKit, PartitionId, RaftId, View};
+use clusterkit::{PartitionId, RaftId};
 use tokio::sync::{Mutex as AsyncMutex, Notify, RwLock, watch};
 
 use self::alarms::Alarms;
 use self::local::LocalPartition;
-use crate::host::{Host, awaits_restore};
+use crate::host::Host;
+use crate::host::view::ClusterView;
 use crate::machine::Machine;
 use crate::net::Peers;
 use crate::persist::record::Change;
@@ -89,13 +90,12 @@ impl Partitions {
         })
     }
 
-    /// Takes the `replicas` from the WAL, for `node`, which has just started. Empties all other partitions of the store.
+    /// Takes the `replicas` from the WAL, once the node has started. Empties all other partitions of the store.
     pub(crate) async fn load(
         &self,
-        node: &ClusterKit,
         mut replicas: BTreeMap<PartitionId, ReplicaState>,
     ) -> Result<(), StoreError> {
-        let mut others: Vec<PartitionId> = node.topology().partitions().collect();
+        let mut others: Vec<PartitionId> = self.host.node().topology().partitions().collect();
         others.retain(|it| !replicas.contains_key(it));
         let clear = |machine: &Machine| {
             let mut others = others.into_iter();
@@ -118,7 +118,9 @@ impl Partitions {
             changed: Notify::new(),
             locks: OnceLock::new(),
         };
-        let slots = (0..node.topology().partition_count()).map(slot).collect();
+        let slots = (0..self.host.node().topology().partition_count())
+            .map(slot)
+            .collect();
         let _ = self.slots.set(slots);
         Ok(())
     }
@@ -144,11 +146,11 @@ impl Partitions {
         partition: PartitionId,
         work: impl FnOnce(&mut LocalPartition) -> T,
     ) -> Option<T> {
-        let (slot, node) = (self.slot(partition)?, self.host.node());
-        let view = node.log_view();
+        let slot = self.slot(partition)?;
+        let view = self.host.view();
         let mut local = slot.local.lock().unwrap_or_else(PoisonError::into_inner);
         let (was_assigned, quorum) = (local.replica.is_assigned(), local.replica.quorum());
-        local.observe(node, partition, &view);
+        local.observe(partition, &view);
         local.replica.replicas_on_node = match (was_assigned, local.replica.is_assigned()) {
             (false, true) => self.replica_count.fetch_add(1, Ordering::Relaxed) + 1,
             (true, false) => self.replica_count.fetch_sub(1, Ordering::Relaxed) - 1,
@@ -197,22 +199,16 @@ impl Partitions {
     }
 
     /// Updates each replica whose record or rules differ between `view` and `next`.
-    pub(crate) fn update_changed(&self, view: &View, next: &View) {
-        let (known, current) = (view.state.partitions(), next.state.partitions());
-        for (partition, is, was) in current.unshared(known) {
-            if is != was {
+    pub(crate) fn update_changed(&self, view: &ClusterView<'_>, next: &ClusterView<'_>) {
+        for (partition, differs) in next.touched_since(view) {
+            if differs {
                 self.update(partition, |_| ());
             }
         }
-        let rule = |it: &View| {
-            (
-                it.state.config().min_in_sync,
-                it.state.enforces_min_in_sync(),
-            )
-        };
-        let versions = next.state.application_versions();
-        let may_upgrade = versions != view.state.application_versions()
-            || (!versions.is_empty() && awaits_restore(view) && !awaits_restore(next));
+        let rule = |view: &ClusterView<'_>| (view.min_in_sync(), view.enforces_min_in_sync());
+        let versions = next.state_versions();
+        let may_upgrade = versions != view.state_versions()
+            || (!versions.is_empty() && view.awaits_restore() && !next.awaits_restore());
         if rule(next) != rule(view) || may_upgrade {
             self.update_all();
         }

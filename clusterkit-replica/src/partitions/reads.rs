@@ -61,7 +61,7 @@ impl Partitions {
             (is_ready || replica.epoch() > epoch).then(|| is_ready.then(|| replica.applied()))
         };
         // Most reads find a replica that has seen the current view, and need neither an update nor a timer.
-        let version = self.host.node().log_view().version;
+        let version = self.host.view().version();
         let at_once = self.peek(partition, |local| {
             (local.version >= version).then(|| outcome(local))??
         });
@@ -126,7 +126,7 @@ impl Partitions {
     /// Clears the mark of `partition` below feature level 9. A replica without one may then have dropped fields, so
     /// it must not replace this one.
     pub(crate) fn clear_early_drift(&self, partition: PartitionId) {
-        if self.host.node().log_view().state.feature_level() < ALARMS {
+        if !self.host.view().has_level(ALARMS) {
             self.machine.drift.clear(partition);
         }
     }

@@ -20,8 +20,8 @@ impl Partitions {
     pub(crate) async fn watch_time(self: Arc<Self>) {
         let node = self.host.node();
         loop {
-            let (mut view, wall) = (node.log_view(), node.wall());
-            let reset_at = view.state.time_reset_at();
+            let (mut view, wall) = (self.host.view(), node.wall());
+            let reset_at = view.time_reset_at();
             // The order is about the present, not about later accidents.
             let resets =
                 reset_at.is_some_and(|at| wall < at + 2 * CHECK_INTERVAL && at < wall + AHEAD_MAX);
@@ -41,18 +41,18 @@ impl Partitions {
                 }
             }
             if count == 0 {
-                node.clear_alarm(AlarmKind::TimeAhead);
+                self.host.clear_alarm(AlarmKind::TimeAhead);
             } else {
                 let text = format!(
                     "timers fire late in {} on {}, whose timestamps are in the future",
                     counted(count, "partition"),
                     node.node_id()
                 );
-                node.raise_alarm(AlarmKind::TimeAhead, &text, count);
+                self.host.raise_alarm(AlarmKind::TimeAhead, &text, count);
             }
             let ordered = async {
-                while view.state.time_reset_at() == reset_at {
-                    view = node.log_changed_for(view.version, None).await;
+                while view.time_reset_at() == reset_at {
+                    view = view.next(None).await;
                 }
             };
             let _ = tokio::time::timeout(CHECK_INTERVAL, ordered).await;

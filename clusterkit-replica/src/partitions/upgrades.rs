@@ -1,7 +1,8 @@
 //! Appends the entries that bring a partition to the versions of the cluster: see `machine::versions`.
 
-use clusterkit::{PartitionId, View};
+use clusterkit::PartitionId;
 
+use crate::host::view::ClusterView;
 use crate::machine::operation::Operation;
 use crate::machine::versions::encode_upgrade;
 use crate::partitions::Partitions;
@@ -13,13 +14,13 @@ impl Partitions {
         &self,
         partition: PartitionId,
         local: &mut LocalPartition,
-        view: &View,
+        view: &ClusterView<'_>,
     ) {
-        let versions = view.state.application_versions();
+        let versions = view.state_versions();
         if versions.is_empty() {
             return;
         }
-        self.machine.observe_versions(&view.state);
+        self.machine.observe_versions(versions);
         let states = &self.machine.states;
         let target = Some((
             local.replica.epoch(),

@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 
-use clusterkit::{ClusterState, PartitionId};
+use clusterkit::PartitionId;
 
 /// The reason that a node with a full disk reports. Other nodes recognise it by `UnhealthyReport::is_disk_full`.
 pub(crate) const FULL_REASON: &str =
@@ -333,11 +333,6 @@ impl Space {
             self.backoff = ticks.max(PAUSE_TICKS);
         }
     }
-}
-
-/// Returns whether `partition` has too few in-sync replicas with space to continue without one whose disk is full.
-pub(crate) fn needs_full_replicas(state: &ClusterState, partition: PartitionId) -> bool {
-    state.full_replicas(partition).1 < state.config().min_in_sync
 }
 
 #[cfg(test)]

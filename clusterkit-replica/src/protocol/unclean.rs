@@ -5,8 +5,8 @@
 //! member that has every acknowledged operation which any other member has. That peer may be unclean too, as after a power
 //! failure: then one intact disk of the two is enough.
 
-use clusterkit::{ClusterState, Epoch, PartitionId, RaftId};
-use clusterkit_core::partition::Behind;
+use clusterkit::{Epoch, RaftId};
+use clusterkit_core::partition::{Behind, Partition};
 use clusterkit_core::planted;
 
 use super::state::ReplicaState;
@@ -22,22 +22,23 @@ impl ReplicaState {
         self.is_unclean
     }
 
-    /// Returns the members of which one must respond before this primary of `partition` acts. May be empty.
+    /// Returns the members of which one must respond before this primary of `record` acts. May be empty.
+    /// `knows_eligible` says whether the cluster keeps track of the `eligible` replicas.
     pub(crate) fn complete_peers(
         &self,
-        state: &ClusterState,
-        partition: PartitionId,
+        record: &Partition,
+        eligible: &[RaftId],
+        knows_eligible: bool,
     ) -> Vec<RaftId> {
-        let Some(record) = state.partition(partition).filter(|_| self.is_unclean) else {
+        if !self.is_unclean {
             return Vec::new();
-        };
+        }
         // An entry of a later epoch proves that this log has all that was acknowledged before the member fell behind.
         let own = self.log.last().epoch;
         let behind = record
             .behind
             .iter()
             .filter(|behind| behind.since > Epoch(0) && behind.since >= own && !behind.diverged);
-        let eligible = state.eligible_replicas(partition);
         let mut peers = Vec::from_iter(
             record
                 .in_sync()
@@ -49,7 +50,6 @@ impl ReplicaState {
                 .map(|behind| behind.node)
                 .filter(|node| eligible.contains(node)),
         );
-        let knows_eligible = state.enforces_min_in_sync() && state.config().min_in_sync > 1;
         // The members are in the order in which they fell behind, and the last of equals is chosen.
         if peers.is_empty()
             && !knows_eligible

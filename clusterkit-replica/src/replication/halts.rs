@@ -11,11 +11,12 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use clusterkit::alarm::AlarmKind;
-use clusterkit::{Epoch, PartitionId, RaftId, View};
+use clusterkit::{Epoch, PartitionId, RaftId};
 use clusterkit_core::level::ALARMS;
 use clusterkit_core::text::counted;
 use futures_util::future::join_all;
 
+use crate::host::view::ClusterView;
 use crate::machine::halts::{Cause, Halt, Outcomes};
 use crate::net::queries::{Query, QueryReply};
 use crate::persist::suspects::Suspects;
@@ -90,11 +91,11 @@ impl Replication {
                 next_change().await;
                 continue;
             }
-            let view = self.host.node().log_view();
+            let view = self.host.view();
             let moment = |partition, halt: &Halt| {
                 (
                     halt.position,
-                    view.state.partition(partition).map(|record| record.epoch),
+                    view.partition(partition).map(|record| record.epoch()),
                 )
             };
             halted.retain(|(partition, halt)| {
@@ -137,7 +138,7 @@ impl Replication {
             .store(sizes.sum::<usize>() > LOGS_MAX_BYTES, Ordering::Relaxed);
         let lasting = Vec::from_iter(halted.iter().filter(|(_, halt)| halt.cause != Cause::Panic));
         let node = self.host.node();
-        node.report_halted(
+        self.host.report_halted(
             lasting
                 .iter()
                 .map(|(partition, _)| *partition)
@@ -151,14 +152,15 @@ impl Replication {
             },
         )) = lasting.first()
         else {
-            return node.clear_alarm(AlarmKind::ReplicaHalted);
+            return self.host.clear_alarm(AlarmKind::ReplicaHalted);
         };
         let text = format!(
             "{} has halted {}, first partition {partition} at {position}: {reason}",
             node.node_id(),
             counted(lasting.len(), "replica")
         );
-        node.raise_alarm(AlarmKind::ReplicaHalted, &text, lasting.len());
+        self.host
+            .raise_alarm(AlarmKind::ReplicaHalted, &text, lasting.len());
     }
 
     /// Returns whether there is one.
@@ -171,7 +173,7 @@ impl Replication {
             "{} has replayed its WAL with other results than the first time, first partition {partition} up to {position}: `apply` has changed without a version",
             node.node_id()
         );
-        node.raise_alarm(AlarmKind::Divergence, &text, 1);
+        self.host.raise_alarm(AlarmKind::Divergence, &text, 1);
         true
     }
 
@@ -179,12 +181,9 @@ impl Replication {
         &self,
         partition: PartitionId,
         halt: &Halt,
-        view: &View,
+        view: &ClusterView<'_>,
     ) -> Result<Retry, StoreError> {
-        let found = view
-            .state
-            .partition(partition)
-            .zip(self.host.member_in(view));
+        let found = view.partition(partition).zip(view.me());
         let (record, me) = found.ok_or("this process is not announced")?;
         let is_field = matches!(
             halt.cause,
@@ -193,7 +192,7 @@ impl Replication {
         if halt.cause == Cause::LocalPanic {
             return Ok(Retry::InNextEpoch);
         }
-        if view.state.feature_level() < ALARMS {
+        if !view.has_level(ALARMS) {
             // The peers cannot be asked, and the cluster would not replace this primary.
             if is_field || halt.cause.is_panic() {
                 self.resume(partition, halt);
@@ -210,7 +209,7 @@ impl Replication {
         );
         let asking = others
             .iter()
-            .filter(|node| view.state.is_live(**node))
+            .filter(|node| view.is_live(**node))
             .map(async |&node| {
                 let QueryReply::Outcomes(outcomes, can_read) =
                     self.peers.query(node, query, QUERY_TIMEOUT).await?
@@ -243,7 +242,7 @@ impl Replication {
         }
         if let Some(primary) = in_sync
             .iter()
-            .find(|peer| Some(peer.node) == record.primary && peer.is_past(halt))
+            .find(|peer| Some(peer.node) == record.primary() && peer.is_past(halt))
         {
             let has_skipped =
                 !primary.can_read && self.skip_to_snapshot(partition, primary.node).await?;
@@ -265,7 +264,7 @@ impl Replication {
                 self.partitions
                     .set_aside(partition)
                     .await
-                    .inspect_err(|_| self.host.node().warn_in_status(CANNOT_SET_ASIDE))?;
+                    .inspect_err(|_| self.host.warn_in_status(CANNOT_SET_ASIDE))?;
             }
             self.resume(partition, halt);
         }
@@ -333,7 +332,7 @@ impl Replication {
                 position, reason, ..
             } = halt;
             tracing::warn!(%partition, %position, reason, "dropping unknown fields");
-            self.host.node().warn_in_status(HAS_DROPPED);
+            self.host.warn_in_status(HAS_DROPPED);
             halts.resume(partition, local.replica.last().seq);
         });
     }

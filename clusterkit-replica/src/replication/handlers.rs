@@ -76,7 +76,7 @@ impl Replication {
             }
             Request::Compare(partitions) => {
                 // Until this process has applied its own start, its logs may be from another history.
-                let me = self.host.member_in(&self.host.node().log_view());
+                let me = self.host.view().me();
                 let compare = |(partition, epoch)| {
                     me?;
                     // The log of a damaged replica is intact, and it gets no snapshot without a primary.

@@ -6,9 +6,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use clusterkit::{PartitionId, View};
+use clusterkit::PartitionId;
 use futures_util::future::join_all;
 
+use crate::host::view::{ClusterView, PartitionView};
 use crate::partitions::fetched::FetchedSnapshot;
 use crate::partitions::local::LocalPartition;
 use crate::position::Position;
@@ -20,38 +21,26 @@ const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 impl Replication {
     /// Deletes orphans from the store and the WAL, whenever the state shows some.
     pub(crate) async fn delete_orphans(self: Arc<Self>) {
-        let node = self.host.node();
         // The last view in which no orphan was left.
-        let mut checked: Option<Arc<View>> = None;
+        let mut checked: Option<ClusterView<'_>> = None;
         loop {
-            let view = node.log_view();
+            let view = self.host.view();
             let mut orphans: Vec<PartitionId> = match &checked {
                 Some(checked) => {
-                    let changed = view.state.partitions().unshared(checked.state.partitions());
+                    let changed = view.touched_since(checked).into_iter();
                     changed.map(|(partition, ..)| partition).collect()
                 }
                 None => self.partitions.ids().collect(),
             };
-            orphans.retain(|it| self.has_moved_away(&view, *it) && self.has_data(*it));
+            orphans.retain(|it| has_moved_away(&view, *it) && self.has_data(*it));
             if !orphans.is_empty() && !self.delete(&orphans).await {
                 checked = None;
                 tokio::time::sleep(RETRY_BACKOFF).await;
                 continue;
             }
-            let version = view.version;
-            checked = self.host.member_in(&view).map(|_| view);
-            node.log_changed_for(version, None).await;
+            checked = view.me().map(|_| view.clone());
+            view.next(None).await;
         }
-    }
-
-    /// Returns whether `partition` is served by other nodes and has no use for a replica on this one.
-    fn has_moved_away(&self, view: &View, partition: PartitionId) -> bool {
-        // A view from before the start of this process may be older than the data on its disk.
-        let found = view
-            .state
-            .partition(partition)
-            .zip(self.host.member_in(view));
-        found.is_some_and(|(record, me)| record.primary.is_some() && !record.involves(me))
     }
 
     fn has_data(&self, partition: PartitionId) -> bool {
@@ -68,7 +57,7 @@ impl Replication {
             // Checked again under the lock of the replica: the partition may have come back.
             self.partitions
                 .install_snapshot(partition, FetchedSnapshot::default(), move |_| {
-                    self.has_moved_away(&self.host.node().log_view(), partition)
+                    has_moved_away(&self.host.view(), partition)
                 })
                 .await
         });
@@ -82,4 +71,9 @@ impl Replication {
         }
         deleted == orphans.len()
     }
+}
+
+fn has_moved_away(view: &ClusterView<'_>, partition: PartitionId) -> bool {
+    view.partition(partition)
+        .is_some_and(PartitionView::has_moved_away)
 }

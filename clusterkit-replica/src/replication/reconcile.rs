@@ -9,10 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clusterkit::alarm::AlarmKind;
-use clusterkit::{Epoch, PartitionId, RaftId, View};
+use clusterkit::{Epoch, PartitionId, RaftId};
 use clusterkit_core::text::counted;
 use futures_util::future::join_all;
 
+use crate::host::view::ClusterView;
 use crate::net::envelope::{Request, Response};
 use crate::partitions::local::LocalPartition;
 use crate::position::Position;
@@ -62,19 +63,19 @@ impl Reconciliation {
 
     fn of(
         partition: PartitionId,
-        view: &View,
+        view: &ClusterView<'_>,
         me: Option<RaftId>,
         needs_read_quorum: bool,
     ) -> Option<Self> {
-        let record = view.state.partition(partition)?;
+        let record = view.partition(partition)?;
         let others = record.members().filter(|node| Some(*node) != me);
-        let others = others.filter_map(|node| view.state.node(node));
+        let others = others.filter_map(|node| view.node(node));
         let (live, down): (Vec<_>, Vec<_>) = others.partition(|node| node.status.is_live());
         Some(Self {
             partition,
-            epoch: record.epoch,
+            epoch: record.epoch(),
             live: live.iter().map(|node| node.raft_id).collect(),
-            is_awaited: down.iter().any(|node| !node.evicted),
+            is_awaited: down.iter().any(|node| record.counts_on(node.raft_id)),
             needs_read_quorum,
         })
     }
@@ -88,9 +89,8 @@ impl Replication {
             self.partitions.unreconciled().filled().await;
             let due = self.partitions.unreconciled().take(usize::MAX);
             let deadline = *deadline.get_or_insert_with(|| self.host.now() + STARTUP_GRACE);
-            let view = self.host.node().log_view();
-            let me = view.state.node_by_id(self.host.node().node_id().as_str());
-            let me = me.map(|me| me.raft_id);
+            let view = self.host.view();
+            let me = view.own_record().map(|me| me.raft_id);
             let due = due.into_iter().filter_map(|partition| {
                 let may_lack = self.partitions.peek(partition, |local| {
                     local
@@ -112,11 +112,12 @@ impl Replication {
                 let intact = found.iter().filter(|(it, _)| it.is_intact).count();
                 let has_responded = |node: &RaftId| responses.contains_key(&(partition, *node));
                 let missing = self.partitions.peek(partition, |local| {
-                    let peers = local.replica.complete_peers(&view.state, partition);
+                    let record = view.partition(partition)?;
+                    let peers = record.complete_peers(&local.replica);
                     if !reconciliation.is_due(&local.replica) {
                         Some(Vec::new())
                     } else if !local.replica.has_read_quorum(found.len(), intact) {
-                        Some(view.state.partition(partition)?.members().collect())
+                        Some(record.members().collect())
                     } else {
                         (!peers.is_empty() && !peers.iter().any(has_responded)).then_some(peers)
                     }
@@ -143,16 +144,17 @@ impl Replication {
             let (node, now) = (self.host.node(), self.host.now());
             if awaited.is_empty() {
                 alarm_at = None;
-                node.clear_alarm(AlarmKind::AwaitsReplica);
+                self.host.clear_alarm(AlarmKind::AwaitsReplica);
             } else if now >= *alarm_at.get_or_insert(now + ALARM_DELAY) {
-                let names = Vec::from_iter(awaited.iter().map(|node| view.state.name_of(*node)));
+                let names = Vec::from_iter(awaited.iter().map(|node| view.name_of(*node)));
                 let text = format!(
                     "{} may lack the last writes of {}, and waits for {}",
                     node.node_id(),
                     counted(without_quorum.len(), "partition"),
                     names.join(" or ")
                 );
-                node.raise_alarm(AlarmKind::AwaitsReplica, &text, without_quorum.len());
+                self.host
+                    .raise_alarm(AlarmKind::AwaitsReplica, &text, without_quorum.len());
             }
             pending.extend(without_quorum);
             if !pending.is_empty() {

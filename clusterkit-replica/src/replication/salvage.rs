@@ -22,7 +22,7 @@ impl Replication {
     /// Returns once the replica of `partition` may be discarded. After an error, it must stay.
     pub(crate) async fn salvage(&self, partition: PartitionId) -> Result<(), StoreError> {
         let node = self.host.node();
-        let loss = node.log_view().state.last_loss(partition);
+        let loss = self.host.view().last_loss(partition);
         let last_write = self.partitions.peek(partition, |local| {
             // Without a loss, an uncommitted write that the primary lacks was never acknowledged.
             let is_before_loss =
@@ -56,8 +56,8 @@ impl Replication {
             "{} had writes that the cluster may have lost: {outcome}",
             node.node_id()
         );
-        node.raise_alarm(AlarmKind::DataLoss, &text, 0);
-        node.alarm_committed(AlarmKind::DataLoss).await;
+        self.host.raise_alarm(AlarmKind::DataLoss, &text, 0);
+        self.host.alarm_committed(AlarmKind::DataLoss).await;
         if saved.is_err() {
             tokio::time::sleep(RETRY_BACKOFF).await;
         }
@@ -66,11 +66,10 @@ impl Replication {
 
     /// Returns once a primary may truncate the log of `partition`. After an error, it must stay.
     pub(super) async fn salvage_tail(&self, partition: PartitionId) -> Result<(), StoreError> {
-        let node = self.host.node();
         let has_tail = self.partitions.peek(partition, |local| {
             local.replica.unapplied().next().is_some()
         });
-        if has_tail == Some(true) && node.log_view().state.last_loss(partition).is_some() {
+        if has_tail == Some(true) && self.host.view().last_loss(partition).is_some() {
             self.salvage(partition).await?;
         }
         Ok(())
@@ -82,20 +81,18 @@ impl Replication {
         partition: PartitionId,
         position: Position,
     ) -> Result<bool, StoreError> {
-        let view = self.host.node().log_view();
+        let view = self.host.view();
         let is_overwritten = view
-            .state
             .last_restore()
             .is_some_and(|restore| position.epoch < restore.epoch);
-        if view.state.feature_level() < ALARMS || is_overwritten || self.host.awaits_restore() {
+        if !view.has_level(ALARMS) || is_overwritten || self.host.awaits_restore() {
             return Ok(false);
         }
         let record = view
-            .state
             .partition(partition)
             .ok_or("there is no such partition")?;
-        let primary = record.primary.ok_or("the partition has no primary")?;
-        let request = Request::HasPassed(partition, record.epoch, position);
+        let primary = record.primary().ok_or("the partition has no primary")?;
+        let request = Request::HasPassed(partition, record.epoch(), position);
         // Thousands of replicas may be due at once.
         let _slot = self.fetch_slot().await?;
         match self
@@ -105,7 +102,6 @@ impl Replication {
         {
             Response::HasPassed(Some(has_passed)) => Ok(!has_passed),
             Response::HasPassed(None) => Ok(view
-                .state
                 .last_loss(partition)
                 .is_some_and(|loss| position.epoch < loss.epoch)),
             other => Err(format!("unexpected response: {other:?}").into()),

@@ -10,6 +10,7 @@ use clusterkit::{ClusterKit, Options, PartitionId, Profile, describe};
 use futures_util::{FutureExt as _, TryFutureExt as _};
 
 use crate::error::Error;
+use crate::host::view::ClusterView;
 use crate::replica::Replica;
 use crate::store::{Store, StoreError};
 
@@ -171,8 +172,7 @@ async fn compare(node: &ClusterKit) -> Result<(), StoreError> {
 }
 
 fn stuck(problem: &str, node: &ClusterKit) -> String {
-    node.log_view()
-        .state
+    ClusterView::of(node)
         .alarms()
         .iter()
         .fold(problem.to_owned(), |text, alarm| {

@@ -11,6 +11,7 @@ use crate::driver::{hooks, watchdog};
 use crate::error::{NodeError, StartError};
 use crate::lifecycle::start;
 use crate::member::local::Phase;
+use crate::node::replica_handle::ReplicaHandle;
 use crate::node::{ClusterKit, Life, Running, Stopping};
 use crate::rt::runtime::Runtimes;
 use crate::rt::tasks::{Ended, Task};
@@ -133,14 +134,13 @@ impl ClusterKit {
         }
         self.life.begin_stop().await;
     }
+}
 
+impl ReplicaHandle {
     /// Shuts down a node that can no longer hand its data over.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     pub async fn stop_without_leaving(&self) {
-        self.inner.local.cannot_leave.cancel();
-        self.life.begin_stop().await;
+        self.node().inner.local.cannot_leave.cancel();
+        self.node().life.begin_stop().await;
     }
 }
 

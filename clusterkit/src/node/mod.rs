@@ -3,12 +3,12 @@
 //! A thin handle over `inner.rs`: lookups read one snapshot, and changes are proposed to Raft. Further methods
 //! are in this folder, and in `admin/`, `service/` and `lifecycle/`.
 
-mod alarms;
 pub(crate) mod delegation;
 pub(crate) mod inner;
 mod jobs;
 pub(crate) mod load;
 mod readiness;
+pub(crate) mod replica_handle;
 mod versions;
 mod work;
 
@@ -542,38 +542,12 @@ impl ClusterKit {
         self.inner.clock.wall()
     }
 
-    /// Returns [`Self::wall`], once this node has compared its clock.
+    /// Shows `text` in the status of this node, or removes it. Returns whether that changes the status.
     ///
     /// Unstable: only for the crates of ClusterKit.
     #[doc(hidden)]
-    #[must_use]
-    pub fn checked_wall(&self) -> Option<UnixMillis> {
-        self.inner.cluster_clock.is_checked().then(|| self.wall())
-    }
-
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn scrub_interval(&self) -> Duration {
-        self.inner.settings.scrub_interval
-    }
-
-    /// Returns the longest `Options::lock_grace` among the nodes.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn lock_grace(&self) -> Duration {
-        self.inner.periods.longest(|periods| periods.lock_grace)
-    }
-
-    /// Returns the longest window of request ids among the nodes.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn request_id_window(&self) -> Duration {
-        self.inner.periods.longest(|periods| periods.request_ids)
+    pub fn set_warning(&self, text: &'static str, is_shown: bool) -> bool {
+        self.inner.alarms.set_warning(text, is_shown)
     }
 
     /// Waits until this node has applied the Raft log up to `index`.

@@ -1,9 +1,5 @@
 //! The version of the application in the cluster. `member/alarms.rs` commits what this node reports.
 
-use std::collections::BTreeSet;
-
-use clusterkit_core::id::PartitionId;
-
 use crate::node::ClusterKit;
 
 impl ClusterKit {
@@ -17,13 +13,5 @@ impl ClusterKit {
             .get("default")
             .copied()
             .unwrap_or(0)
-    }
-
-    /// Tells the cluster which replicas on this node must not be primaries.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
-    pub fn report_halted(&self, partitions: BTreeSet<PartitionId>) {
-        self.inner.alarms.halted.send_replace(partitions);
     }
 }

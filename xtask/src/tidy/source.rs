@@ -10,6 +10,15 @@ use super::finding::Finding;
 /// Maximum number of lines of a file.
 const LINES_MAX: usize = 800;
 
+/// Names that only these places in `clusterkit-replica/src` may use.
+const DOORS: &[(&str, &[&str])] = &[
+    ("ReplicaHandle", &["host/mod.rs"]),
+    ("ClusterState", &["host/view.rs"]),
+    ("log_view", &["host/view.rs"]),
+    ("log_changed", &["host/view.rs"]),
+    ("log_changed_for", &["host/view.rs"]),
+];
+
 pub(super) fn check(path: &str, content: &str) -> Vec<Finding> {
     let mut findings = Vec::new();
     if !content.starts_with("//!") {
@@ -102,6 +111,13 @@ impl Scan<'_> {
                 "a test must wait for a condition with a limit instead of sleeping",
             );
         }
+        if let Some(file) = self.path.strip_prefix("clusterkit-replica/src/")
+            && let Some((_, places)) = DOORS.iter().find(|(door, _)| name == door)
+            && !places.iter().any(|place| file.starts_with(place))
+        {
+            let message = format!("`{name}` is allowed only in {}", places.join(" and "));
+            self.report(name, "doors", message);
+        }
         let is_root = matches!(rest, [a, b, ..] if is_punct(a, ':') && is_punct(b, ':'));
         if !is_root {
             return;
@@ -192,6 +208,13 @@ mod tests {
     fn a_file_opens_with_its_description() {
         assert_eq!(check("a/src/b.rs", "fn main() {}")[0].rule, "opening");
         assert!(rules("a/src/b.rs", "fn main() {}").is_empty());
+    }
+
+    #[test]
+    fn in_the_replica_crate_only_the_view_reads_the_cluster_state() {
+        let code = "fn f() { node.log_view(); }";
+        assert_eq!(rules("clusterkit-replica/src/feed/mod.rs", code), ["doors"]);
+        assert!(rules("clusterkit-replica/src/host/view.rs", code).is_empty());
     }
 
     #[test]

@@ -1,29 +1,39 @@
 //! [`Host`]: the node on which the replicas run, with its view of the cluster, its clock, its tasks and its metrics.
 //!
+//! This folder is the only way to the node's unstable interface, and `view` the only one to the cluster state. The other
+//! parts call the released methods of [`Host::node`] as any application does.
+//!
 //! The node needs the handlers of the other parts to start, so they exist first, and `engine` attaches it later.
 
+pub(crate) mod view;
+
+use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use clusterkit::{ClusterKit, Execution, PartitionId, RaftId, View};
+use clusterkit::alarm::AlarmKind;
+use clusterkit::replica::ReplicaHandle;
+use clusterkit::{ClusterKit, Execution, PartitionId, RaftId, UnixMillis};
 use clusterkit_core::detector::LocalHealth;
 use clusterkit_core::level::REPLICA_STATES;
 use clusterkit_core::time::Instant;
-use clusterkit_http::api::backup::RESTORE_KEY;
 use tokio::sync::watch;
 
+use self::view::{ClusterView, PartitionView};
 use crate::error::Error;
 use crate::metrics::Metrics;
-use crate::protocol::Assignment;
 use crate::rt::tasks::Tasks;
 
 pub(crate) const STOPPED: &str = "the replica has stopped";
+
+/// The node leaves this file in its directory if the stores are from a history that the cluster has lost.
+pub(crate) const DIVERGED_FILE: &str = ReplicaHandle::DIVERGED_FILE;
 
 /// The timeout of a read. A write waits as long for write budget, and then again for its acknowledgement.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct Host {
-    node: OnceLock<ClusterKit>,
+    handle: OnceLock<ReplicaHandle>,
     is_open: watch::Sender<bool>,
     pub(crate) execution: Execution,
     pub(crate) metrics: Metrics,
@@ -33,7 +43,7 @@ pub(crate) struct Host {
 impl Host {
     pub(crate) fn new(execution: Execution) -> Arc<Self> {
         Arc::new(Self {
-            node: OnceLock::new(),
+            handle: OnceLock::new(),
             is_open: watch::Sender::new(false),
             execution,
             metrics: Metrics::new(),
@@ -43,8 +53,7 @@ impl Host {
 
     /// Takes the `node` that has just started.
     pub(crate) fn attach(&self, node: ClusterKit) {
-        node.register_metrics(self.metrics.all());
-        let _ = self.node.set(node);
+        let _ = self.handle.set(ReplicaHandle::new(node));
     }
 
     /// Ends [`Self::started`], so that hooks and handlers use the replicas.
@@ -62,7 +71,28 @@ impl Host {
 
     /// Returns the node. For work that begins after its start.
     pub(crate) fn node(&self) -> &ClusterKit {
-        self.node.get().expect("invariant: the node has started")
+        self.handle().node()
+    }
+
+    fn handle(&self) -> &ReplicaHandle {
+        self.handle.get().expect("invariant: the node has started")
+    }
+
+    pub(crate) fn view(&self) -> ClusterView<'_> {
+        ClusterView::of(self.node())
+    }
+
+    /// Waits for a view after `version`.
+    pub(crate) async fn view_after(&self, version: u64) -> ClusterView<'_> {
+        ClusterView::after(self.node(), version).await
+    }
+
+    /// Waits until the current view meets `is_met`.
+    pub(crate) async fn wait_until(&self, is_met: impl Fn(&ClusterView<'_>) -> bool) {
+        let mut view = self.view();
+        while !is_met(&view) {
+            view = self.view_after(view.version()).await;
+        }
     }
 
     pub(crate) fn now(&self) -> Instant {
@@ -85,30 +115,19 @@ impl Host {
 
     /// Returns the primary of `partition` in the current cluster state.
     pub(crate) fn primary(&self, partition: PartitionId) -> Option<RaftId> {
-        let view = self.node().log_view();
-        view.state.partition(partition)?.primary
-    }
-
-    /// Returns the id of this node, if `view` has the start of this process.
-    pub(crate) fn member_in(&self, view: &View) -> Option<RaftId> {
-        let node = self.node();
-        let me = view.state.node_by_id(node.node_id().as_str())?;
-        (me.incarnation == node.incarnation()).then_some(me.raft_id)
+        self.view().partition(partition)?.primary()
     }
 
     /// Returns whether the current cluster state places `partition` only on other nodes.
     pub(crate) fn is_elsewhere(&self, partition: PartitionId) -> bool {
-        let (node, view) = (self.node(), self.node().log_view());
-        let me = view.state.node_by_id(node.node_id().as_str());
-        let record = view.state.partition(partition).zip(me);
-        record.is_some_and(|(it, me)| {
-            !it.is_unplaced() && !Assignment::of(it, me.raft_id).is_assigned
-        })
+        self.view()
+            .partition(partition)
+            .is_some_and(PartitionView::is_elsewhere)
     }
 
     /// Returns whether all members read what feature level 7 has added.
     pub(crate) fn has_level(&self) -> bool {
-        self.node().log_view().state.feature_level() >= REPLICA_STATES
+        self.view().has_level(REPLICA_STATES)
     }
 
     pub(crate) fn require_level(&self, what: &str) -> Result<(), Error> {
@@ -119,15 +138,12 @@ impl Host {
     }
 
     pub(crate) fn awaits_restore(&self) -> bool {
-        awaits_restore(&self.node().log_view())
+        self.view().awaits_restore()
     }
 
     /// Waits until no restore is unfinished.
     pub(crate) async fn restored(&self) {
-        let mut view = self.node().log_view();
-        while awaits_restore(&view) {
-            view = self.node().log_changed(view.version).await;
-        }
+        self.wait_until(|view| !view.awaits_restore()).await;
     }
 
     /// Lets a request of the application pass. It waits a while, because this node learns late that a restore has ended.
@@ -140,7 +156,46 @@ impl Host {
     }
 }
 
-/// Returns whether a restore is unfinished in `view`.
-pub(crate) fn awaits_restore(view: &View) -> bool {
-    view.state.data(RESTORE_KEY).is_some()
+/// The methods of [`ReplicaHandle`], which documents them.
+impl Host {
+    pub(crate) fn raise_alarm(&self, kind: AlarmKind, text: &str, partitions: usize) {
+        self.handle().raise_alarm(kind, text, partitions);
+    }
+
+    pub(crate) fn clear_alarm(&self, kind: AlarmKind) {
+        self.handle().clear_alarm(kind);
+    }
+
+    pub(crate) async fn alarm_committed(&self, kind: AlarmKind) {
+        self.handle().alarm_committed(kind).await;
+    }
+
+    pub(crate) fn warn_in_status(&self, text: &'static str) {
+        self.handle().warn_in_status(text);
+    }
+
+    pub(crate) fn report_halted(&self, partitions: BTreeSet<PartitionId>) {
+        self.handle().report_halted(partitions);
+    }
+
+    pub(crate) fn checked_wall(&self) -> Option<UnixMillis> {
+        self.handle().checked_wall()
+    }
+
+    pub(crate) fn scrub_interval(&self) -> Duration {
+        self.handle().scrub_interval()
+    }
+
+    #[cfg(feature = "axum")]
+    pub(crate) fn lock_grace(&self) -> Duration {
+        self.handle().lock_grace()
+    }
+
+    pub(crate) fn request_id_window(&self) -> Duration {
+        self.handle().request_id_window()
+    }
+
+    pub(crate) async fn stop_without_leaving(&self) {
+        self.handle().stop_without_leaving().await;
+    }
 }

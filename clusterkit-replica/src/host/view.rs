@@ -1,0 +1,318 @@
+//! [`ClusterView`] and [`PartitionView`]: what the replicas may know about the cluster. No other file of this crate reads
+//! the cluster state.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use clusterkit::{
+    ClusterKit, ClusterState, Epoch, Node, PartitionId, RaftId, Reduction, UnixMillis, View,
+};
+use clusterkit_core::partition::Partition;
+use clusterkit_core::state::Loss;
+use clusterkit_http::api::backup::{RESTORE_KEY, RestoreMarker};
+
+use crate::protocol::{Assignment, ReplicaState};
+
+/// The cluster as one node has seen it at one moment.
+#[derive(Clone)]
+pub(crate) struct ClusterView<'a> {
+    node: &'a ClusterKit,
+    view: Arc<View>,
+}
+
+impl<'a> ClusterView<'a> {
+    /// Returns the current view of `node`.
+    pub(crate) fn of(node: &'a ClusterKit) -> Self {
+        let view = node.log_view();
+        Self { node, view }
+    }
+
+    /// Waits for a view after `version`.
+    pub(super) async fn after(node: &'a ClusterKit, version: u64) -> Self {
+        let view = node.log_changed(version).await;
+        Self { node, view }
+    }
+
+    /// Waits for a later view. It may sleep through changes of custom data, except those of `key`.
+    pub(crate) async fn next(&self, key: Option<&str>) -> Self {
+        let view = self.node.log_changed_for(self.version(), key).await;
+        Self {
+            node: self.node,
+            view,
+        }
+    }
+
+    fn state(&self) -> &ClusterState {
+        &self.view.state
+    }
+
+    /// Returns a number that rises with every view.
+    pub(crate) fn version(&self) -> u64 {
+        self.view.version
+    }
+
+    pub(crate) fn partition(&self, id: PartitionId) -> Option<PartitionView<'_>> {
+        let record = self.state().partition(id)?;
+        Some(PartitionView {
+            cluster: self,
+            id,
+            record,
+        })
+    }
+
+    pub(crate) fn partitions(&self) -> impl Iterator<Item = PartitionView<'_>> {
+        let records = self.state().partitions_by_id();
+        records.map(|(id, record)| PartitionView {
+            cluster: self,
+            id,
+            record,
+        })
+    }
+
+    /// Returns the partitions whose record is no longer shared with `earlier`, and whether each one differs.
+    pub(crate) fn touched_since(&self, earlier: &Self) -> Vec<(PartitionId, bool)> {
+        let touched = self
+            .state()
+            .partitions()
+            .unshared(earlier.state().partitions());
+        touched.map(|(id, is, was)| (id, is != was)).collect()
+    }
+
+    /// Returns the record of this node, which may be about an earlier process.
+    pub(crate) fn own_record(&self) -> Option<&Arc<Node>> {
+        self.state().node_by_id(self.node.node_id().as_str())
+    }
+
+    /// Returns the id of this node, if this view has the start of this process.
+    pub(crate) fn me(&self) -> Option<RaftId> {
+        let me = self.own_record()?;
+        (me.incarnation == self.node.incarnation()).then_some(me.raft_id)
+    }
+
+    pub(crate) fn node(&self, node: RaftId) -> Option<&Arc<Node>> {
+        self.state().node(node)
+    }
+
+    pub(crate) fn name_of(&self, node: RaftId) -> String {
+        self.state().name_of(node)
+    }
+
+    pub(crate) fn leader(&self) -> Option<RaftId> {
+        self.view.leadership.leader
+    }
+
+    pub(crate) fn is_live(&self, node: RaftId) -> bool {
+        self.state().is_live(node)
+    }
+
+    /// Returns the other nodes that are live.
+    pub(crate) fn live_peers(&self) -> Vec<&Arc<Node>> {
+        let live = self.state().nodes().filter(|node| node.status.is_live());
+        live.filter(|node| node.id != *self.node.node_id())
+            .collect()
+    }
+
+    pub(crate) fn has_stopping_node(&self) -> bool {
+        let state = self.state();
+        state.nodes().any(|node| state.is_stopping(node.raft_id))
+    }
+
+    /// Returns why `node` has reported itself as unhealthy.
+    pub(crate) fn unhealthy_reason(&self, node: RaftId) -> Option<&str> {
+        Some(&self.state().unhealthy_report(node)?.reason)
+    }
+
+    #[cfg(feature = "testing")]
+    pub(crate) fn alarms(&self) -> Vec<clusterkit::alarm::Alarm> {
+        self.state().alarms()
+    }
+
+    /// Returns whether all members know the feature level `level`.
+    pub(crate) fn has_level(&self, level: u32) -> bool {
+        self.state().feature_level() >= level
+    }
+
+    pub(crate) fn min_in_sync(&self) -> u32 {
+        self.state().config().min_in_sync
+    }
+
+    pub(crate) fn enforces_min_in_sync(&self) -> bool {
+        self.state().enforces_min_in_sync()
+    }
+
+    pub(crate) fn reduction(&self) -> Reduction {
+        self.state().config().hash.algorithm.reduction()
+    }
+
+    /// Returns the version that the cluster uses of each state that has one.
+    pub(crate) fn state_versions(&self) -> &BTreeMap<String, u32> {
+        self.state().application_versions()
+    }
+
+    /// Returns the highest version of the state `name` among the builds of the members.
+    pub(crate) fn newest_version(&self, name: &str) -> u32 {
+        self.state().newest_versions().remove(name).unwrap_or(0)
+    }
+
+    /// Returns when an operator last asked to take timestamps back to the present.
+    pub(crate) fn time_reset_at(&self) -> Option<UnixMillis> {
+        self.state().time_reset_at()
+    }
+
+    /// Returns whether a restore from a backup is unfinished.
+    pub(crate) fn awaits_restore(&self) -> bool {
+        self.state().data(RESTORE_KEY).is_some()
+    }
+
+    /// Returns the run of that restore which may replace partitions.
+    pub(crate) fn restore_run(&self) -> Option<u64> {
+        RestoreMarker::of(self.state()).map(|marker| marker.run)
+    }
+
+    pub(crate) fn last_restore(&self) -> Option<Loss> {
+        self.state().last_restore()
+    }
+
+    #[cfg(feature = "axum")]
+    pub(crate) fn last_set_aside(&self) -> Option<Loss> {
+        self.state().last_set_aside()
+    }
+
+    pub(crate) fn last_loss(&self, partition: PartitionId) -> Option<Loss> {
+        self.state().last_loss(partition)
+    }
+
+    /// Returns the epoch of `partition` in the published topology.
+    #[cfg(feature = "axum")]
+    pub(crate) fn epoch_of(&self, partition: PartitionId) -> Epoch {
+        self.view.topology.partition_epoch(partition)
+    }
+
+    /// Returns how many in-sync replicas of `partition` have a full disk, and how many have not.
+    pub(crate) fn full_replicas(&self, partition: PartitionId) -> (u32, u32) {
+        self.state().full_replicas(partition)
+    }
+}
+
+/// One partition in a [`ClusterView`].
+#[derive(Clone, Copy)]
+pub(crate) struct PartitionView<'a> {
+    cluster: &'a ClusterView<'a>,
+    id: PartitionId,
+    record: &'a Partition,
+}
+
+impl<'a> PartitionView<'a> {
+    pub(crate) const fn id(self) -> PartitionId {
+        self.id
+    }
+
+    pub(crate) const fn epoch(self) -> Epoch {
+        self.record.epoch
+    }
+
+    pub(crate) const fn primary(self) -> Option<RaftId> {
+        self.record.primary
+    }
+
+    pub(crate) fn members(self) -> impl Iterator<Item = RaftId> + use<'a> {
+        self.record.members()
+    }
+
+    pub(crate) fn in_sync(self) -> impl Iterator<Item = RaftId> + use<'a> {
+        self.record.in_sync()
+    }
+
+    pub(crate) fn joining(self) -> impl Iterator<Item = RaftId> + use<'a> {
+        self.record.joining().iter().map(|joining| joining.node)
+    }
+
+    pub(crate) fn is_member(self, node: RaftId) -> bool {
+        self.record.is_member(node)
+    }
+
+    pub(crate) fn is_in_sync(self, node: RaftId) -> bool {
+        self.record.is_in_sync(node)
+    }
+
+    pub(crate) fn is_behind(self, node: RaftId) -> bool {
+        self.record.is_behind(node)
+    }
+
+    /// Returns whether `node` is a member, or takes part in a move.
+    pub(crate) fn involves(self, node: RaftId) -> bool {
+        self.record.involves(node)
+    }
+
+    /// Returns whether `node` is in sync, and has not reported that its replica has stopped applying entries.
+    pub(crate) fn is_applied_on(self, node: RaftId) -> bool {
+        self.is_in_sync(node) && !self.cluster.state().is_halted(node, self.id)
+    }
+
+    pub(crate) fn is_below_min_in_sync(self) -> bool {
+        self.cluster.state().is_below_min_in_sync(self.record)
+    }
+
+    /// Returns whether a live member is outside the ISR.
+    pub(crate) fn has_live_member_behind(self) -> bool {
+        let mut behind = self.record.behind.iter();
+        behind.any(|behind| self.cluster.is_live(behind.node))
+    }
+
+    /// Returns the assignment of this process. It has none until the cluster knows its incarnation.
+    pub(crate) fn assignment(self) -> Option<Assignment> {
+        let mut assignment = Assignment::of(self.record, self.cluster.me()?);
+        let replication_factor = self.cluster.state().config().replication_factor;
+        assignment.is_below_minimum =
+            self.is_below_min_in_sync() && self.cluster.enforces_min_in_sync();
+        assignment.is_shrinking = assignment.members > replication_factor as usize;
+        Some(assignment)
+    }
+
+    /// Returns whether the cluster still counts on the replica of `node`, even if that is down.
+    pub(crate) fn counts_on(self, node: RaftId) -> bool {
+        self.cluster.node(node).is_some_and(|node| !node.evicted)
+    }
+
+    /// Returns whether a member is behind that could catch up from a log, without a snapshot.
+    pub(crate) fn awaits_member(self) -> bool {
+        let has_log = |node| {
+            self.counts_on(node)
+                && self
+                    .cluster
+                    .node(node)
+                    .is_some_and(|node| node.has_durable_store())
+        };
+        let mut behind = self.record.behind.iter();
+        behind.any(|behind| !behind.empty && has_log(behind.node))
+    }
+
+    /// Returns whether the partition is placed only on other nodes.
+    pub(super) fn is_elsewhere(self) -> bool {
+        self.cluster.own_record().is_some_and(|me| {
+            !self.record.is_unplaced() && !Assignment::of(self.record, me.raft_id).is_assigned
+        })
+    }
+
+    /// Returns whether other nodes serve the partition, and it has no use for a replica on this one.
+    pub(crate) fn has_moved_away(self) -> bool {
+        // A view from before the start of this process may be older than the data on its disk.
+        let me = self.cluster.me();
+        me.is_some_and(|me| self.primary().is_some() && !self.involves(me))
+    }
+
+    /// Returns whether this node is in the ISR, and another member has every acknowledged write.
+    pub(crate) fn can_spare_own_replica(self) -> bool {
+        let eligible = self.cluster.state().eligible_replicas(self.id);
+        let mut complete = self.in_sync().chain(eligible.iter().copied());
+        let me = self.cluster.me();
+        me.is_some_and(|me| self.is_in_sync(me) && complete.any(|node| node != me))
+    }
+
+    /// See [`ReplicaState::complete_peers`].
+    pub(crate) fn complete_peers(self, replica: &ReplicaState) -> Vec<RaftId> {
+        let eligible = self.cluster.state().eligible_replicas(self.id);
+        let knows_eligible = self.cluster.enforces_min_in_sync() && self.cluster.min_in_sync() > 1;
+        replica.complete_peers(self.record, eligible, knows_eligible)
+    }
+}
