@@ -157,12 +157,12 @@ impl Compactor {
                 self.disk
                     .submit(partition, &mut local.replica, Some(quorum));
             }
-            (local.replica.last() != Position::START).then_some(local.is_restoring)
+            (local.replica.last() != Position::START).then(|| local.condition().is_complete())
         });
         match state.flatten() {
             None => return Ok(None),
-            Some(true) => return Err("the store has failed".into()),
-            Some(false) => {}
+            Some(false) => return Err("the store has failed".into()),
+            Some(true) => {}
         }
         let (mut kept, mut states, mut starts) = (Vec::new(), Vec::new(), Vec::new());
         for (index, state) in self.machine.used() {

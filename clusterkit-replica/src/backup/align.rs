@@ -17,7 +17,6 @@ use clusterkit_http::backend::Snapshots as _;
 use super::{BackupHandler, Backups, Request, Response, try_again, unexpected};
 use crate::host::WAIT_TIMEOUT;
 use crate::machine::adapter::AnyStore;
-use crate::partitions::local::Hold;
 use crate::store::StoreError;
 
 /// The time between two rounds.
@@ -186,7 +185,7 @@ impl Backups {
         self.machine.drift.set_aligning(Some(partition));
         let replacing = async {
             let following = self.partitions.wait_for(partition, WAIT_TIMEOUT, |local| {
-                local.hold = Some(Hold { transfer, seq: 0 });
+                local.hold_at(transfer, 0);
                 (!local.replica.is_primary()).then_some(())
             });
             following.await.ok_or("this replica stays the primary")?;

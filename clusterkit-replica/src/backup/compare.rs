@@ -17,7 +17,6 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::transfers::Digest;
 use super::{Backups, Request, Response, try_again, unexpected};
-use crate::partitions::local::Hold;
 use crate::position::Position;
 use crate::store::{PAGE_BYTES, Snapshot};
 
@@ -145,10 +144,7 @@ impl Backups {
         let held = self.partitions.update(partition, |local| {
             let applied = local.replica.applied();
             // The later comparison wins. Otherwise each failed attempt would leave a hold that fails the next one.
-            local.hold = Some(Hold {
-                transfer,
-                seq: applied.seq,
-            });
+            local.hold_at(transfer, applied.seq);
             applied
         });
         let applied = held.ok_or_else(|| try_again(partition, "it is not placed"))?;
@@ -162,11 +158,8 @@ impl Backups {
 
     /// Lets the hold of `transfer` pass the entries up to `seq`, or ends it.
     pub(super) fn move_hold(&self, partition: PartitionId, transfer: u64, seq: Option<u64>) {
-        self.partitions.update(partition, |local| {
-            if local.hold.is_some_and(|it| it.transfer == transfer) {
-                local.hold = seq.map(|seq| Hold { transfer, seq });
-            }
-        });
+        self.partitions
+            .update(partition, |local| local.move_hold(transfer, seq));
     }
 
     /// Starts to hash this follower at `position`, or waits a moment for the result.

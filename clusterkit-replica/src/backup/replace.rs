@@ -259,7 +259,7 @@ impl Backups {
         let next_attempt = |local: &mut LocalPartition| {
             let accepts = local.replica.accepts_replacement(fallback);
             let position = if accepts { fallback } else { Position::START };
-            (local.is_restoring && is_reset(&local.replica)).then_some(position)
+            (!local.condition().is_complete() && is_reset(&local.replica)).then_some(position)
         };
         if partitions.peek(partition, next_attempt).flatten().is_none() {
             return Err(self.not_ready(partition));

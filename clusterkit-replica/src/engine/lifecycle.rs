@@ -16,6 +16,7 @@ use crate::machine::Machine;
 use crate::persist::restore::{expect_empty, restore};
 use crate::persist::writer::Disk;
 use crate::protocol::ReplicaState;
+use crate::protocol::condition::Flaw;
 use crate::store::StoreError;
 
 impl Engine {
@@ -243,8 +244,9 @@ impl Engine {
         let is_unclean = |partition: &PartitionId| {
             // A store that hangs may hold the lock.
             let mut is_unclean = true;
-            self.partitions
-                .try_peek(*partition, |local| is_unclean = local.replica.is_unclean());
+            self.partitions.try_peek(*partition, |local| {
+                is_unclean = local.condition().has(Flaw::Unclean)
+            });
             is_unclean
         };
         let unclean = self.partitions.ids().filter(is_unclean).collect();

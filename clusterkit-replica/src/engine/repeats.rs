@@ -37,7 +37,7 @@ impl Engine {
         let Some(id) = op.id else { return Ok(None) };
         self.host.require_level("a request id")?;
         // The ids come with the snapshot.
-        if local.is_restoring {
+        if !local.condition().is_complete() {
             return Err(Error::TooOld { partition });
         }
         let ids = &self.machine.ids;
@@ -93,7 +93,7 @@ impl Engine {
     ) -> Option<Bytes> {
         self.host.metrics.record_repeat();
         let applied = self.partitions.wait_for(partition, WAIT_TIMEOUT, |local| {
-            if !local.replica.is_primary_in(epoch) || local.is_restoring {
+            if !local.replica.is_primary_in(epoch) || !local.condition().is_complete() {
                 return Some(None);
             }
             let write = self.machine.ids.get(partition, id);

@@ -159,10 +159,10 @@ impl Engine {
             let reason = NoToken::NotPrimary { partition };
             return Err(Error::NotPrimary { partition, reason });
         }
-        if local.is_restoring && self.machine.is_damaged(partition) {
+        if local.condition().has_stopped_at_damage() {
             return Err(Error::Damaged { partition });
         }
-        self.partitions.check_running(partition)?;
+        local.check_may_lead()?;
         let waits_as = match ack {
             Ack::Primary if local.replica.is_held_back() => Ack::All,
             ack => ack,

@@ -13,6 +13,7 @@ use tokio::sync::Notify;
 use super::due::Due;
 use super::results::{ResultLog, Results};
 use crate::position::Position;
+use crate::protocol::condition::{Flaw, Lead};
 use crate::store::PerPartition;
 
 /// How many panics a replica remembers.
@@ -55,6 +56,19 @@ pub(crate) enum Cause {
 }
 
 impl Cause {
+    pub(crate) const fn flaw(&self) -> Flaw {
+        match self {
+            Self::Entry { .. } | Self::Snapshot => Flaw::Halted,
+            Self::Panic => Flaw::Panicked,
+            Self::LocalPanic | Self::EarlierPanic => Flaw::Tainted,
+        }
+    }
+
+    /// Returns whether the cluster must find another primary. Otherwise the halt is expected to end in a moment.
+    pub(crate) fn is_lasting(&self) -> bool {
+        self.flaw().rules().lead >= Lead::Yields
+    }
+
     pub(crate) const fn is_panic(&self) -> bool {
         matches!(self, Self::Panic | Self::LocalPanic | Self::EarlierPanic)
     }
@@ -91,8 +105,7 @@ impl Halts {
 
     /// Returns the halt of `partition`, unless it is expected to end in a moment.
     pub(crate) fn lasting(&self, partition: PartitionId) -> Option<Halt> {
-        self.get(partition)
-            .filter(|halt| halt.cause != Cause::Panic)
+        self.get(partition).filter(|halt| halt.cause.is_lasting())
     }
 
     pub(crate) fn all(&self) -> Vec<(PartitionId, Halt)> {

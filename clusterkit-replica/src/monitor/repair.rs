@@ -42,10 +42,16 @@ impl Monitor {
                 let _ = tokio::time::timeout(EVENT_TIMEOUT, recorded).await;
             }
             let mut lost = self.damaged.take(usize::MAX);
-            let damaged = self.machine.damaged();
-            lost.retain(|it| damaged.contains(it));
             lost.extend(self.stranded.take(usize::MAX));
-            lost.retain(|partition| self.is_dispensable(*partition));
+            lost.retain(|partition| {
+                let is_synced = self.partitions.peek(*partition, |local| {
+                    let is_synced = local.condition().counts_as_synced();
+                    // If the report fails, the primary announces it again.
+                    local.set_stranded(false);
+                    is_synced
+                });
+                is_synced == Some(false) && self.is_dispensable(*partition)
+            });
             let Some(first) = lost.first() else { continue };
             tracing::warn!(partitions = lost.len(), %first, "replicas on this node are unusable; fetching them again");
             if let Err(error) = node.report_lost(&lost).await {
@@ -73,6 +79,8 @@ impl Monitor {
         });
         let is_given_up = is_obsolete == Some(true) && self.is_dispensable(partition);
         if is_given_up {
+            self.partitions
+                .peek(partition, |local| local.set_stranded(true));
             self.stranded.add([partition]);
         }
         is_given_up

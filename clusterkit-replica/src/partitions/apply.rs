@@ -53,24 +53,21 @@ impl Batch<'_> {
 
 impl LocalPartition {
     fn can_apply(&self) -> bool {
-        let is_held = self
-            .hold
-            .is_some_and(|it| it.seq <= self.replica.applied().seq);
-        !self.is_restoring && (!is_held || self.replica.is_primary()) && self.replica.can_apply()
+        self.replica.can_apply() && self.condition().may_apply()
     }
 
     /// Returns whether a read that needs `position` may see the data.
     pub(crate) fn is_readable(&self, position: Position) -> bool {
-        !self.is_restoring && self.replica.is_assigned() && self.replica.applied() >= position
+        self.condition().may_serve_reads()
+            && self.replica.is_assigned()
+            && self.replica.applied() >= position
     }
 }
 
 impl Partitions {
     /// Returns the next entry to apply, and counts it as applied.
     fn next_due(&self, partition: PartitionId, local: &mut LocalPartition) -> Option<Due> {
-        let has_stopped =
-            self.machine.halts.get(partition).is_some() || self.machine.failure().is_some();
-        if !local.can_apply() || has_stopped {
+        if !local.can_apply() || self.machine.failure().is_some() {
             return None;
         }
         let (position, entry) = local.replica.next_entry()?;
@@ -78,7 +75,7 @@ impl Partitions {
             .machine
             .prepare(position, entry)
             .inspect_err(|missing| {
-                local.is_restoring = true;
+                local.set_restoring(true);
                 self.machine.fail(missing.to_string());
             });
         let mut due = prepared.ok()?;
@@ -132,16 +129,20 @@ impl Partitions {
             first.remove();
         }
         // Nothing is applied any more, so a read could miss an acknowledged write.
-        local.is_restoring |= self.machine.failure().is_some();
-        let has_failed =
-            || local.is_restoring || self.disk.as_ref().is_some_and(|it| it.failure().is_some());
+        if self.machine.failure().is_some() {
+            local.set_restoring(true);
+        }
+        let has_failed = || {
+            !local.condition().is_complete()
+                || self.disk.as_ref().is_some_and(|it| it.failure().is_some())
+        };
         if !local.in_flight.is_empty() && (!local.replica.is_primary() || has_failed()) {
             local.in_flight.clear();
         }
     }
 
     fn queue_committed(&self, partition: PartitionId, local: &mut LocalPartition) {
-        if !local.awaits_apply && local.can_apply() && self.machine.halts.get(partition).is_none() {
+        if !local.awaits_apply && local.can_apply() {
             local.awaits_apply = true;
             self.unapplied.add([partition]);
         }
@@ -251,7 +252,7 @@ impl Partitions {
                 result = self.finish_batch(batch);
             } else {
                 // Before its lock is released: the store is behind the applied position for good.
-                self.update(batch.partition, |local| local.is_restoring = true);
+                self.update(batch.partition, |local| local.set_restoring(true));
             }
         }
         result
@@ -262,7 +263,7 @@ impl Partitions {
         let partition = batch.partition;
         if let Err(error) = unless_panic(|| self.machine.apply_batch(partition, &mut batch.entries))
         {
-            self.update(partition, |local| local.is_restoring = true);
+            self.update(partition, |local| local.set_restoring(true));
             // `monitor::repair` replaces a damaged replica, and the others continue.
             return self
                 .machine

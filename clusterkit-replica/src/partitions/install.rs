@@ -138,7 +138,7 @@ impl Partitions {
         local: &mut LocalPartition,
         data: &mut FetchedSnapshot,
     ) {
-        local.is_restoring = true;
+        local.set_restoring(true);
         local.upgraded = None;
         if data.keeps_log {
             local.replica.skip_to(data.position);
@@ -175,7 +175,7 @@ impl Partitions {
         let spool = data.spool.take().map(|it| Arc::new(Mutex::new(it)));
         let restored = self.fill(partition, data, spool.as_ref()).await;
         self.update(partition, |local| match restored {
-            Ok(()) => local.is_restoring = false,
+            Ok(()) => local.set_restoring(false),
             // Pages that the application cannot read would prevent its next start.
             Err(_) => self.reset_to_snapshot(partition, local, &mut FetchedSnapshot::default()),
         });

@@ -1,6 +1,7 @@
 //! [`LocalPartition`]: what the lock of one replica protects. `Partitions::update` and `Partitions::peek` lend it out.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use clusterkit::{Epoch, PartitionId, UnixMillis};
@@ -8,18 +9,21 @@ use clusterkit_core::time::Instant;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use crate::ack::Ack;
+use crate::error::Error;
 use crate::host::view::{ClusterView, PartitionView};
-use crate::machine::AnyAnswer;
+use crate::machine::{AnyAnswer, Machine};
 use crate::partitions::alarms::Timing;
 use crate::position::Position;
 use crate::protocol::ReplicaState;
+use crate::protocol::condition::{Condition, Flaw};
 
 /// A partition accepts a further operation, of any size, while at most this many bytes are in flight.
 const IN_FLIGHT_MAX_BYTES: usize = 4 << 20;
 
 /// The replica of one partition on this node, with its bookkeeping.
-#[derive(Default)]
 pub(crate) struct LocalPartition {
+    id: PartitionId,
+    machine: Arc<Machine>,
     pub(crate) replica: ReplicaState,
     /// The version of the last view that the replica has seen.
     pub(super) version: u64,
@@ -30,9 +34,10 @@ pub(crate) struct LocalPartition {
     pub(super) in_flight: BTreeMap<u64, InFlight>,
     /// The cached read index for bounded-staleness reads: it covered every acknowledged write at this time.
     pub(crate) cached_read_index: Option<(Instant, Position)>,
-    /// Whether the data is incomplete, because a snapshot is being restored or the store could not apply an operation.
-    pub(crate) is_restoring: bool,
-    pub(crate) hold: Option<Hold>,
+    /// Only [`Self::condition`] reads these three.
+    is_restoring: bool,
+    is_stranded: bool,
+    hold: Option<Hold>,
     /// Whether a restore of the cluster from a backup is unfinished, so that writes are refused.
     pub(crate) awaits_restore: bool,
     /// Whether the partition is in `Partitions::unapplied`, or about to be applied.
@@ -64,19 +69,98 @@ pub(super) struct InFlight {
 
 /// Keeps a follower from applying the entries after `seq`, for the comparison `transfer`: see `backup::compare`.
 #[derive(Clone, Copy)]
-pub(crate) struct Hold {
-    pub(crate) transfer: u64,
-    pub(crate) seq: u64,
+struct Hold {
+    transfer: u64,
+    seq: u64,
 }
 
 impl LocalPartition {
-    pub(super) fn new(replica: ReplicaState, is_restoring: bool) -> Self {
+    pub(super) fn new(id: PartitionId, replica: ReplicaState, machine: &Arc<Machine>) -> Self {
         Self {
+            id,
+            machine: Arc::clone(machine),
             replica,
+            version: 0,
             min_in_sync: 1,
             members: 1,
-            is_restoring,
-            ..Self::default()
+            in_flight: BTreeMap::new(),
+            cached_read_index: None,
+            is_restoring: false,
+            is_stranded: false,
+            hold: None,
+            awaits_restore: false,
+            awaits_apply: false,
+            backlog: 0,
+            refused_bytes: 0,
+            is_active: false,
+            awaits_checkpoint: false,
+            defers_fsync: false,
+            is_stalled: false,
+            upgraded: None,
+            timing: None,
+        }
+    }
+
+    /// Returns what this replica may do.
+    pub(crate) fn condition(&self) -> Condition<impl Fn(Flaw) -> bool> {
+        let Self {
+            id,
+            machine,
+            replica,
+            ..
+        } = self;
+        Condition(move |flaw| match flaw {
+            Flaw::Unclean => replica.is_unclean(),
+            Flaw::Restoring => self.is_restoring,
+            Flaw::Damaged => machine.is_damaged(*id),
+            Flaw::Stranded => self.is_stranded && !replica.is_catching_up(),
+            Flaw::Halted | Flaw::Panicked | Flaw::Tainted => machine
+                .halts
+                .get(*id)
+                .is_some_and(|halt| halt.cause.flaw() == flaw),
+            Flaw::Drifted => machine.drift.get(*id).is_some(),
+            Flaw::Aligning => machine.drift.aligning() == Some(*id),
+            Flaw::Held => {
+                !replica.is_primary()
+                    && self
+                        .hold
+                        .is_some_and(|hold| hold.seq <= replica.applied().seq)
+            }
+        })
+    }
+
+    /// Fails if the condition of this replica makes it refuse the requests for a primary.
+    pub(crate) fn check_may_lead(&self) -> Result<(), Error> {
+        if self.condition().may_lead() {
+            return Ok(());
+        }
+        let halt = self.machine.halts.get(self.id);
+        let cause = halt.map(|halt| format!(" at {} on this node: {}", halt.position, halt.reason));
+        let needs = format!(
+            "partition {} has halted{}",
+            self.id,
+            cause.unwrap_or_default()
+        );
+        Err(Error::NotUpgraded { needs })
+    }
+
+    pub(super) const fn set_restoring(&mut self, is_restoring: bool) {
+        self.is_restoring = is_restoring;
+    }
+
+    pub(crate) const fn set_stranded(&mut self, is_stranded: bool) {
+        self.is_stranded = is_stranded;
+    }
+
+    /// Keeps a follower from applying the entries after `seq`, for `transfer`. Replaces an earlier hold.
+    pub(crate) const fn hold_at(&mut self, transfer: u64, seq: u64) {
+        self.hold = Some(Hold { transfer, seq });
+    }
+
+    /// Lets the hold of `transfer` pass the entries up to `seq`, or ends it.
+    pub(crate) fn move_hold(&mut self, transfer: u64, seq: Option<u64>) {
+        if self.hold.is_some_and(|hold| hold.transfer == transfer) {
+            self.hold = seq.map(|seq| Hold { transfer, seq });
         }
     }
 
@@ -120,18 +204,19 @@ impl LocalPartition {
     pub(crate) fn read_index(&self) -> Option<Position> {
         let applied = self.replica.applied();
         let seq = applied.seq.max(self.last_abandoned());
-        (self.replica.is_established() && !self.is_restoring).then_some(Position { seq, ..applied })
+        (self.replica.is_established() && self.condition().is_complete())
+            .then_some(Position { seq, ..applied })
     }
 
     /// Gives the replica its assignment in `view`, unless it has seen that view or a newer one.
-    pub(super) fn observe(&mut self, partition: PartitionId, view: &ClusterView<'_>) {
+    pub(super) fn observe(&mut self, view: &ClusterView<'_>) {
         if self.version >= view.version() {
             return;
         }
         self.version = view.version();
         self.awaits_restore = view.awaits_restore();
         self.min_in_sync = view.min_in_sync();
-        let record = view.partition(partition);
+        let record = view.partition(self.id);
         let assignment = record.and_then(PartitionView::assignment);
         let awaits_member =
             assignment.is_some() && record.is_some_and(PartitionView::awaits_member);

@@ -109,14 +109,16 @@ impl Partitions {
             None => ReplicaState::default(),
         };
         let damaged = self.machine.damaged();
-        let slot = |number| Slot {
+        let slot = |number| {
+            let mut local =
+                LocalPartition::new(PartitionId(number), recover(number), &self.machine);
             // The replay of the WAL has stopped at the damage.
-            local: Mutex::new(LocalPartition::new(
-                recover(number),
-                damaged.contains(&PartitionId(number)),
-            )),
-            changed: Notify::new(),
-            locks: OnceLock::new(),
+            local.set_restoring(damaged.contains(&PartitionId(number)));
+            Slot {
+                local: Mutex::new(local),
+                changed: Notify::new(),
+                locks: OnceLock::new(),
+            }
         };
         let slots = (0..self.host.node().topology().partition_count())
             .map(slot)
@@ -150,7 +152,7 @@ impl Partitions {
         let view = self.host.view();
         let mut local = slot.local.lock().unwrap_or_else(PoisonError::into_inner);
         let (was_assigned, quorum) = (local.replica.is_assigned(), local.replica.quorum());
-        local.observe(partition, &view);
+        local.observe(&view);
         local.replica.replicas_on_node = match (was_assigned, local.replica.is_assigned()) {
             (false, true) => self.replica_count.fetch_add(1, Ordering::Relaxed) + 1,
             (true, false) => self.replica_count.fetch_sub(1, Ordering::Relaxed) - 1,
@@ -162,6 +164,7 @@ impl Partitions {
         self.append_upgrades(partition, &mut local, &view);
         self.apply_committed(partition, &mut local);
         local.replica.assert_positions();
+        local.condition().assert_fits(&local.replica);
         if let Some(disk) = &self.disk {
             let current = local.replica.quorum();
             let change = (current != quorum).then_some(Change::Quorum(partition, current));

@@ -27,20 +27,6 @@ pub(crate) struct OpenSnapshot {
 }
 
 impl Partitions {
-    /// Fails if the replica of `partition` has halted.
-    pub(crate) fn check_running(&self, partition: PartitionId) -> Result<(), Error> {
-        self.machine
-            .halts
-            .lasting(partition)
-            .map_or(Ok(()), |halt| {
-                let needs = format!(
-                    "partition {partition} has halted at {} on this node: {}",
-                    halt.position, halt.reason
-                );
-                Err(Error::NotUpgraded { needs })
-            })
-    }
-
     /// The read barrier of the primary of `epoch`: waits until it has applied every acknowledged write, and knows the
     /// outcome of those whose writers have stopped waiting. Returns the applied position.
     pub(crate) async fn read_barrier(
@@ -48,11 +34,10 @@ impl Partitions {
         partition: PartitionId,
         epoch: Epoch,
     ) -> Result<Position, Error> {
-        self.check_running(partition)?;
         let mut last_abandoned = None;
         let mut outcome = |local: &mut LocalPartition| {
             let replica = &local.replica;
-            let has_data = replica.is_established() && !local.is_restoring;
+            let has_data = replica.is_established() && local.condition().may_serve_reads();
             let is_ready = replica.is_primary_in(epoch) && has_data && {
                 let current = local.last_abandoned();
                 replica.applied().seq >= current.min(*last_abandoned.get_or_insert(current))
@@ -63,9 +48,11 @@ impl Partitions {
         // Most reads find a replica that has seen the current view, and need neither an update nor a timer.
         let version = self.host.view().version();
         let at_once = self.peek(partition, |local| {
-            (local.version >= version).then(|| outcome(local))??
+            local.check_may_lead()?;
+            let is_current = local.version >= version;
+            Ok::<_, Error>(is_current.then(|| outcome(local)?).flatten())
         });
-        if let Some(applied) = at_once.flatten() {
+        if let Some(applied) = at_once.transpose()?.flatten() {
             return Ok(applied);
         }
         self.update(partition, |_| ());
@@ -157,12 +144,12 @@ impl Partitions {
         let opening = self.machine.call_store(move |_| {
             let _guard = guard;
             let prepare = |local: &mut LocalPartition| {
-                let may_differ = partitions
-                    .machine
-                    .halts
-                    .get(partition)
-                    .is_some_and(|halt| halt.cause.is_panic());
-                if local.is_restoring || (may_differ && purpose == Purpose::Transfer) {
+                let is_allowed = if purpose == Purpose::Transfer {
+                    local.condition().may_be_source()
+                } else {
+                    local.condition().is_complete()
+                };
+                if !is_allowed {
                     return Err(NotFollowed::NeedsData);
                 }
                 check(&mut local.replica)?;
@@ -223,7 +210,8 @@ impl Partitions {
         }
         let last = self.update(partition, |local| local.replica.commit_tail());
         let applied = self.wait_for(partition, WAIT_TIMEOUT, |local| {
-            (local.is_restoring || Some(local.replica.applied()) >= last).then_some(())
+            (!local.condition().is_complete() || Some(local.replica.applied()) >= last)
+                .then_some(())
         });
         applied
             .await

@@ -152,7 +152,8 @@ impl Partitions {
                         timing.record_firing(partition, timer);
                     }
                 } else {
-                    timing.holds_writes = local.has_min_in_sync() && !local.is_restoring;
+                    timing.holds_writes =
+                        local.has_min_in_sync() && local.condition().is_complete();
                 }
             }
             // Otherwise all states are asked again when the new entries are applied.

@@ -35,7 +35,9 @@ impl Partitions {
         }
         for state in states {
             let version = state.versions.cluster();
-            if local.is_restoring || state.versions.before(partition, u64::MAX) < version {
+            if !local.condition().is_complete()
+                || state.versions.before(partition, u64::MAX) < version
+            {
                 let entry = Operation {
                     state: &state.name,
                     id: None,

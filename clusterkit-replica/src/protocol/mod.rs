@@ -25,6 +25,7 @@
 //! | module | content |
 //! |---|---|
 //! | `state` | [`ReplicaState`], and what both roles do: persist and apply entries |
+//! | `condition` | what a replica may do while it is unclean, damaged, halted or otherwise not sound |
 //! | `primary` | becoming primary, appending, and the commit rule |
 //! | `progress` | the primary's dealings with each follower: replication, catch-up, lag |
 //! | `follower` | accepting entries, and reconciliation |
@@ -33,6 +34,7 @@
 //! | `unclean` | further rules after a crash, which may have cost the WAL its end |
 //! | `replace` | further rules for restoring a partition from a backup |
 
+pub(crate) mod condition;
 mod follower;
 #[cfg(test)]
 mod formats;

@@ -81,9 +81,9 @@ impl Replication {
         // Without space for the next entries, only a smaller snapshot can help.
         let next_bytes = partitions.peek(partition, |local| local.refused_bytes);
         let has_space = partitions.has_space_for_entries(partition, next_bytes.unwrap_or(0).max(1));
-        let can_continue = has_space && !self.machine.is_damaged(partition);
         let positions = partitions.update(partition, |local| {
-            (can_continue && !local.is_restoring).then(|| local.replica.applied_and_last())
+            (has_space && !local.condition().needs_snapshot())
+                .then(|| local.replica.applied_and_last())
         });
         let mut positions = match positions.flatten() {
             Some(positions) => positions,
@@ -111,8 +111,10 @@ impl Replication {
             if admitted.await.is_some() {
                 return Ok(epoch);
             }
-            if self.machine.is_damaged(partition) {
-                return Err("the replica is damaged".into());
+            if partitions.peek(partition, |local| local.condition().counts_as_synced())
+                == Some(false)
+            {
+                return Err("the replica is unfit for the ISR".into());
             }
             let current = partitions.update(partition, |local| {
                 (local.replica.epoch() == epoch).then(|| local.replica.applied_and_last())

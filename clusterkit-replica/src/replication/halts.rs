@@ -136,7 +136,7 @@ impl Replication {
             .halts
             .is_full
             .store(sizes.sum::<usize>() > LOGS_MAX_BYTES, Ordering::Relaxed);
-        let lasting = Vec::from_iter(halted.iter().filter(|(_, halt)| halt.cause != Cause::Panic));
+        let lasting = Vec::from_iter(halted.iter().filter(|(_, halt)| halt.cause.is_lasting()));
         let node = self.host.node();
         self.host.report_halted(
             lasting

@@ -52,10 +52,9 @@ impl Replication {
                             local.refused_bytes = if has_space { 0 } else { bytes };
                         }
                         // A replica without space rejects entries, so the primary has it removed from the ISR.
-                        let halts = &self.machine.halts;
-                        let is_full = halts.is_full.load(Ordering::Relaxed)
-                            && halts.get(append.partition).is_some();
-                        match has_space && !local.is_restoring && !is_full {
+                        let is_full = self.machine.halts.is_full.load(Ordering::Relaxed)
+                            && local.condition().is_halted();
+                        match has_space && local.condition().is_complete() && !is_full {
                             true => local.replica.handle_append(append),
                             false => Reply::Later,
                         }
@@ -79,14 +78,15 @@ impl Replication {
                 let me = self.host.view().me();
                 let compare = |(partition, epoch)| {
                     me?;
-                    // The log of a damaged replica is intact, and it gets no snapshot without a primary.
-                    let has_log = self.machine.is_damaged(partition);
                     let compared = self.partitions.update(partition, |local| {
-                        match local.is_restoring && !has_log {
-                            // It cannot provide a log before the store has the snapshot, so the primary asks again.
-                            true => Some(local.replica.last()).filter(|it| *it == Position::START),
-                            false => local.replica.handle_compare(epoch),
+                        // The log of a damaged replica is intact, and it gets no snapshot without a primary.
+                        if local.condition().is_complete()
+                            || local.condition().has_stopped_at_damage()
+                        {
+                            return local.replica.handle_compare(epoch);
                         }
+                        // It cannot provide a log before the store has the snapshot, so the primary asks again.
+                        Some(local.replica.last()).filter(|last| *last == Position::START)
                     });
                     compared.flatten()
                 };
@@ -95,7 +95,7 @@ impl Replication {
             Request::Intact(mut partitions) => {
                 partitions.retain(|partition| {
                     let is_intact = self.partitions.update(*partition, |local| {
-                        !local.is_restoring && local.replica.is_intact()
+                        local.condition().is_complete() && local.replica.is_intact()
                     });
                     is_intact == Some(true)
                 });

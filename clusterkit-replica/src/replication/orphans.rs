@@ -45,7 +45,7 @@ impl Replication {
 
     fn has_data(&self, partition: PartitionId) -> bool {
         let has_data = |local: &mut LocalPartition| {
-            local.is_restoring || local.replica.last() != Position::default()
+            !local.condition().is_complete() || local.replica.last() != Position::default()
         };
         self.partitions.peek(partition, has_data) == Some(true)
     }

@@ -217,7 +217,8 @@ impl Replication {
     ) -> Result<(), StoreError> {
         let partition = reconciliation.partition;
         let has_all = |local: &LocalPartition| {
-            !local.is_restoring && newest.is_none_or(|(last, _)| last <= local.replica.last())
+            local.condition().is_complete()
+                && newest.is_none_or(|(last, _)| last <= local.replica.last())
         };
         if let Some((last, node)) = newest
             && self.partitions.peek(partition, |local| has_all(local)) == Some(false)
@@ -241,7 +242,10 @@ impl Replication {
     ) -> Result<(), StoreError> {
         let partition = reconciliation.partition;
         let positions = self.partitions.peek(partition, |local| {
-            (!local.is_restoring).then(|| local.replica.applied_and_last())
+            local
+                .condition()
+                .is_complete()
+                .then(|| local.replica.applied_and_last())
         });
         // The positions that both logs may have, the best one first.
         let shared = positions.flatten().map(|(applied, last)| [last, applied]);

@@ -32,12 +32,12 @@ impl Replication {
                 .last_logged_write()
                 .filter(is_before_loss)
                 .or_else(|| local.replica.last_write());
-            write.filter(|write| write.has_primary() && !local.is_restoring)
+            write.filter(|write| write.has_primary() && !local.condition().needs_snapshot())
         });
         let Some(position) = last_write.flatten() else {
             return Ok(());
         };
-        if self.machine.is_damaged(partition) || !self.may_be_lost(partition, position).await? {
+        if !self.may_be_lost(partition, position).await? {
             return Ok(());
         }
         let saved = self.partitions.set_aside_with_tail(partition).await;

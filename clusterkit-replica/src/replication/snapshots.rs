@@ -64,7 +64,11 @@ impl Replication {
     /// Takes the snapshot for a transfer. Returns false if too many are in progress.
     async fn begin_transfer(&self, key: Key, stage: Option<StageId>) -> Result<bool, StoreError> {
         let (partition, to) = key;
-        if self.partitions.peek(partition, |local| local.is_restoring) == Some(true) {
+        if self
+            .partitions
+            .peek(partition, |local| local.condition().is_complete())
+            == Some(false)
+        {
             return Err(NotFollowed::NeedsData.into());
         }
         let opening = Arc::new(Arc::clone(&self.opening).lock_owned().await);
