@@ -17,6 +17,7 @@ use crate::partitions::fetched::FetchedSnapshot;
 use crate::partitions::local::LocalPartition;
 use crate::position::Position;
 use crate::protocol::ReplicaState;
+use crate::replication::discard::{Discarded, Reason};
 use crate::store::StoreError;
 
 /// How long an installation waits for another replica: to catch up, or to have a slot for a transfer.
@@ -86,19 +87,15 @@ impl Backups {
             ..position
         };
         let (mut previous, mut copied_at) = (FetchedSnapshot::empty_at(fallback, data.time), None);
-        let mut aside = None;
-        if !upload.is_checked && !self.machine.is_damaged(partition) {
-            // The store may still reject the snapshot, and a crash then loses the copy in memory.
-            if partitions
-                .peek(partition, |local| local.replica.last_write())
-                .flatten()
-                .is_some()
-            {
-                aside = partitions
-                    .set_aside(partition)
-                    .await
-                    .map_err(|error| self.store_problem(partition, &error))?;
-            }
+        let may_revert = !upload.is_checked && !self.machine.is_damaged(partition);
+        let reason = if may_revert {
+            Reason::UncheckedRestore
+        } else {
+            Reason::Restore
+        };
+        let discarded = self.replication.discard(partition, reason).await;
+        let discarded = discarded.map_err(|error| self.store_problem(partition, &error))?;
+        if may_revert {
             let copied = partitions.copy_replica(partition, fallback).await;
             let (copy, at) = copied.map_err(|error| self.store_problem(partition, &error))?;
             (previous, copied_at) = (copy, Some(at));
@@ -119,11 +116,13 @@ impl Backups {
             Some(true)
         });
         if suspended.await != Some(true) {
-            partitions.remove_aside(aside).await;
+            discarded.remove_safety_copy().await;
             return Err(self.not_ready(partition));
         }
-        let installed = self.install_replacement(partition, data, previous).await;
-        partitions.remove_aside(aside).await;
+        let installed = self
+            .install_replacement(partition, &discarded, data, previous)
+            .await;
+        discarded.remove_safety_copy().await;
         let found = partitions.peek(partition, |local| {
             (local.replica.last(), local.replica.promotable().to_vec())
         });
@@ -188,6 +187,11 @@ impl Backups {
                 .fetch_replacement(primary, partition, replacement)
                 .await;
             let data = data.map_err(|it| try_again(partition, describe(&*it)))?;
+            let discarded = backups
+                .replication
+                .discard(partition, Reason::Restore)
+                .await;
+            let discarded = discarded.map_err(|error| backups.store_problem(partition, &error))?;
             let suspended = backups.partitions.update(partition, |local| {
                 let replica = &mut local.replica;
                 replica
@@ -197,8 +201,12 @@ impl Backups {
             suspended
                 .flatten()
                 .ok_or_else(|| backups.not_ready(partition))?;
-            let installed =
-                backups.install_replacement(partition, data, FetchedSnapshot::default());
+            let installed = backups.install_replacement(
+                partition,
+                &discarded,
+                data,
+                FetchedSnapshot::default(),
+            );
             let installed = installed.await;
             backups.resume(partition);
             installed
@@ -246,13 +254,14 @@ impl Backups {
     async fn install_replacement(
         &self,
         partition: PartitionId,
+        discarded: &Discarded<'_>,
         data: FetchedSnapshot,
         previous: FetchedSnapshot,
     ) -> Result<(), Problem> {
         let partitions = &self.partitions;
         let (position, time, fallback) = (data.position, data.time, previous.position);
         let is_due = |replica: &ReplicaState| replica.accepts_replacement(position);
-        let Err(error) = partitions.install_snapshot(partition, data, is_due).await else {
+        let Err(error) = discarded.replace(data, is_due).await else {
             return Ok(());
         };
         let is_reset = |replica: &ReplicaState| replica.last() == Position::START;
@@ -268,11 +277,7 @@ impl Backups {
         while let Some(position) = partitions.peek(partition, next_attempt).flatten() {
             let next = previous.take().filter(|it| it.position == position);
             let next = next.unwrap_or_else(|| FetchedSnapshot::empty_at(position, time));
-            if partitions
-                .install_snapshot(partition, next, is_reset)
-                .await
-                .is_ok()
-            {
+            if discarded.replace(next, is_reset).await.is_ok() {
                 break;
             }
         }

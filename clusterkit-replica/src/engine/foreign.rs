@@ -1,6 +1,6 @@
 //! Sets all replicas aside at the start, if they are from another cluster, or from a history that the cluster has lost.
 //!
-//! Two histories use the same positions for different entries, so `replication/salvage.rs` cannot tell them apart. A
+//! Two histories use the same positions for different entries, so `replication/discard.rs` cannot tell them apart. A
 //! replica of the lost one moves to epoch 0, which no primary has. Then no log continues it, and every other replica
 //! counts as newer, but it still serves a partition that has no other.
 
@@ -20,6 +20,7 @@ use crate::persist::restore::{apply_tail, expect_empty};
 use crate::persist::writer::Disk;
 use crate::position::Position;
 use crate::protocol::ReplicaState;
+use crate::replication::discard::Reason;
 use crate::store::StoreError;
 
 impl Engine {
@@ -97,15 +98,18 @@ impl Engine {
         let Some((last, write)) = found.filter(|(last, _)| last.has_primary()) else {
             return Ok(());
         };
+        let discarded = self
+            .replication
+            .discard(partition, Reason::LostHistory)
+            .await?;
         let mut copy = FetchedSnapshot::default();
         if write.is_some() {
-            partitions.set_aside_with_tail(partition).await?;
             let position = Position {
                 seq: last.seq,
                 ..Position::START
             };
             (copy, _) = partitions.copy_replica(partition, position).await?;
         }
-        partitions.install_snapshot(partition, copy, |_| true).await
+        discarded.replace(copy, |_| true).await
     }
 }

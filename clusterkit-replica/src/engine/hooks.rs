@@ -16,7 +16,7 @@ use crate::engine::queries::QueryHandler;
 use crate::host::{STOPPED, WAIT_TIMEOUT};
 use crate::net::envelope::PROTOCOL;
 use crate::net::queries;
-use crate::partitions::fetched::FetchedSnapshot;
+use crate::replication::discard::Reason;
 use crate::replication::handlers::RequestHandler;
 
 impl Engine {
@@ -80,15 +80,12 @@ impl ReplicationHooks {
             }
             ChangeStage::Cleanup | ChangeStage::Reverted => {
                 // If the primary cannot tell yet whether it has all writes, the replica is deleted later, as an orphan.
-                if engine.replication.salvage(change.partition).await.is_err() {
-                    return Ok(());
+                let discarding = engine
+                    .replication
+                    .discard(change.partition, Reason::MovedAway);
+                if let Ok(discarded) = discarding.await {
+                    discarded.delete(|| true).await?;
                 }
-                let emptied = partitions.install_snapshot(
-                    change.partition,
-                    FetchedSnapshot::default(),
-                    |_| true,
-                );
-                emptied.await?;
             }
             // Writes have ended before this call, but the followers may still lack those with `Ack::Primary`.
             ChangeStage::Releasing => {

@@ -102,8 +102,7 @@ impl Partitions {
         }
     }
 
-    /// Replaces the replica of `partition` by `data`, if `is_due` still holds. Once that has begun, dropping the future
-    /// does not stop it.
+    /// Replaces the replica of `partition` by `data`, if `is_due` still holds. Only `replication::discard` calls it.
     pub(crate) async fn install_snapshot(
         self: &Arc<Self>,
         partition: PartitionId,

@@ -17,6 +17,7 @@ use crate::partitions::install::NOT_NEEDED;
 use crate::position::Position;
 use crate::protocol::{NotFollowed, ReplicaState};
 use crate::replication::Replication;
+use crate::replication::discard::Reason;
 use crate::store::StoreError;
 
 /// The timeout of one request to the primary.
@@ -136,7 +137,7 @@ impl Replication {
         stage: StageId,
     ) -> Result<(Position, Position), StoreError> {
         let partitions = &self.partitions;
-        self.salvage(partition).await?;
+        let discarded = self.discard(partition, Reason::CatchUp).await?;
         let _slot = self.fetch_slot().await?;
         if self.host.primary(partition) != Some(primary) {
             return Err(REPLACED.into());
@@ -149,7 +150,7 @@ impl Replication {
         let entries = self.fetch_log(partition, data.position, (last, primary));
         data.entries = entries.await?.unwrap_or_default();
         let is_due = |replica: &ReplicaState| replica.is_assigned() && replica.last() == last;
-        partitions.install_snapshot(partition, data, is_due).await?;
+        discarded.replace(data, is_due).await?;
         let positions = partitions.peek(partition, |local| local.replica.applied_and_last());
         Ok(positions.ok_or(NOT_NEEDED)?)
     }

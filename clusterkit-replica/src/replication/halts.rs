@@ -23,6 +23,7 @@ use crate::persist::suspects::Suspects;
 use crate::persist::writer::Disk;
 use crate::position::Position;
 use crate::replication::Replication;
+use crate::replication::discard::Reason;
 use crate::store::StoreError;
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -360,8 +361,9 @@ impl Replication {
         // A replica whose log is behind has nothing to keep after the snapshot.
         let keeps_log = committed.await.is_some();
         data.keeps_log = keeps_log;
-        self.partitions
-            .install_snapshot(partition, data, |replica| {
+        let discarded = self.discard(partition, Reason::Skip).await?;
+        discarded
+            .replace(data, |replica| {
                 if keeps_log {
                     replica.can_skip_to(position)
                 } else {

@@ -10,10 +10,10 @@ use clusterkit::PartitionId;
 use futures_util::future::join_all;
 
 use crate::host::view::{ClusterView, PartitionView};
-use crate::partitions::fetched::FetchedSnapshot;
 use crate::partitions::local::LocalPartition;
 use crate::position::Position;
 use crate::replication::Replication;
+use crate::replication::discard::Reason;
 
 /// The backoff after a deletion has failed.
 const RETRY_BACKOFF: Duration = Duration::from_secs(1);
@@ -53,12 +53,10 @@ impl Replication {
     /// Returns whether all `orphans` were deleted.
     async fn delete(self: &Arc<Self>, orphans: &[PartitionId]) -> bool {
         let deletions = orphans.iter().map(|&partition| async move {
-            self.salvage(partition).await?;
+            let discarded = self.discard(partition, Reason::MovedAway).await?;
             // Checked again under the lock of the replica: the partition may have come back.
-            self.partitions
-                .install_snapshot(partition, FetchedSnapshot::default(), move |_| {
-                    has_moved_away(&self.host.view(), partition)
-                })
+            discarded
+                .delete(|| has_moved_away(&self.host.view(), partition))
                 .await
         });
         let deleted = join_all(deletions).await.into_iter().flatten().count();

@@ -20,6 +20,7 @@ use crate::position::Position;
 use crate::protocol::ReplicaState;
 use crate::protocol::log::Entry;
 use crate::replication::Replication;
+use crate::replication::discard::Reason;
 use crate::store::StoreError;
 
 /// How long after startup the partitions of this node wait for members that do not respond yet.
@@ -262,8 +263,9 @@ impl Replication {
         let mut data = self.fetch_snapshot(node, partition, None).await?;
         let entries = self.fetch_log(partition, data.position, (last, node));
         data.entries = entries.await?.ok_or(CHANGED)?;
-        self.partitions
-            .install_snapshot(partition, data, |replica| reconciliation.is_due(replica))
+        let discarded = self.discard(partition, Reason::Reconciliation).await?;
+        discarded
+            .replace(data, |replica| reconciliation.is_due(replica))
             .await
     }
 

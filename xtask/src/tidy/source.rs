@@ -17,6 +17,10 @@ const DOORS: &[(&str, &[&str])] = &[
     ("log_view", &["host/view.rs"]),
     ("log_changed", &["host/view.rs"]),
     ("log_changed_for", &["host/view.rs"]),
+    (
+        "install_snapshot",
+        &["partitions/install.rs", "replication/discard.rs"],
+    ),
 ];
 
 pub(super) fn check(path: &str, content: &str) -> Vec<Finding> {

@@ -1,6 +1,9 @@
-//! The check before a replica is replaced or deleted: if it has committed writes that the cluster has lost, they are set
-//! aside first, with an alarm.
+//! [`Replication::discard`]: the only way to replace or delete the data of a replica. Its [`Reason`] decides whether the
+//! data is set aside first, and whether that is an alarm. `partitions::install` then changes the WAL and the store.
+//!
+//! The WAL of another cluster never becomes replicas: `engine::foreign` sets it aside before they are loaded.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use clusterkit::alarm::AlarmKind;
@@ -8,8 +11,11 @@ use clusterkit::{PartitionId, describe};
 use clusterkit_core::level::ALARMS;
 
 use crate::net::envelope::{Request, Response};
+use crate::partitions::Partitions;
+use crate::partitions::fetched::FetchedSnapshot;
 use crate::persist::aside::ADVICE;
 use crate::position::Position;
+use crate::protocol::ReplicaState;
 use crate::replication::Replication;
 use crate::store::StoreError;
 
@@ -18,9 +24,102 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The backoff after a replica could not be set aside. Each attempt may write most of it.
 const RETRY_BACKOFF: Duration = Duration::from_secs(10);
 
+/// Why the data of a replica is given up.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Reason {
+    /// The partition has no use for a replica on this node any more.
+    MovedAway,
+    /// The primary's log cannot continue this replica, which is outside the ISR.
+    CatchUp,
+    /// This replica is to be the primary, and another member has a newer log.
+    Reconciliation,
+    /// This replica has halted or drifted, and an in-sync peer has applied more of the same log.
+    Skip,
+    /// An operator restores a backup.
+    Restore,
+    /// The same, but the store may still reject the snapshot, and the old data must then return.
+    UncheckedRestore,
+    /// The node has left a history that the cluster has lost.
+    LostHistory,
+}
+
+/// A replica whose data may go. It stays as it is until it is replaced or deleted here.
+#[must_use]
+pub(crate) struct Discarded<'a> {
+    partitions: &'a Arc<Partitions>,
+    partition: PartitionId,
+    /// The file that has the data during an unchecked restore.
+    safety_copy: Option<String>,
+}
+
+impl Discarded<'_> {
+    /// Replaces the replica by `data`, if `is_due` still holds under its lock. Once that has begun, dropping the future
+    /// does not stop it.
+    pub(crate) async fn replace(
+        &self,
+        data: FetchedSnapshot,
+        is_due: impl FnOnce(&ReplicaState) -> bool,
+    ) -> Result<(), StoreError> {
+        self.partitions
+            .install_snapshot(self.partition, data, is_due)
+            .await
+    }
+
+    /// As [`Self::replace`], but leaves the replica empty.
+    pub(crate) async fn delete(&self, is_due: impl FnOnce() -> bool) -> Result<(), StoreError> {
+        self.replace(FetchedSnapshot::default(), |_| is_due()).await
+    }
+
+    /// Deletes what [`Reason::UncheckedRestore`] has set aside.
+    pub(crate) async fn remove_safety_copy(self) {
+        self.partitions.remove_aside(self.safety_copy).await;
+    }
+}
+
 impl Replication {
-    /// Returns once the replica of `partition` may be discarded. After an error, it must stay.
-    pub(crate) async fn salvage(&self, partition: PartitionId) -> Result<(), StoreError> {
+    /// Gives up the data of `partition` on this node, after saving what `reason` requires. After an error, it must stay.
+    pub(crate) async fn discard(
+        &self,
+        partition: PartitionId,
+        reason: Reason,
+    ) -> Result<Discarded<'_>, StoreError> {
+        let partitions = &self.partitions;
+        let has = |write: fn(&ReplicaState) -> Option<Position>| {
+            partitions
+                .peek(partition, |local| write(&local.replica))
+                .flatten()
+                .is_some()
+        };
+        let mut safety_copy = None;
+        match reason {
+            // The cluster may have continued without writes that this replica has.
+            Reason::MovedAway | Reason::CatchUp => self.salvage(partition).await?,
+            // By log matching, the replacement has every acknowledged write of this replica.
+            Reason::Reconciliation | Reason::Skip => {}
+            // The operator has asked to overwrite the data.
+            Reason::Restore => {}
+            // A crash would lose a copy in memory.
+            Reason::UncheckedRestore => {
+                if has(ReplicaState::last_write) {
+                    safety_copy = partitions.set_aside(partition).await?;
+                }
+            }
+            // No primary can tell what is lost, and the node has raised the alarm already.
+            Reason::LostHistory => {
+                if has(ReplicaState::last_logged_write) {
+                    partitions.set_aside_with_tail(partition).await?;
+                }
+            }
+        }
+        Ok(Discarded {
+            partitions,
+            partition,
+            safety_copy,
+        })
+    }
+
+    /// Sets the replica aside, with an alarm, if it has committed writes that the cluster may have lost.
+    async fn salvage(&self, partition: PartitionId) -> Result<(), StoreError> {
         let node = self.host.node();
         let loss = self.host.view().last_loss(partition);
         let last_write = self.partitions.peek(partition, |local| {
