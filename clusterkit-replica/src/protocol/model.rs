@@ -12,12 +12,15 @@ use clusterkit_core::partition::{Behind, Joining, Migration, Partition, Stage};
 use clusterkit_core::planted::{Bug, is_on, plant};
 use clusterkit_core::time::Instant;
 
+use self::flaws::Flaws;
+use super::condition::Flaw;
 use super::log::Entry;
 use super::messages::Sent;
 use super::{Append, Assignment, Checkpoint, Mark, NotFollowed, Quorum, ReplicaState, Reply};
 use crate::position::Position;
 
 mod control;
+mod flaws;
 
 const P: PartitionId = PartitionId(0);
 const WALL: UnixMillis = UnixMillis(1);
@@ -69,6 +72,10 @@ struct Node {
     /// The nodes that have not responded yet, and since when.
     unresponsive_since: BTreeMap<RaftId, Instant>,
     busy: BTreeSet<usize>,
+    /// The flaws that follow from no other field.
+    flaws: BTreeSet<Flaw>,
+    /// Whether the store has half of an operation that the other replicas have applied.
+    has_panicked_alone: bool,
 }
 
 struct Message {
@@ -113,6 +120,9 @@ struct World {
     is_restored: bool,
     /// Whether to print what happens.
     is_verbose: bool,
+    flaws: Flaws,
+    /// The combinations of flaws that replicas have had.
+    conditions: BTreeSet<Vec<Flaw>>,
 }
 
 const fn id(node: usize) -> RaftId {
@@ -124,7 +134,7 @@ fn number(node: RaftId) -> usize {
 }
 
 impl World {
-    fn new(seed: u64) -> Self {
+    fn new(seed: u64, flaws: Flaws) -> Self {
         let mut rng = fastrand::Rng::with_seed(seed);
         let first = Partition {
             primary: Some(id(0)),
@@ -154,6 +164,8 @@ impl World {
             loses_disk: false,
             is_restored: false,
             is_verbose: false,
+            flaws,
+            conditions: BTreeSet::new(),
             rng,
         };
         for node in 0..NODES {
@@ -208,8 +220,13 @@ impl World {
 
     /// Applies what is committed, and gives new entries to the disk.
     fn settle(&mut self, node: usize) -> Verdict {
+        self.check_condition(node)?;
         let it = &mut self.nodes[node];
-        while let Some((position, entry)) = it.replica.next_to_apply() {
+        while it.replica.can_apply()
+            && it.condition(self.flaws).may_apply()
+            && let Some((position, entry)) = it.replica.next_to_apply()
+        {
+            it.check_apply()?;
             let at = it.data.len();
             if position.seq != at as u64 + 1 {
                 return Err(format!("node {node} applies {position} after {at} entries"));
@@ -236,7 +253,12 @@ impl World {
             it.unsaved.extend(checkpoint.map(Change::Checkpoint));
         }
         let is_current = it.seen == Some(self.versions.len() - 1) && !self.is_restored;
-        if is_current && it.replica.is_established() && it.data.len() < self.order.len() {
+        if is_current
+            && it.replica.is_established()
+            && it.data.len() < self.order.len()
+            && it.condition(self.flaws).may_lead()
+            && it.condition(self.flaws).may_serve_reads()
+        {
             let mut missing = self.order[it.data.len()..].iter();
             if missing.any(|entry| entry.2.is_some()) {
                 return Err(format!("node {node} serves reads that lack an operation"));
@@ -246,7 +268,8 @@ impl World {
     }
 
     fn write(&mut self, node: usize) {
-        if self.nodes[node].replica.is_primary() {
+        let writer = &self.nodes[node];
+        if writer.replica.is_primary() && writer.condition(self.flaws).may_lead() {
             self.next_op += 1;
             let mut op = vec![0; self.op_bytes];
             op[..8].copy_from_slice(&self.next_op.to_be_bytes());
@@ -350,7 +373,9 @@ impl World {
         let (Some(stage), Some(seen)) = (stage, it.seen) else {
             return Ok(());
         };
+        let needs_snapshot = it.condition(self.flaws).needs_snapshot();
         if let Some((followed, epoch)) = it.follows
+            && !needs_snapshot
             && (followed, epoch) == (stage, it.replica.epoch())
         {
             if it.replica.is_admitted(stage, epoch) {
@@ -366,13 +391,18 @@ impl World {
         self.flush(node);
         let ends = self.nodes[node].replica.applied_and_last();
         let from = &mut self.nodes[primary];
-        let followed = from.replica.handle_follow(id(node), stage, ends);
+        let followed = if needs_snapshot {
+            Err(NotFollowed::NeedsData)
+        } else {
+            from.replica.handle_follow(id(node), stage, ends)
+        };
+        let is_source = self.is_source(primary)?;
         self.trace(|| format!("node {node} with {ends:?} asks node {primary}: {followed:?}"));
         let from = &mut self.nodes[primary];
         match followed {
             _ if is_lost => {}
             Ok(epoch) => self.nodes[node].follows = Some((stage, epoch)),
-            Err(NotFollowed::NeedsData) => {
+            Err(NotFollowed::NeedsData) if is_source => {
                 if let Ok(position) = from.replica.pin_log(id(node), stage, self.now) {
                     let data = from.data.clone();
                     let log = from.replica.entries_after(position, usize::MAX);
@@ -429,6 +459,7 @@ impl World {
                 known.filter_map(|end| Some((end, source.replica.entries_after(end, usize::MAX)?)));
             let (end, entries) = match known.next() {
                 Some(known) => known,
+                None if !self.is_source(other)? => return Ok(()),
                 None => {
                     let (position, data) = (source.replica.applied(), source.data.clone());
                     let entries = source
@@ -473,6 +504,9 @@ impl World {
         let it = &mut self.nodes[node];
         (it.runs, it.data) = (true, it.disk.data.clone());
         it.replica = ReplicaState::from_wal(it.disk.position, it.disk.log.clone());
+        if !self.is_restored {
+            it.replica.mark_unclean();
+        }
         it.quorum = it.disk.quorum;
         it.replica.set_quorum(it.quorum);
         it.replica.restore_checkpoint(it.disk.checkpoint);
@@ -494,6 +528,7 @@ impl World {
     fn step(&mut self) -> Verdict {
         self.now = self.now + Duration::from_millis(self.rng.u64(0..12));
         let node = self.rng.usize(0..NODES);
+        self.change_flaws(node);
         if !self.nodes[node].runs {
             if self.chance(8) {
                 self.start(node);
@@ -550,6 +585,7 @@ impl World {
     fn round(&mut self, slow: Option<usize>) -> Verdict {
         self.now = self.now + Duration::from_millis(30);
         for node in 0..NODES {
+            self.end_flaws(node, 100);
             if !self.nodes[node].runs {
                 self.start(node);
             }
@@ -596,8 +632,7 @@ impl World {
     fn is_healed(&self) -> bool {
         let record = self.record();
         let has_converged = |node: RaftId| {
-            let node = &self.nodes[number(node)];
-            node.snapshot.is_none() && node.data.len() == self.order.len()
+            self.is_sound(node) && self.nodes[number(node)].data.len() == self.order.len()
         };
         let primary = record.primary.map(|it| &self.nodes[number(it)].replica);
         primary.is_some_and(|it| {
@@ -619,6 +654,8 @@ impl Node {
         self.replica.reset_to(position);
         self.data = data;
         self.follows = None;
+        self.flaws.clear();
+        self.has_panicked_alone = false;
         let data = self.data.clone();
         self.unsaved.push(Change::Data(position, data));
     }
@@ -647,9 +684,11 @@ impl Disk {
     }
 }
 
-fn run(seed: u64, is_verbose: bool) -> Verdict {
-    let mut world = World::new(seed);
-    world.is_verbose = is_verbose;
+fn schedules() -> u64 {
+    std::env::var("SCHEDULES").map_or(400, |count| count.parse().unwrap())
+}
+
+fn run(world: &mut World) -> Verdict {
     let (restores, victim) = (world.chance(15), world.rng.usize(0..3));
     world.loses_disk = !restores && world.chance(50);
     let mut old = None;
@@ -685,11 +724,13 @@ fn run(seed: u64, is_verbose: bool) -> Verdict {
 #[test]
 fn no_schedule_loses_or_reorders_operations() {
     if let Ok(seed) = std::env::var("SCHEDULE") {
-        panic!("{:?}", run(seed.parse().unwrap(), true));
+        let flaws = std::env::var("FLAWS").map_or(Flaws::Natural, |_| Flaws::All);
+        let mut world = World::new(seed.parse().unwrap(), flaws);
+        world.is_verbose = true;
+        panic!("{:?}", run(&mut world));
     }
-    let seeds = std::env::var("SCHEDULES").map_or(400, |seeds| seeds.parse().unwrap());
-    for seed in 0..seeds {
-        if let Err(broken) = run(seed, false) {
+    for seed in 0..schedules() {
+        if let Err(broken) = run(&mut World::new(seed, Flaws::Natural)) {
             panic!("seed {seed}: {broken}");
         }
     }
@@ -699,7 +740,8 @@ fn no_schedule_loses_or_reorders_operations() {
 fn the_schedules_find_every_planted_bug() {
     for &bug in Bug::REPLICA_MODEL {
         plant(Some(bug));
-        let found = (0..2_000).find_map(|seed| Some((seed, run(seed, false).err()?)));
+        let found = (0..2_000)
+            .find_map(|seed| Some((seed, run(&mut World::new(seed, Flaws::Natural)).err()?)));
         plant(None);
         let (seed, broken) = found.unwrap_or_else(|| panic!("{bug:?} is not found"));
         println!("{bug:?}: seed {seed}: {broken}");

@@ -3,7 +3,7 @@
 use super::*;
 
 impl World {
-    fn change(&mut self, change: impl FnOnce(&mut Self, &mut Partition)) {
+    pub(super) fn change(&mut self, change: impl FnOnce(&mut Self, &mut Partition)) {
         let mut record = self.record();
         change(self, &mut record);
         assert_eq!(record.broken_invariant(), None, "the model is wrong");
@@ -16,7 +16,7 @@ impl World {
     }
 
     /// Gives the partition another primary, if a live one is in sync.
-    fn promote(&mut self, record: &mut Partition) {
+    pub(super) fn promote(&mut self, record: &mut Partition) {
         let in_sync = record.in_sync().filter(|node| !self.down[number(*node)]);
         let next = self.rng.choice(in_sync.collect::<Vec<_>>());
         let mut members: Vec<RaftId> = record.members().collect();
