@@ -9,6 +9,7 @@ use std::time::Duration;
 use clusterkit_core::detector::LocalHealth;
 
 use crate::engine::Engine;
+use crate::monitor::conditions::Onsets;
 
 /// The time between two checks. A peer that has not responded for as long counts as unresponsive.
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -17,6 +18,7 @@ impl Engine {
     /// Moves partitions between the write budgets, and measures the lag of each peer.
     pub(super) async fn watch_peers(self: Arc<Self>) {
         let (mut published, mut health) = (BTreeMap::new(), LocalHealth::default());
+        let mut onsets = Onsets::new();
         loop {
             let counts_until = self.host.sleep_with_grace(INTERVAL, &mut health).await;
             let view = self.host.view();
@@ -46,6 +48,7 @@ impl Engine {
             self.host.metrics.set_lags(&lags, &published);
             published = lags;
             drop(released);
+            self.monitor.show_conditions(&mut onsets);
             self.replication.drop_idle_transfers().await;
             self.backups.drop_idle_backups().await;
         }

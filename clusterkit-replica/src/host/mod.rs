@@ -174,6 +174,10 @@ impl Host {
         self.handle().warn_in_status(text);
     }
 
+    pub(crate) fn show_conditions(&self, lines: Vec<String>) {
+        self.handle().show_conditions(lines);
+    }
+
     pub(crate) fn report_halted(&self, partitions: BTreeSet<PartitionId>) {
         self.handle().report_halted(partitions);
     }

@@ -4,6 +4,7 @@
 //! This folder owns the lists of unusable replicas. It reads the stores, the WAL's space and the replicas, and reports
 //! to the control plane. It changes no data, and sends nothing to a peer: `replication` replaces what it gives up.
 
+pub(crate) mod conditions;
 mod damage;
 mod repair;
 mod sizes;

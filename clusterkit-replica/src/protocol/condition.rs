@@ -179,3 +179,27 @@ impl<F: Fn(Flaw) -> bool> Condition<F> {
         );
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_manual_has_the_same_table() {
+        let page = include_str!("../../../docs/guides/replica/conditions.md");
+        for flaw in Flaw::ALL {
+            let condition = Condition(|other| other == flaw);
+            let [reads, source, synced, applies] = [
+                condition.may_serve_reads(),
+                condition.may_be_source(),
+                condition.counts_as_synced(),
+                condition.may_apply(),
+            ]
+            .map(|is_allowed| if is_allowed { "yes" } else { "no" });
+            let lead = flaw.rules().lead;
+            let row =
+                format!("| {flaw:?} | {reads} | {lead:?} | {source} | {synced} | {applies} |");
+            assert!(page.contains(&row.to_lowercase()), "{row}");
+        }
+    }
+}

@@ -17,6 +17,8 @@ use clusterkit_replica::{
 use serde::{Deserialize, Serialize};
 use tokio::time::{interval, timeout};
 
+use crate::faulty::get;
+
 const P: PartitionId = PartitionId(0);
 
 /// A sum whose deposits cost `FEE` from `VERSION` on. A fee above the deposit panics.
@@ -408,6 +410,14 @@ async fn a_replica_that_panics_alone_halts_until_a_restart_heals_it() {
             .starts_with("node-2")
     );
     assert_eq!(latest(&sound).await.cents, 100);
+    let line = "node-2 has 1 tainted replica, first partition 0, until it has restarted";
+    eventually(async || {
+        get(&canary, "/v1/status")
+            .await
+            .contains(line)
+            .then_some(())
+    })
+    .await;
     canary.shutdown().await;
     let healed = start::<Sum>(options).await.unwrap();
     let fresh = Fresh::Within(Duration::ZERO);

@@ -1,5 +1,5 @@
 //! [`OwnAlarms`]: what this process has to tell the operator. Alarms go into the log, so that every node shows them.
-//! Warnings are about settings, and appear only in the status of this node.
+//! Warnings are about settings and replicas, and appear only in the status of this node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,6 +24,8 @@ pub(crate) struct OwnAlarms {
     /// An alarm that needs an acknowledgement is here only until it is committed.
     raised: watch::Sender<BTreeMap<AlarmKind, Alarm>>,
     warnings: watch::Sender<BTreeSet<&'static str>>,
+    /// The warnings about replicas that are not sound.
+    pub(crate) conditions: watch::Sender<Vec<String>>,
     /// The replicas that have halted. They go into the log with the versions of the application.
     pub(crate) halted: watch::Sender<BTreeSet<PartitionId>>,
     /// Until when the request of this process to stop is valid. It takes the same way.
@@ -83,6 +85,7 @@ impl OwnAlarms {
         missing
             .map(|alarm| alarm.text.to_string())
             .chain(warnings.into_iter().map(String::from))
+            .chain(self.conditions.borrow().clone())
             .collect()
     }
 

@@ -58,6 +58,11 @@ impl ReplicaHandle {
         self.0.inner.alarms.warn(text);
     }
 
+    /// Shows `lines` in the status of this node, in place of those of the last call.
+    pub fn show_conditions(&self, lines: Vec<String>) {
+        self.0.inner.alarms.conditions.send_replace(lines);
+    }
+
     /// Tells the cluster which replicas on this node must not be primaries.
     pub fn report_halted(&self, partitions: BTreeSet<PartitionId>) {
         self.0.inner.alarms.halted.send_replace(partitions);

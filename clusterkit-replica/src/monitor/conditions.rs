@@ -1,0 +1,69 @@
+//! Shows the condition of the replicas on this node in its status: one line for each flaw, with what ends it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use clusterkit::{Instant, PartitionId};
+use clusterkit_core::text::counted;
+
+use crate::monitor::Monitor;
+use crate::protocol::condition::{End, Flaw};
+
+/// A shorter flaw is part of ordinary work, such as a start, a move or the scrub.
+const SHOWN_AFTER: Duration = Duration::from_secs(3);
+
+/// Since when each replica has had each of its flaws.
+pub(crate) type Onsets = BTreeMap<PartitionId, BTreeMap<Flaw, Instant>>;
+
+impl Monitor {
+    /// Updates `onsets` and the status. A replica that another thread is using keeps its last condition.
+    pub(crate) fn show_conditions(&self, onsets: &mut Onsets) {
+        let now = self.host.now();
+        // Once, because the store lists all its damage at each call.
+        let damaged = self.machine.damaged();
+        for partition in self.partitions.ids() {
+            self.partitions.try_peek(partition, |local| {
+                let known = onsets.remove(&partition).unwrap_or_default();
+                if !local.replica.is_assigned() {
+                    return;
+                }
+                let has = |flaw: &Flaw| match flaw {
+                    Flaw::Damaged => damaged.contains(&partition),
+                    _ => local.condition().has(*flaw),
+                };
+                for flaw in Flaw::ALL.into_iter().filter(has) {
+                    let onset = known.get(&flaw).copied().unwrap_or(now);
+                    onsets.entry(partition).or_default().insert(flaw, onset);
+                }
+            });
+        }
+        let node = self.host.node().node_id();
+        let lines = Flaw::ALL.into_iter().filter_map(|flaw| {
+            let has_lasted = |onset: &Instant| now.saturating_since(*onset) >= SHOWN_AFTER;
+            let mut flawed = onsets
+                .iter()
+                .filter(|(_, flaws)| flaws.get(&flaw).is_some_and(has_lasted));
+            let (first, _) = flawed.next()?;
+            let noun = format!("{flaw:?} replica").to_lowercase();
+            let replicas = counted(1 + flawed.count(), &noun);
+            let end = describe(flaw.rules().end);
+            Some(format!(
+                "{node} has {replicas}, first partition {first}, until {end}"
+            ))
+        });
+        self.host.show_conditions(lines.collect());
+    }
+}
+
+const fn describe(end: End) -> &'static str {
+    match end {
+        End::Reconciliation => "it has compared its log with another complete one",
+        End::Snapshot => "it has installed a snapshot",
+        End::LeavingIsr => "it has left the ISR to catch up",
+        End::OtherBuild => "it runs a build that reads the data, or the rollback is complete",
+        End::PeerOutcomes => "the in-sync replicas have said whether they have panicked too",
+        End::Restart => "it has restarted and reached the in-sync replicas",
+        End::Alignment => "the rollout has ended and the replicas are equal",
+        End::Comparison => "a comparison or an alignment has ended",
+    }
+}
