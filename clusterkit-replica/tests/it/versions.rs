@@ -11,8 +11,8 @@ use clusterkit_core::status::{Status, Votes};
 use clusterkit_replica::idempotency::IdempotencyKey;
 use clusterkit_replica::testing::check_upgrade;
 use clusterkit_replica::{
-    DiskState, Error, Fresh, InMemory, OnDisk, Options, PartitionId, Replica, State, Transaction,
-    Write,
+    DiskState, Error, Fresh, InMemory, OnDisk, Options, PartitionId, Position, Replica, State,
+    Transaction, Write,
 };
 use serde::{Deserialize, Serialize};
 use tokio::time::{interval, timeout};
@@ -410,6 +410,11 @@ async fn a_replica_that_panics_alone_halts_until_a_restart_heals_it() {
             .starts_with("node-2")
     );
     assert_eq!(latest(&sound).await.cents, 100);
+    // The canary counts the deposit as applied, but its state lacks it.
+    let read = canary
+        .read(P, Fresh::After(Position::default()), |sum| sum.cents)
+        .await;
+    assert!(matches!(read, Err(Error::TooOld { .. })), "{read:?}");
     let line = "node-2 has 1 tainted replica, first partition 0, until it has restarted";
     eventually(async || {
         get(&canary, "/v1/status")

@@ -69,7 +69,7 @@ impl World {
         let checked = &self.nodes[node];
         let condition = checked.condition(self.flaws);
         condition.assert_fits(&checked.replica);
-        if condition.may_serve_reads() && checked.snapshot.is_some() {
+        if condition.may_serve_reads() && checked.has_wrong_data() {
             return Err(format!("node {node} serves wrong data"));
         }
         if !checked.flaws.is_empty() {
