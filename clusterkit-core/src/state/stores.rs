@@ -9,8 +9,8 @@ use alloc::vec::Vec;
 
 use super::ClusterState;
 use super::change::Change;
-use super::departures::admit_synced;
 use super::members::{mark_behind, reopen_joining, set_primary};
+use super::removals::admit_synced;
 use crate::command::Rejected;
 use crate::id::{Epoch, PartitionId, RaftId};
 use crate::partition::Partition;
