@@ -451,7 +451,7 @@ impl Coordinator {
             let down = node.status == NodeStatus::Down;
             let was_up = self.detector.liveness(node.raft_id, now) != Some(Liveness::Down);
             self.detector.track(node.raft_id, down, now);
-            if down && was_up && state.is_stopping(node.raft_id) {
+            if down && was_up && state.departure(node).is_graceful() {
                 self.detector.remove_strike(node.raft_id);
             }
             if down {
@@ -581,8 +581,7 @@ fn activated(state: &ClusterState) -> usize {
 pub(crate) fn may_plan_roles(state: &ClusterState) -> bool {
     let nodes = || state.nodes().map(|node| node.raft_id);
     // While a node hands its roles over and no node is eligible as primary, the present primaries stay.
-    let must_stay = nodes().any(|node| state.hands_over_primaries(node))
-        && !nodes().any(|node| state.may_be_primary(node));
+    let must_stay = state.is_any_handing_over() && !nodes().any(|node| state.may_be_primary(node));
     !state.is_paused(Work::Balance) && !must_stay && state.plan_id().is_none() && is_steady(state)
 }
 
@@ -592,13 +591,10 @@ fn is_steady(state: &ClusterState) -> bool {
     if state.handovers().len() > 0 {
         return false;
     }
-    let stays = |node: &Node| {
-        let restarts = state.is_stopping(node.raft_id)
-            || (state.stop_request(node.raft_id).is_some()
-                && state.expected_until(node.raft_id).is_some());
-        node.status != NodeStatus::Down && !restarts
+    let up = |node: &Arc<Node>| {
+        let departure = state.departure(node);
+        departure.is_evicted() || (node.status != NodeStatus::Down && !departure.is_imminent())
     };
-    let up = |node: &Arc<Node>| stays(node) || node.evicted;
     state.nodes().all(up)
         && state
             .partitions()

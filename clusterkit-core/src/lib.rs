@@ -69,6 +69,9 @@ pub mod config;
 pub mod control;
 pub mod coordinator;
 pub mod copying;
+/// Unstable: only for the crates of ClusterKit.
+#[doc(hidden)]
+pub mod departure;
 pub mod detector;
 pub mod event;
 pub mod explain;

@@ -8,6 +8,7 @@ use core::ops::Deref;
 use serde::{Deserialize, Serialize};
 
 use crate::config::{ConfigError, SERVICES_MAX};
+use crate::departure::Departure;
 use crate::id::{DiskId, Incarnation, KeyId, NodeId, RaftId, TokenId};
 use crate::level::FEATURE_LEVEL;
 use crate::store::StoreSpec;
@@ -253,7 +254,8 @@ impl Node {
     /// Tells whether plans may place data on the node: it is active, or down and expected back.
     #[must_use]
     pub fn takes_data(&self) -> bool {
-        self.drain == Drain::No && self.would_take_data()
+        // A topology has only this record, so no reason that is stored elsewhere may deny data.
+        Departure::new(self, None, None, None).takes_data() && self.would_take_data()
     }
 
     /// Tells the same as [`Self::takes_data`], but ignores a drain.

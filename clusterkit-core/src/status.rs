@@ -131,7 +131,8 @@ impl Status {
         };
         // An evicted node gets no more data, but its replicas still count as missing.
         let missed = state.nodes().filter(|node| {
-            node.evicted && all().any(|partition| partition.is_member(node.raft_id))
+            state.departure(node).is_evicted()
+                && all().any(|partition| partition.is_member(node.raft_id))
         });
         let wanted = factor.min(takers + missed.count());
         let is_short = |copies: &&usize| !is_empty && **copies < wanted;
@@ -321,7 +322,7 @@ fn warnings(state: &ClusterState, takers: usize) -> Vec<String> {
 fn replaced_names(state: &ClusterState) -> Option<String> {
     let down = state.nodes().filter(|node| {
         node.status == NodeStatus::Down
-            && !state.is_ephemeral(node.raft_id)
+            && state.departure(node).may_return()
             && !state.was_never_active(node.raft_id)
     });
     let down = Vec::from_iter(down);

@@ -73,7 +73,11 @@ pub(crate) fn risks_of_stopping(
     stopped: &[RaftId],
     voters: &[RaftId],
 ) -> MayStop {
-    let leaves = |node: &RaftId| state.is_stopping(*node) || state.expected_until(*node).is_some();
+    let leaves = |node: &RaftId| {
+        state
+            .departure_of(*node)
+            .is_some_and(|departure| !departure.should_run())
+    };
     let leaving: Vec<RaftId> = state.nodes().map(|it| it.raft_id).filter(leaves).collect();
     let (lost, short) = copies_without(state, stopped, &leaving);
     let mut risks = copy_risks(lost, short, state.config().min_in_sync);

@@ -14,7 +14,7 @@ use crate::detector::Liveness;
 use crate::event::LeaveReason;
 use crate::id::RaftId;
 use crate::level::ACTIVATIONS_BATCHED;
-use crate::node::{Drain, Node, NodeStatus};
+use crate::node::{Node, NodeStatus};
 use crate::pause::Work;
 use crate::state::ClusterState;
 use crate::time::{Instant, UnixMillis};
@@ -153,7 +153,7 @@ impl Coordinator {
         };
         let down = state.nodes().filter(|node| {
             let is_down = node.status == NodeStatus::Down || will_be_down(node.raft_id);
-            is_down && state.is_expected_back(node)
+            is_down && state.departure(node).is_awaited()
         });
         let down = down.count();
         if state.exceeds_max_down(down) {
@@ -186,8 +186,10 @@ impl Coordinator {
             return;
         }
         let (mut nodes, mut urgent) = (replaced_by_new_nodes(state), None);
-        for node in state.nodes().filter(|node| !node.evicted) {
-            if nodes.contains(&node.raft_id) || (self.protected && state.is_expected_back(node)) {
+        for node in state.nodes() {
+            let departure = state.departure(node);
+            let is_spared = self.protected && departure.is_awaited();
+            if departure.is_evicted() || is_spared || nodes.contains(&node.raft_id) {
                 continue;
             }
             let Some(due) = self.repair_due(state, node, wall) else {
@@ -195,7 +197,7 @@ impl Coordinator {
             };
             // A node that stopped in good order gets the full delay, even if few copies remain.
             let urgent = urgent.get_or_insert_with(|| members_of_scarce(state));
-            let scarce = !state.is_stopping(node.raft_id) && urgent.contains(&node.raft_id);
+            let scarce = !departure.is_graceful() && urgent.contains(&node.raft_id);
             if due <= now || scarce {
                 nodes.push(node.raft_id);
             } else {
@@ -216,9 +218,7 @@ impl Coordinator {
         wall: UnixMillis,
     ) -> Option<Instant> {
         let &(since, _) = self.down_since.get(&node.raft_id)?;
-        let expected = state
-            .expected_until(node.raft_id)
-            .filter(|_| node.drain != Drain::Leave);
+        let expected = state.departure(node).awaited_until();
         let is_overdue = expected.is_none_or(|until| until <= wall);
         is_overdue.then(|| since + state.repair_delay(node))
     }
@@ -237,7 +237,10 @@ impl Coordinator {
             let heard = self.detector.liveness(node, now) == Some(Liveness::Up);
             leader == Some(node) || (heard && self.applied.contains_key(&node))
         };
-        for node in state.nodes().filter(|node| node.drain == Drain::Leave) {
+        for node in state
+            .nodes()
+            .filter(|node| state.departure(node).is_leaving())
+        {
             let node = node.raft_id;
             let mut others = state.nodes().filter(|other| other.raft_id != node);
             let stays = others.any(|other| other.status.is_live() && is_there(other.raft_id));

@@ -10,7 +10,7 @@ use super::{Coordinator, LeaderDecision};
 use crate::command::Command;
 use crate::event::LeaveReason;
 use crate::id::RaftId;
-use crate::node::{Drain, Node};
+use crate::node::Node;
 use crate::security::Grant;
 use crate::state::ClusterState;
 use crate::time::{Instant, UnixMillis};
@@ -43,7 +43,7 @@ pub(super) fn replaced_by_new_nodes(state: &ClusterState) -> Vec<RaftId> {
     }
     let under_repair = state
         .nodes()
-        .filter(|node| node.evicted && has_replica(node));
+        .filter(|node| state.departure(node).is_evicted() && has_replica(node));
     let replaced = down
         .into_iter()
         .filter(|node| has_replica(node))
@@ -60,9 +60,11 @@ impl Coordinator {
         wall: UnixMillis,
         decision: &mut LeaderDecision,
     ) {
-        let is_dead = |node: &&Arc<Node>| node.evicted && !state.was_never_active(node.raft_id);
+        let is_dead = |node: &&Arc<Node>| {
+            state.departure(node).is_evicted() && !state.was_never_active(node.raft_id)
+        };
         // Of three voters, two would become one. That is still better than a voter that never returns.
-        let is_leaving = |node: &&Arc<Node>| node.evicted && node.drain == Drain::Leave;
+        let is_leaving = |node: &&Arc<Node>| state.departure(node).is_forgotten();
         let members = state.nodes().len() - state.nodes().filter(is_leaving).count();
         let keeps_voter = self.has_voters && members == 3;
         // An earlier command may bring a node back.
@@ -71,8 +73,8 @@ impl Coordinator {
         }
         for node in state.nodes().filter(is_dead) {
             let is_holder = state.holds_anything(node.raft_id);
-            let keeps_vote = keeps_voter && !state.is_ephemeral(node.raft_id);
-            if !is_holder && (keeps_vote || node.drain == Drain::Leave) {
+            let keeps_vote = keeps_voter && state.departure(node).may_return();
+            if !is_holder && (keeps_vote || state.departure(node).is_leaving()) {
                 continue;
             }
             let Some(delay) = self.delay_for(state, node, is_holder, wall) else {
@@ -113,7 +115,7 @@ impl Coordinator {
         is_holder: bool,
         wall: UnixMillis,
     ) -> Option<Duration> {
-        let is_ephemeral = state.is_ephemeral(node.raft_id);
+        let is_ephemeral = !state.departure(node).may_return();
         if is_holder {
             // Only an operator gives up data that may be on a disk.
             let is_lost =
@@ -141,7 +143,9 @@ fn blocks_partition(state: &ClusterState, node: RaftId) -> bool {
 /// Returns whether all members that are not evicted have a newer build of ClusterKit or of the application than `node`.
 fn holds_back_upgrade(state: &ClusterState, node: &Node) -> bool {
     let is_oldest = |version: &dyn Fn(&Node) -> u32| {
-        let mut others = state.nodes().filter(|other| !other.evicted);
+        let mut others = state
+            .nodes()
+            .filter(|other| !state.departure(other).is_evicted());
         others.all(|other| version(other) > version(node))
     };
     let mut states = state.newest_versions().into_keys();

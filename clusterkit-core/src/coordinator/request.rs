@@ -14,7 +14,7 @@ use super::paused_balance::keep_members;
 use crate::command::Command;
 use crate::event::PlanTrigger;
 use crate::id::{Epoch, LogIndex, PartitionId, RaftId};
-use crate::node::{Drain, Node};
+use crate::node::Node;
 use crate::partition::{Joining, Partition, Stage};
 use crate::pause::Work;
 use crate::placement::{
@@ -290,11 +290,13 @@ fn trigger(state: &ClusterState) -> (PlanTrigger, Option<RaftId>) {
             .find(|node| test(node))
             .map(|node| node.raft_id)
     };
-    let drains = |node: &Node| node.drain != Drain::No && !state.is_paused(Work::Drain);
+    let drains = |node: &Node| state.departure(node).is_drained() && !state.is_paused(Work::Drain);
     if let Some(node) = find(&drains) {
         return (PlanTrigger::NodeLeave, Some(node));
     }
-    if let Some(node) = find(&|node| node.evicted && !state.is_paused(Work::Repair)) {
+    if let Some(node) =
+        find(&|node| state.departure(node).is_evicted() && !state.is_paused(Work::Repair))
+    {
         return (PlanTrigger::Repair, Some(node));
     }
     let empty = |node: &&Arc<Node>| node.takes_data() && !holds(node);

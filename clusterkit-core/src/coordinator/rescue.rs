@@ -11,7 +11,6 @@ use core::time::Duration;
 use super::{Coordinator, LeaderDecision, PlanRequest, plan_request};
 use crate::event::PlanTrigger;
 use crate::id::{PartitionId, RaftId};
-use crate::node::Drain;
 use crate::partition::Partition;
 use crate::pause::Work;
 use crate::placement::Availability;
@@ -86,7 +85,9 @@ impl Coordinator {
         let mut overdue = Vec::new();
         for node in state.nodes() {
             match self.repair_due(state, node, wall) {
-                Some(due) if due <= now || node.evicted => overdue.push(node.raft_id),
+                Some(due) if due <= now || state.departure(node).is_evicted() => {
+                    overdue.push(node.raft_id)
+                }
                 Some(due) => decision.next = decision.next.min(due),
                 None => {}
             }
@@ -97,7 +98,8 @@ impl Coordinator {
                 && state.usable_replicas(partition) < state.replicas_needed(partition);
             let kept = partition.members().filter_map(|node| state.node(node));
             let kept = kept.filter(|node| {
-                !node.evicted && (node.drain != Drain::Leave || state.is_paused(Work::Drain))
+                let departure = state.departure(node);
+                !departure.is_evicted() && (!departure.is_leaving() || state.is_paused(Work::Drain))
             });
             partition.primary.is_some()
                 && (is_scarce || kept.count() < state.config().replication_factor as usize)

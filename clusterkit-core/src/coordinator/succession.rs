@@ -11,9 +11,10 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use super::Coordinator;
+use crate::departure::Departure;
 use crate::detector::{Liveness, Verdicts};
 use crate::id::RaftId;
-use crate::node::{Drain, Node};
+use crate::node::Node;
 use crate::state::ClusterState;
 use crate::time::Instant;
 
@@ -43,12 +44,10 @@ impl Coordinator {
         let Some(me) = self.detector.leading() else {
             return stays;
         };
-        // After its removal, a successor could not hear from this node, and would wait for its lease.
-        let is_leaving = state
-            .node(me)
-            .is_some_and(|node| node.drain == Drain::Leave);
+        // A leaving leader hands over early: after its removal, a successor would wait for its lease.
+        let may_lead = state.departure_of(me).is_none_or(Departure::may_lead);
         // A stop that an earlier process announced does not concern this one.
-        if !(is_leaving || state.hands_over_primaries(me)) || self.unannounced(state).is_some() {
+        if may_lead || self.unannounced(state).is_some() {
             (self.role_handover_at, self.tokens_due) = (None, None);
             return stays;
         }
@@ -62,8 +61,7 @@ impl Coordinator {
         };
         let fit = |node: &&Arc<Node>| {
             let heard = self.detector.liveness(node.raft_id, now) == Some(Liveness::Up);
-            let leaves = !node.status.is_live() || node.drain == Drain::Leave;
-            can_lead(node.raft_id) && heard && !leaves && !state.hands_over_primaries(node.raft_id)
+            can_lead(node.raft_id) && heard && may_succeed(state, node.raft_id)
         };
         let successors: Vec<RaftId> = state.nodes().filter(fit).map(|node| node.raft_id).collect();
         if successors.is_empty() {
@@ -93,12 +91,7 @@ impl Coordinator {
         if verdicts.hearers.is_empty() || rests.is_some_and(|until| now < until) {
             return Vec::new();
         }
-        let leaves = |id: RaftId| {
-            let node = state.node(id);
-            let yields = state.hands_over_primaries(id);
-            node.is_none_or(|node| !node.status.is_live() || node.drain == Drain::Leave || yields)
-        };
-        let fit = |&id: &RaftId| !leaves(id) && !verdicts.seen_by_others.contains(&id);
+        let fit = |&id: &RaftId| may_succeed(state, id) && !verdicts.seen_by_others.contains(&id);
         let successors: Vec<RaftId> = verdicts.hearers.iter().copied().filter(fit).collect();
         if !successors.is_empty() {
             self.silence_handover_at = Some(now);
@@ -116,4 +109,9 @@ impl Coordinator {
         let limit: Duration = self.detector.config().seen_by_others_limit;
         self.silence_handover_at.map(|at| at + limit * 2)
     }
+}
+
+/// Returns whether `node` is live, and would not pass the leadership on at once.
+fn may_succeed(state: &ClusterState, node: RaftId) -> bool {
+    state.is_live(node) && state.departure_of(node).is_some_and(Departure::may_lead)
 }

@@ -87,7 +87,7 @@ impl Round {
         let mut balancer = Balancer::new(state, book, at);
         let is_whole = state
             .nodes()
-            .all(|it| it.status != NodeStatus::Down || it.evicted);
+            .all(|node| node.status != NodeStatus::Down || state.departure(node).is_evicted());
         let round = balancer.run(state.balancing().mode == BalanceMode::All && is_whole);
         match balancer.is_undone_by(strategy, at) {
             true => Balancer::new(state, book, at).run(false),
@@ -171,7 +171,7 @@ impl<'a> Balancer<'a> {
         let (state, before) = (self.state, self.loads());
         let down = state
             .nodes()
-            .filter(|it| it.status == NodeStatus::Down && !it.evicted);
+            .filter(|node| node.status == NodeStatus::Down && !state.departure(node).is_evicted());
         let is_busy = state.plan_id().is_some() || state.plan_basis() != state.planned_basis();
         let is_idle = self.table.rate < RATE_MIN * self.members().count() as u64;
         let blocked = [

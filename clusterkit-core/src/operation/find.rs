@@ -76,7 +76,7 @@ impl Survey<'_> {
 
     fn repair(&self, node: &Node) -> Option<Operation> {
         if node.status != NodeStatus::Down
-            || node.evicted
+            || self.state.departure(node).is_evicted()
             || !self.state.holds_anything(node.raft_id)
         {
             return None;

@@ -72,7 +72,9 @@ fn nodes(state: &ClusterState) -> Option<String> {
     state.nodes().find_map(|node| {
         let what = match node.status {
             NodeStatus::Joining => String::from("is joining"),
-            NodeStatus::Down if !node.evicted && state.holds_anything(node.raft_id) => {
+            NodeStatus::Down
+                if !state.departure(node).is_evicted() && state.holds_anything(node.raft_id) =>
+            {
                 String::from("is down")
             }
             _ if state.intent(node.raft_id).is_some() => {

@@ -15,7 +15,7 @@ use core::time::Duration;
 use crate::adjust::{StopRisk, risks_of_stopping};
 use crate::id::{PartitionId, RaftId};
 use crate::intent::{RESTART_TTL_MAX, RESTART_TTL_MIN};
-use crate::node::{Drain, Node};
+use crate::node::Node;
 use crate::planted;
 use crate::state::ClusterState;
 use crate::text::counted;
@@ -61,12 +61,11 @@ pub fn prestop(
     }
     // The nodes that have stopped first are part of the same scale-in.
     let stopped = cluster.all().filter(|other| {
-        other.drain == Drain::No
-            && state.stop_request(other.raft_id).is_some()
-            && cluster.is_stopped(other)
+        let departure = state.departure(other);
+        !departure.is_drained() && departure.was_asked_to_stop() && cluster.is_stopped(other)
     });
     let stopped = Vec::from_iter(stopped.map(|other| other.raft_id));
-    if node.drain == Drain::Leave {
+    if state.departure(node).is_leaving() {
         if staying >= STAYING_MIN && !stopped.is_empty() {
             return Prestop::Leave(stopped);
         }
@@ -78,7 +77,7 @@ pub fn prestop(
         let left = counted(held.count(), "replica");
         return Prestop::Wait(format!("{} is leaving the cluster: {left} left", node.id));
     }
-    if !is_ephemeral && state.expected_until(me).is_some() {
+    if !is_ephemeral && state.departure(node).is_restart_declared() {
         return Prestop::Stop;
     }
     if is_ephemeral || (staying >= STAYING_MIN && cluster.is_scaling_in()) {
@@ -117,21 +116,17 @@ impl Others<'_> {
 
     /// Returns whether `node` is down, or may be at any moment.
     fn is_stopped(&self, node: &Node) -> bool {
-        !node.status.is_live()
-            || self.state.is_stopping(node.raft_id)
-            || self.state.expected_until(node.raft_id).is_some()
+        !node.status.is_live() || !self.state.departure(node).should_run()
     }
 
     fn wants_to_stop(&self, node: &Node) -> bool {
-        self.state
-            .stop_request(node.raft_id)
-            .is_some_and(|until| self.now < until)
+        self.state.departure(node).wants_to_stop(self.now)
     }
 
     /// Returns how many nodes keep running, and can take data.
     fn staying(&self) -> usize {
         let stays = |node: &&Node| {
-            node.drain == Drain::No
+            self.state.departure(node).takes_data()
                 && node.weight > 0
                 && !self.is_stopped(node)
                 && !self.wants_to_stop(node)
@@ -145,7 +140,7 @@ impl Others<'_> {
         let state = self.state;
         if self
             .all()
-            .any(|node| node.drain == Drain::Leave && self.wants_to_stop(node))
+            .any(|node| state.departure(node).is_leaving() && self.wants_to_stop(node))
         {
             return true;
         }
@@ -202,7 +197,9 @@ impl Others<'_> {
                 .all()
                 .any(|node| match partition.is_member(node.raft_id) {
                     true => may_join_isr(node),
-                    false => is_short && node.drain == Drain::No && node.weight > 0,
+                    false => {
+                        is_short && !self.state.departure(node).is_drained() && node.weight > 0
+                    }
                 })
     }
 }

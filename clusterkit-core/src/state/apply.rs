@@ -276,6 +276,11 @@ impl ClusterState {
             // A node with an older build may have left or been upgraded.
             self.raise_feature_level();
         }
+        if cfg!(debug_assertions) && change.published {
+            for node in self.nodes() {
+                self.departure(node).debug_assert_invariants(node.status);
+            }
+        }
         Ok(change)
     }
 

@@ -16,7 +16,7 @@ use crate::event::{ChangeReason, EventKind, NodeUnhealthy};
 use crate::health::{Health, HealthReport, UnhealthyReport};
 use crate::id::{Incarnation, PartitionId, RaftId};
 use crate::level::{LINKS_RECORDED, UNHEALTHY_EVENTS};
-use crate::node::{Drain, Node};
+use crate::node::Node;
 use crate::placement::RELUCTANCE_MAX;
 use crate::time::UnixMillis;
 
@@ -55,7 +55,7 @@ impl ClusterState {
     /// ephemeral or leaving.
     #[must_use]
     pub fn repair_delay(&self, node: &Node) -> Duration {
-        if node.drain == Drain::Leave || self.is_ephemeral(node.raft_id) {
+        if !self.departure(node).has_repair_delay() {
             return Duration::ZERO;
         }
         let delay = Duration::from_millis(self.config.repair_delay_ms);
@@ -124,7 +124,10 @@ impl ClusterState {
 
     /// Counts an outage of `node`, unless the stop was announced.
     pub(super) fn note_outage(&mut self, node: RaftId, change: &Change) {
-        if self.expected_until(node).is_some() || self.is_stopping(node) {
+        if self
+            .departure_of(node)
+            .is_some_and(|departure| !departure.should_run())
+        {
             return;
         }
         let before = self

@@ -49,7 +49,7 @@ use crate::health::UnhealthyReport;
 use crate::id::{ClusterId, Epoch, EventSeq, LogIndex, NodeId, PartitionId, PlanId, RaftId};
 use crate::intent::DeclaredIntent;
 use crate::lease::LeaseTerms;
-use crate::node::{Drain, Node, NodeStatus};
+use crate::node::{Node, NodeStatus};
 use crate::partition::{Partition, Stage};
 use crate::pause::Pause;
 use crate::planted;
@@ -307,7 +307,7 @@ impl ClusterState {
         let has_left = self.node(raft_id).is_none()
             && self
                 .node_record(raft_id)
-                .is_some_and(|node| node.drain == Drain::Leave);
+                .is_some_and(|node| self.departure(node).is_leaving());
         has_left || self.failed_while_joining(raft_id) || self.was_replaced(raft_id)
     }
 

@@ -727,7 +727,7 @@ impl ClusterState {
     /// made while a node was down is not saved, nor are the primaries that stand in for a restarting node.
     pub(super) fn remember_home(&mut self) {
         let has_stand_ins = self.feature_level >= ALARMS
-            && (self.primaries_outdated || !self.stops.is_empty() || !self.intents.is_empty())
+            && (self.primaries_outdated || self.is_any_handing_over())
             && self.home.has_members_of(&self.partitions);
         if !has_stand_ins && self.nodes.values().all(|node| node.status.is_live()) {
             self.home = Home::of(&self.partitions);

@@ -11,9 +11,9 @@ use super::ClusterState;
 use super::change::Change;
 use crate::command::Rejected;
 use crate::event::{EventKind, WorkPaused, WorkResumed};
-use crate::id::{PartitionId, RaftId};
+use crate::id::PartitionId;
 use crate::level::ELIGIBLE_REPLICAS;
-use crate::node::{Drain, Node};
+use crate::node::Node;
 use crate::pause::{Pause, Work};
 
 impl ClusterState {
@@ -38,7 +38,6 @@ impl ClusterState {
     /// Returns for each partition, in order, the kind of work that a move of it would be. Returns `None` for
     /// partitions without members, because their first placement is not a move.
     pub fn work(&self) -> impl Iterator<Item = Option<Work>> + '_ {
-        let takes = |id: RaftId| self.node(id).is_some_and(|node| node.takes_data());
         let takers = self.nodes.values().filter(|node| node.takes_data()).count();
         let wanted = takers.min(self.config.replication_factor as usize);
         self.partitions.iter().map(move |partition| {
@@ -47,13 +46,13 @@ impl ClusterState {
             }
             let members = || partition.members().filter_map(|id| self.node(id));
             let short = partition.members().count() < wanted;
-            let missing = members().any(|node| node.evicted && !takes(node.raft_id));
+            let missing = members().any(|node| self.departure(node).is_evicted());
             let is_urgent = self.feature_level >= ELIGIBLE_REPLICAS
                 && self.is_below_min_in_sync(partition)
                 && members().any(|node| !node.status.is_live());
             Some(if short || missing || is_urgent {
                 Work::Repair
-            } else if members().any(|node| node.drain != Drain::No) {
+            } else if members().any(|node| self.departure(node).is_drained()) {
                 Work::Drain
             } else {
                 Work::Balance

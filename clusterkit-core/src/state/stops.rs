@@ -2,20 +2,40 @@
 //!
 //! A process first announces its stop and later says goodbye. Both records end when the next process of the
 //! node starts. Restarts announced by an operator are in `intents.rs`; [`crate::member::departure`] has the
-//! order of the steps.
+//! order of the steps. Decisions read stops and intents through the [`Departure`] of a node.
 
 use alloc::sync::Arc;
 
 use super::ClusterState;
 use super::change::Change;
 use crate::command::Rejected;
+use crate::departure::Departure;
 use crate::event::ChangeReason;
 use crate::id::{Incarnation, PartitionId, RaftId};
-use crate::node::{Drain, Node, NodeStatus};
+use crate::node::{Node, NodeStatus};
 use crate::planted;
-use crate::time::UnixMillis;
 
 impl ClusterState {
+    /// Returns whether `node` is going away, and what the cluster may still ask of it.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn departure(&self, node: &Node) -> Departure {
+        let id = node.raft_id;
+        let stop = self.stops.get(&id).copied();
+        Departure::new(node, self.intent(id), stop, self.application_report(id))
+    }
+
+    /// Returns the departure of the member `node`.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn departure_of(&self, node: RaftId) -> Option<Departure> {
+        self.node(node).map(|node| self.departure(node))
+    }
+
     /// Tells whether the last process of `node` has announced its stop. The node is expected back and gets no
     /// primaries until its next process starts.
     #[must_use]
@@ -34,33 +54,20 @@ impl ClusterState {
     /// handover or a restart.
     #[must_use]
     pub fn hands_over_primaries(&self, node: RaftId) -> bool {
-        self.stops.contains_key(&node) || self.intents.contains_key(&node)
+        self.departure_of(node)
+            .is_some_and(|departure| !departure.may_be_primary())
     }
 
-    /// Returns until when the request to stop of the last process of `node` is valid, if it has made one.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn stop_request(&self, node: RaftId) -> Option<UnixMillis> {
-        self.application_report(node)?.stop_request
-    }
-
-    /// Tells whether `node` has declared that it does not return after its process has ended.
-    pub(crate) fn is_ephemeral(&self, node: RaftId) -> bool {
-        self.application_report(node)
-            .is_some_and(|report| report.is_ephemeral)
-    }
-
-    /// Tells whether the cluster waits for `node` when it is down.
-    pub(crate) fn is_expected_back(&self, node: &Node) -> bool {
-        !node.evicted && node.drain != Drain::Leave && !self.is_ephemeral(node.raft_id)
+    /// Tells whether any member hands its primaries over.
+    pub(crate) fn is_any_handing_over(&self) -> bool {
+        self.nodes()
+            .any(|node| !self.departure(node).may_be_primary())
     }
 
     /// Returns the down nodes that the cluster waits for.
     pub(crate) fn awaited_nodes(&self) -> impl Iterator<Item = &Arc<Node>> {
         self.nodes()
-            .filter(|node| node.status == NodeStatus::Down && self.is_expected_back(node))
+            .filter(|node| node.status == NodeStatus::Down && self.departure(node).is_awaited())
     }
 
     pub(super) fn begin_stop(

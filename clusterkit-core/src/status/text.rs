@@ -23,11 +23,13 @@ pub(super) fn repair(state: &ClusterState, down: &[&Arc<Node>], now: UnixMillis)
             "no other node can take the missing replicas: start it again, or add a node",
         );
     }
-    let waited_for = down.iter().filter(|node| !node.evicted);
+    let waited_for = down
+        .iter()
+        .filter(|node| !state.departure(node).is_evicted());
     let is_protected = state.exceeds_max_down(
         waited_for
             .clone()
-            .filter(|node| state.is_expected_back(node))
+            .filter(|node| state.departure(node).is_awaited())
             .count(),
     );
     let mut all = state.partitions().iter();

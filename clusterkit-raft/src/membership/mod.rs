@@ -14,7 +14,6 @@ use std::time::Duration;
 
 use clusterkit_core::control::{ProposeError, View};
 use clusterkit_core::id::RaftId;
-use clusterkit_core::node::{Drain, Node};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::impls::BasicNode;
 use openraft::{ChangeMembers, Precondition, RaftMetrics};
@@ -170,7 +169,11 @@ fn next_change(local: &Local, view: &View, metrics: &Metrics, tenure: &Tenure) -
     let voters = candidates(local, view, metrics, &current, tenure.leading_since);
     let voters = without_retiring(
         voters,
-        |id| view.state.node(id).is_some_and(|node| is_retiring(node)),
+        |id| {
+            view.state
+                .departure_of(id)
+                .is_some_and(|departure| !departure.may_vote())
+        },
         |id| id == local.options.raft_id || lag(metrics, id) == Some(0),
     );
     if let Some(chosen) = choose_voters(&voters, local.options.max_voters) {
@@ -219,11 +222,6 @@ fn lag(metrics: &Metrics, id: RaftId) -> Option<u64> {
     Some(metrics.last_log_index?.saturating_sub(matched.index()))
 }
 
-/// Returns whether `node` is likely to be gone for good soon.
-fn is_retiring(node: &Node) -> bool {
-    node.evicted || node.drain != Drain::No
-}
-
 /// Returns the nodes that should be learners.
 fn standbys(
     local: &Local,
@@ -244,7 +242,7 @@ fn standbys(
         StandbyCandidate {
             id,
             // A retiring standby makes room for an observer that stays.
-            alive: !is_retiring(node)
+            alive: view.state.departure(node).may_vote()
                 && (id == local.options.raft_id || (node.status.is_live() && answers)),
             voter: voters.contains(&id.0),
             learner: known && !voters.contains(&id.0),

@@ -15,7 +15,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use clusterkit_core::id::RaftId;
-use clusterkit_core::node::Drain;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::entry::RaftEntry;
 use openraft::raft::{AppendEntriesRequest, AppendError};
@@ -184,7 +183,7 @@ impl Follower {
             },
             // A member that is down, or is drained and may become an observer at any moment, is tried later.
             member: node.status.is_live()
-                && node.drain == Drain::No
+                && view.state.departure(node).may_vote()
                 && membership.get_node(&node.raft_id.0).is_some(),
             leader: leader == Some(node.raft_id.0),
             same_zone: zone.is_some_and(|zone| !zone.is_empty() && *zone == *node.zone),

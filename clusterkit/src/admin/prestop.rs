@@ -106,7 +106,10 @@ impl Inner {
         let committed = async {
             let mut view = self.view();
             while view.state.feature_level() >= ALARMS
-                && view.state.stop_request(me).is_none_or(|until| until <= now)
+                && view
+                    .state
+                    .departure_of(me)
+                    .is_none_or(|departure| !departure.wants_to_stop(now))
             {
                 view = self.raft.control().changed(view.version).await;
             }

@@ -17,7 +17,7 @@ use clusterkit_core::id::RaftId;
 use clusterkit_core::member::departure::{Step, next_step};
 use clusterkit_core::member::message::{JoinReply, JoinRequest, Refusal};
 use clusterkit_core::member::{PeerReply, PeerRequest};
-use clusterkit_core::node::{Drain, Node};
+use clusterkit_core::node::Node;
 use clusterkit_core::time::Instant;
 use clusterkit_raft::transport::PeerAddress;
 use futures_util::FutureExt as _;
@@ -303,8 +303,9 @@ impl Inner {
         let Some(me) = member.and_then(|me| view.state.node_record(me)) else {
             return false;
         };
-        if self.local.was_removed(&view) || me.drain == Drain::Leave {
-            return me.evicted && me.drain == Drain::Leave;
+        let departure = view.state.departure(me);
+        if self.local.was_removed(&view) || departure.is_leaving() {
+            return departure.is_forgotten();
         }
         // Only the leader knows, and this node may not know the leader.
         let others = view.state.nodes().filter(|node| node.raft_id != me.raft_id);
