@@ -73,6 +73,20 @@ impl Reason {
         Self::Evicted,
     ];
 
+    const fn as_str(self) -> &'static str {
+        match self {
+            Self::Ephemeral => "ephemeral",
+            Self::StopRequested => "stop_requested",
+            Self::Handover => "handover",
+            Self::Restart => "restart",
+            Self::Stopping => "stopping",
+            Self::Stopped => "stopped",
+            Self::Draining => "draining",
+            Self::Leaving => "leaving",
+            Self::Evicted => "evicted",
+        }
+    }
+
     /// The table. `apply` reads the columns `Primary`, `Data` and `Running`, so a change to them needs a feature level.
     #[rustfmt::skip]
     const fn allows(self, role: Role) -> bool {
@@ -226,6 +240,21 @@ impl Departure {
     #[must_use]
     pub fn wants_to_stop(self, now: UnixMillis) -> bool {
         self.stop_request.is_some_and(|until| now < until)
+    }
+
+    /// Returns the names of the reasons that an operator sees at `now`, for a node with `status`.
+    pub(crate) fn names(
+        self,
+        status: NodeStatus,
+        now: UnixMillis,
+    ) -> impl Iterator<Item = &'static str> {
+        let is_shown = move |reason: &Reason| match reason {
+            // An ephemeral node stays for as long as it runs.
+            Reason::Ephemeral => self.is_ephemeral && !status.is_live(),
+            Reason::StopRequested => self.wants_to_stop(now),
+            _ => self.has(*reason),
+        };
+        Reason::ALL.into_iter().filter(is_shown).map(Reason::as_str)
     }
 
     /// Asserts what holds between two commands for a member with `status`.

@@ -6,6 +6,7 @@ mod flapping;
 mod outage;
 mod text;
 
+use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::sync::Arc;
@@ -108,6 +109,8 @@ pub struct Status {
     pub warnings: Vec<String>,
     /// The alarms that are raised, the most urgent first.
     pub alarms: Vec<Alarm>,
+    /// The reasons for which nodes are going away, by node id. A node that stays has no entry.
+    pub departures: BTreeMap<String, Vec<String>>,
 }
 
 impl Status {
@@ -162,6 +165,7 @@ impl Status {
             is_limited_by_voters: has_voters && (!votes.have_majority || may_fail < spare_copies),
             warnings: warnings(state, takers),
             alarms: state.alarms(),
+            departures: departures(state, now),
         };
         let down = |counts: &dyn Fn(RaftId) -> bool| -> Vec<&Arc<Node>> {
             let down = state.nodes().filter(|node| node.status == NodeStatus::Down);
@@ -316,6 +320,15 @@ fn warnings(state: &ClusterState, takers: usize) -> Vec<String> {
         ));
     }
     warnings
+}
+
+fn departures(state: &ClusterState, now: UnixMillis) -> BTreeMap<String, Vec<String>> {
+    let departing = state.nodes().filter_map(|node| {
+        let names = state.departure(node).names(node.status, now);
+        let reasons = Vec::from_iter(names.map(String::from));
+        (!reasons.is_empty()).then(|| (node.id.to_string(), reasons))
+    });
+    departing.collect()
 }
 
 /// Returns a warning if a platform seems to replace nodes under new names, while the cluster waits for the old ones.

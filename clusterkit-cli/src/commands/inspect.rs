@@ -116,6 +116,12 @@ fn describe(status: &StatusDocument) -> String {
         "nodes",
         format!("{known}{} of {} up{zones}", nodes.up, nodes.total),
     );
+    for (node, reasons) in &status.departures {
+        line(
+            "departure",
+            format!("{known}{node}: {}", reasons.join(", ")),
+        );
+    }
     let leader = status.leader.as_deref().unwrap_or("none known");
     let voters = match status.quorum.voters.len() {
         _ if !status.control_plane.is_raft() => String::new(),

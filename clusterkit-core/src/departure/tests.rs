@@ -9,6 +9,7 @@ use crate::config::ClusterConfig;
 use crate::id::{ClusterId, DiskId, Incarnation, LogIndex, NodeId, RaftId};
 use crate::node::NodeSpec;
 use crate::state::ClusterState;
+use crate::status::{Status, Votes};
 
 const AT: UnixMillis = UnixMillis(0);
 const REQUEST_EXPIRES: UnixMillis = UnixMillis(30_000);
@@ -210,5 +211,46 @@ fn only_a_handover_and_a_drain_outlast_a_restart() {
             };
             assert_eq!(departure.has(reason), lasts, "{reason:?}: {flags:?}");
         }
+    }
+}
+
+fn status(state: &ClusterState, now: UnixMillis) -> Status {
+    let votes = Votes {
+        have_majority: true,
+        ..Votes::default()
+    };
+    Status::of(state, &votes, now)
+}
+
+#[test]
+fn the_status_names_only_the_nodes_that_are_going_away() {
+    let mut flags = Flags {
+        is_ephemeral: true,
+        is_asked: true,
+        ..Flags::default()
+    };
+    let state = flags.set(formed(2));
+    assert_eq!(status(&state, AT).departures["n2"], ["stop_requested"]);
+    assert!(status(&state, REQUEST_EXPIRES).departures.is_empty());
+    (flags.stop, flags.drain) = (Some(true), Drain::Leave);
+    let shown = status(&flags.set(formed(2)), REQUEST_EXPIRES).departures;
+    assert_eq!(shown["n2"], ["ephemeral", "stopped", "leaving"]);
+}
+
+#[test]
+fn the_manual_has_the_table() {
+    let manual = include_str!("../../../docs/concepts/how-it-works.md");
+    let roles = [
+        Role::Primary,
+        Role::Leader,
+        Role::Data,
+        Role::Voter,
+        Role::Awaited,
+        Role::Running,
+    ];
+    for reason in Reason::ALL {
+        let cells = roles.map(|role| if reason.allows(role) { "yes" } else { "no" });
+        let row = format!("| `{}` | {} |", reason.as_str(), cells.join(" | "));
+        assert!(manual.contains(&row), "{row}");
     }
 }

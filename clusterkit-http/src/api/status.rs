@@ -1,6 +1,6 @@
 //! `/v1/status`: the health of the whole cluster. `clusterkit_core::status` computes it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use clusterkit_core::control::View;
@@ -36,6 +36,9 @@ pub struct StatusDocument {
     /// The nodes.
     #[serde(default)]
     pub nodes: NodeTotals,
+    /// The reasons for which nodes are going away, such as `restart` or `leaving`, by node id; absent if all nodes stay.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty", default)]
+    pub departures: BTreeMap<String, Vec<String>>,
     /// How many nodes may fail before some data becomes unavailable.
     pub may_fail: SpareDocument,
     /// The voters.
@@ -198,6 +201,7 @@ impl StatusDocument {
                 read_only: status.read_only,
             },
             nodes: NodeTotals::from(&*view.state),
+            departures: status.departures,
             may_fail: SpareDocument {
                 nodes: status.may_fail,
                 limited_by: limited_by.into(),

@@ -230,6 +230,10 @@ async fn a_restart_is_announced_shown_and_withdrawn() {
     let intent = shown().await.intent.unwrap();
     assert_eq!(intent.intent, "restart");
     assert!(intent.until.unwrap() > intent.since);
+    let status = send(&served, HttpRequest::get("/v1/status")).await;
+    let status: StatusDocument = status.json("").unwrap();
+    assert_eq!(status.departures.len(), 1);
+    assert_eq!(status.departures["node-2"], ["restart"]);
     let listed = send(&served, HttpRequest::get("/v1/operations")).await;
     let listed: OperationsDocument = listed.json("").unwrap();
     let found = listed.operations.iter();
