@@ -6,8 +6,11 @@ use alloc::{format, vec};
 use super::*;
 use crate::command::Command;
 use crate::config::ClusterConfig;
-use crate::id::{ClusterId, DiskId, Incarnation, LogIndex, NodeId, RaftId};
+use crate::copying::CopyBook;
+use crate::event::PlanTrigger;
+use crate::id::{ClusterId, DiskId, Incarnation, LogIndex, NodeId, PartitionId, RaftId};
 use crate::node::NodeSpec;
+use crate::operation::{OperationKind, operations};
 use crate::state::ClusterState;
 use crate::status::{Status, Votes};
 
@@ -252,5 +255,45 @@ fn the_manual_has_the_table() {
         let cells = roles.map(|role| if reason.allows(role) { "yes" } else { "no" });
         let row = format!("| `{}` | {} |", reason.as_str(), cells.join(" | "));
         assert!(manual.contains(&row), "{row}");
+    }
+}
+
+/// Returns a cluster whose only partition is on `n1` and `n2`.
+fn placed(nodes: u8) -> ClusterState {
+    let mut state = formed(nodes);
+    let plan = Command::Plan {
+        base: state.epoch(),
+        eligibility_changed_at: state.eligibility_changed_at(),
+        trigger: PlanTrigger::Bootstrap,
+        trigger_node: None,
+        basis: state.plan_basis(),
+        targets: vec![(PartitionId(0), vec![RaftId::BOOTSTRAP, NODE])],
+        at: AT,
+        by: None,
+    };
+    apply(&mut state, &plan);
+    state
+}
+
+#[test]
+fn the_announced_time_of_a_repair_follows_a_restart_unless_the_node_is_leaving() {
+    for (drain, deadline, ending) in [
+        (Drain::No, 1_200_000, "in 20 min, unless the node returns"),
+        (Drain::Leave, 0, "rebuild the missing replicas"),
+    ] {
+        let flags = Flags {
+            drain,
+            intent: Some(RESTART),
+            is_down: true,
+            ..Flags::default()
+        };
+        let state = flags.set(placed(4));
+        let next = status(&state, AT).next.unwrap();
+        assert!(next.ends_with(ending), "{next}");
+        let all = operations(&state, None, &CopyBook::default(), AT);
+        let repair = all
+            .iter()
+            .find(|operation| operation.kind == OperationKind::Repair);
+        assert_eq!(repair.unwrap().deadline, UnixMillis(deadline));
     }
 }

@@ -84,7 +84,7 @@ impl Survey<'_> {
         let delay = self.state.repair_delay(node);
         let mut operation = self.of_node(OperationKind::Repair, node, node.status_since, delay);
         operation.progress.total = self.held(node.raft_id);
-        let expected = self.state.expected_until(node.raft_id);
+        let expected = self.state.departure(node).awaited_until();
         operation.deadline = operation.deadline.max(expected.unwrap_or_default());
         self.add_hindrances(Some(Work::Repair), &mut operation);
         operation.blockers.push(Blocker::RepairDelay {

@@ -45,7 +45,9 @@ pub(super) fn repair(state: &ClusterState, down: &[&Arc<Node>], now: UnixMillis)
     };
     let left = waited_for.map(|node| {
         let waited = now.saturating_since(node.status_since);
-        state.repair_delay(node).saturating_sub(waited)
+        let delay = state.repair_delay(node).saturating_sub(waited);
+        let restart = state.departure(node).awaited_until().unwrap_or_default();
+        delay.max(restart.saturating_since(now))
     });
     match left.min() {
         None | Some(Duration::ZERO) => String::from(replaced),
