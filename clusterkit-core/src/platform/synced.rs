@@ -12,9 +12,22 @@ use crate::text::counted;
 /// Returns why the replicas of `me` are not in sync yet, or `None` if they are.
 ///
 /// A replica that cannot make progress does not count: its source may be a node that the platform starts only after this
-/// one is ready.
+/// one is ready. Nor does a halted one on a node that returns, because a rollback must reach the last node to end the halt.
 #[must_use]
 pub fn unsynced(state: &ClusterState, me: RaftId) -> Option<String> {
+    // The platform would go on to delete the disks of the nodes that can read the data.
+    if !state.departure_of(me)?.may_return() {
+        let halted = state
+            .partitions_by_id()
+            .filter(|&(id, _)| state.is_halted(me, id))
+            .count();
+        if halted > 0 {
+            let replicas = counted(halted, "replica");
+            return Some(format!(
+                "this node has halted {replicas}: roll out a build that can apply their entries"
+            ));
+        }
+    }
     let is_protected = state.exceeds_max_down(state.awaited_nodes().count());
     let paused = state.paused_partitions();
     let is_planned = |id: PartitionId, partition: &Partition| {

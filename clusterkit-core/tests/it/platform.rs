@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clusterkit_core::command::Command;
-use clusterkit_core::id::RaftId;
+use clusterkit_core::id::{PartitionId, RaftId};
 use clusterkit_core::intent::Intent;
 use clusterkit_core::platform::{Prestop, STOP_REQUEST_TTL, prestop, unsynced};
 
@@ -154,6 +154,23 @@ fn the_last_node_of_a_rollback_does_not_wait_for_halted_replicas() {
         step(&world, 1),
         Prestop::Reserve { force: true, .. }
     ));
+}
+
+#[test]
+fn a_halted_replica_stops_a_rollout_only_if_that_replaces_the_disks() {
+    for is_ephemeral in [false, true] {
+        let mut world = Cluster::settled(3, 3);
+        let node = world.nth(3);
+        world.report(node, |report| {
+            report.is_ephemeral = is_ephemeral;
+            report.halted.insert(PartitionId(0));
+        });
+        let reason = unsynced(&world.state, node).unwrap_or_default();
+        assert_eq!(reason.contains("has halted 1 replica"), is_ephemeral);
+        world.report(node, |report| report.halted.clear());
+        world.run(Duration::from_secs(1));
+        assert_eq!(unsynced(&world.state, node), None);
+    }
 }
 
 #[test]
