@@ -151,8 +151,7 @@ impl Departure {
     }
 
     /// Returns whether the node may take the leadership over, and keep it.
-    #[must_use]
-    pub fn may_lead(self) -> bool {
+    pub(crate) fn may_lead(self) -> bool {
         self.allows(Role::Leader)
     }
 

@@ -11,7 +11,6 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use super::Coordinator;
-use crate::departure::Departure;
 use crate::detector::{Liveness, Verdicts};
 use crate::id::RaftId;
 use crate::node::Node;
@@ -45,7 +44,7 @@ impl Coordinator {
             return stays;
         };
         // A leaving leader hands over early: after its removal, a successor would wait for its lease.
-        let may_lead = state.departure_of(me).is_none_or(Departure::may_lead);
+        let may_lead = !state.hands_over_leadership(me);
         // A stop that an earlier process announced does not concern this one.
         if may_lead || self.unannounced(state).is_some() {
             (self.role_handover_at, self.tokens_due) = (None, None);
@@ -113,5 +112,5 @@ impl Coordinator {
 
 /// Returns whether `node` is live, and would not pass the leadership on at once.
 fn may_succeed(state: &ClusterState, node: RaftId) -> bool {
-    state.is_live(node) && state.departure_of(node).is_some_and(Departure::may_lead)
+    state.is_live(node) && !state.hands_over_leadership(node)
 }

@@ -136,7 +136,7 @@ impl Member {
         if core::mem::replace(&mut self.leading.transfers, true) {
             return;
         }
-        let own_roles = to.is_empty() || self.state.hands_over_primaries(self.settings.me);
+        let own_roles = to.is_empty() || self.state.hands_over_leadership(self.settings.me);
         let note = Note::HandsOver {
             own_roles,
             to: to.clone(),

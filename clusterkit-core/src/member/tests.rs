@@ -634,3 +634,25 @@ fn nodes_that_die_together_are_marked_down_together() {
     }
     assert_eq!(marked, [both]);
 }
+
+#[test]
+fn a_leaving_leader_gives_its_departure_as_the_reason_for_the_transfer() {
+    let mut node = Node::announced();
+    node.apply(&Command::Drain {
+        node: node.me(),
+        on: true,
+        leave: true,
+        at: UnixMillis(2),
+        by: None,
+    });
+    node.see(node.me(), 2);
+    node.member.hand_over(vec![RaftId::BOOTSTRAP]);
+    let own_roles = node
+        .poll_outputs()
+        .into_iter()
+        .find_map(|output| match output {
+            Output::Note(Note::HandsOver { own_roles, .. }) => Some(own_roles),
+            _ => None,
+        });
+    assert_eq!(own_roles, Some(true));
+}

@@ -58,6 +58,16 @@ impl ClusterState {
             .is_some_and(|departure| !departure.may_be_primary())
     }
 
+    /// Tells whether `node` transfers the leadership whenever it has it.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn hands_over_leadership(&self, node: RaftId) -> bool {
+        self.departure_of(node)
+            .is_some_and(|departure| !departure.may_lead())
+    }
+
     /// Tells whether any member hands its primaries over.
     pub(crate) fn is_any_handing_over(&self) -> bool {
         self.nodes()

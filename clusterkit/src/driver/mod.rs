@@ -261,7 +261,7 @@ impl<'a> Driver<'a> {
         }
         let (state, leadership) = (Arc::clone(&view.state), view.leadership);
         let mut nodes = state.nodes();
-        if leadership.is_leader && nodes.any(|node| state.hands_over_primaries(node.raft_id)) {
+        if leadership.is_leader && nodes.any(|node| state.hands_over_leadership(node.raft_id)) {
             // The successors are needed only while a node hands over its roles.
             let successors = self.inner.raft.control().successors();
             self.member.handle(Input::Successors(successors), time);
