@@ -206,6 +206,8 @@ impl Step {
                 "rolling-upgrade-kv",
                 "rolling-upgrade-012",
                 "rolling-upgrade-012-db",
+                "rolling-upgrade-013",
+                "rolling-upgrade-013-db",
                 "rolling-upgrade-latest",
                 "rolling-upgrade-database",
             ]),

@@ -71,6 +71,8 @@ fn freeze(commit: &str, checkout: &Path, folder: &Path) -> anyhow::Result<String
             _ => library.clone(),
         };
         let text = text
+            // All programs share one crate, which can have only one allocator.
+            .replace("#[global_allocator]", "")
             .replace("crate::", &own)
             .replace("clusterkit_examples::", &library);
         write(&frozen.join(copy), &text)?;

@@ -20,8 +20,16 @@ pub(crate) const FORMAT_1_RELEASE: &str = "f3c2f78e7e0effaedb2336a9ece22b7c42fc5
 pub(crate) const FORMAT_2_RELEASE: &str = "65e241e";
 /// The first release with the store `OnDisk`: 0.1.2.
 pub(crate) const ON_DISK_RELEASE: &str = "92b8cec7";
+/// The first release with request ids, timers and locks: 0.1.3.
+pub(crate) const LOCKS_RELEASE: &str = "62fdec41";
 /// The commits of all releases, oldest first.
-pub(crate) const RELEASES: &[&str] = &["f3c2f78", FORMAT_2_RELEASE, ON_DISK_RELEASE, "62fdec41"];
+pub(crate) const RELEASES: &[&str] = &[
+    "f3c2f78",
+    FORMAT_2_RELEASE,
+    ON_DISK_RELEASE,
+    LOCKS_RELEASE,
+    "56d6c244",
+];
 /// The newest release.
 pub(crate) const LATEST_RELEASE: &str = RELEASES[RELEASES.len() - 1];
 

@@ -44,7 +44,7 @@ use super::writer::Writer;
 use crate::clock::human;
 use crate::convergence;
 use crate::harness::{
-    Cluster, FORMAT_2_RELEASE, LATEST_RELEASE, Mark, Network, NetworkArg, NodeArgs,
+    Cluster, FORMAT_2_RELEASE, LATEST_RELEASE, LOCKS_RELEASE, Mark, Network, NetworkArg, NodeArgs,
     ON_DISK_RELEASE, Store,
 };
 use crate::kv::Records;
@@ -230,6 +230,14 @@ impl Test {
             Scenario::RollingUpgrade012Database => {
                 return self
                     .rolling_upgrade_kv(ON_DISK_RELEASE, Store::Database)
+                    .await;
+            }
+            Scenario::RollingUpgrade013 => {
+                return self.rolling_upgrade_kv(LOCKS_RELEASE, Store::Disk).await;
+            }
+            Scenario::RollingUpgrade013Database => {
+                return self
+                    .rolling_upgrade_kv(LOCKS_RELEASE, Store::Database)
                     .await;
             }
             Scenario::RollingUpgradeLatest => {

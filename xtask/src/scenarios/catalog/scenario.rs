@@ -76,6 +76,10 @@ pub(in crate::scenarios) enum Scenario {
     RollingUpgrade012,
     #[value(name = "rolling-upgrade-012-db")]
     RollingUpgrade012Database,
+    #[value(name = "rolling-upgrade-013")]
+    RollingUpgrade013,
+    #[value(name = "rolling-upgrade-013-db")]
+    RollingUpgrade013Database,
     RollingUpgradeLatest,
     RollingUpgradeDatabase,
     Strangers,
@@ -242,6 +246,8 @@ impl Scenario {
             }
             Self::RollingUpgrade012 => "as rolling-upgrade-kv, from 0.1.2",
             Self::RollingUpgrade012Database => "as rolling-upgrade-012, with STORE=database",
+            Self::RollingUpgrade013 => "as rolling-upgrade-kv, from 0.1.3",
+            Self::RollingUpgrade013Database => "as rolling-upgrade-013, with STORE=database",
             Self::RollingUpgradeLatest => "as rolling-upgrade-kv, from the latest release",
             Self::RollingUpgradeDatabase => "as rolling-upgrade-latest, with STORE=database",
             Self::RollingUpgrade => {
@@ -383,6 +389,8 @@ impl Scenario {
             | Self::RollingUpgradeKv
             | Self::RollingUpgrade012
             | Self::RollingUpgrade012Database
+            | Self::RollingUpgrade013
+            | Self::RollingUpgrade013Database
             | Self::RollingUpgradeLatest
             | Self::RollingUpgradeDatabase
             | Self::Strangers
@@ -415,6 +423,8 @@ impl Scenario {
                 | Self::RollingUpgradeKv
                 | Self::RollingUpgrade012
                 | Self::RollingUpgrade012Database
+                | Self::RollingUpgrade013
+                | Self::RollingUpgrade013Database
                 | Self::RollingUpgradeLatest
                 | Self::RollingUpgradeDatabase
                 | Self::Containers

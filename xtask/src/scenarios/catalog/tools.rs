@@ -6,8 +6,8 @@ use anyhow::{Context, ensure};
 
 use super::Scenario;
 use crate::harness::{
-    FORMAT_2_RELEASE, FROZEN_FORMATS, LATEST_RELEASE, Network, NetworkArg, ON_DISK_RELEASE,
-    check_history, installed,
+    FORMAT_2_RELEASE, FROZEN_FORMATS, LATEST_RELEASE, LOCKS_RELEASE, Network, NetworkArg,
+    ON_DISK_RELEASE, check_history, installed,
 };
 use crate::skipped::Skipped;
 use crate::workspace::root;
@@ -37,6 +37,9 @@ impl Scenario {
             Self::RollingUpgradeKv => check_history(&root()?, FORMAT_2_RELEASE),
             Self::RollingUpgrade012 | Self::RollingUpgrade012Database => {
                 check_history(&root()?, ON_DISK_RELEASE)
+            }
+            Self::RollingUpgrade013 | Self::RollingUpgrade013Database => {
+                check_history(&root()?, LOCKS_RELEASE)
             }
             Self::RollingUpgradeLatest | Self::RollingUpgradeDatabase => {
                 check_history(&root()?, LATEST_RELEASE)
