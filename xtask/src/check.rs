@@ -359,8 +359,10 @@ fn resp() -> anyhow::Result<()> {
     needs("python3 -m pip show redis")?;
     ruff(TESTS)?;
     needs("valkey-benchmark --version")?;
-    let resp = ProgramArgs::of(false, None).prepare_program("resp")?;
-    run_command(command(&format!("{PYTEST} {TESTS}")).env("RESP", resp))
+    let build = |name| ProgramArgs::of(false, None).prepare_program(name);
+    let mut pytest = command(&format!("{PYTEST} {TESTS}"));
+    pytest.env("RESP", build("resp")?);
+    run_command(pytest.env("CLI", build("clusterkit")?))
 }
 
 /// Lints the Python files in `paths` by the rules of the Python client.

@@ -1,4 +1,4 @@
-//! Data stored by a release opens, whole, in this build: `kv` starts on every sample in `tests/releases`, and returns all
+//! Data stored by a release opens, whole, in this build: `kv` starts on its samples in `tests/releases`, and returns all
 //! that the manifest of the sample lists. So does a new cluster after a restore of the sample's backup.
 //! `cargo xtask release` adds the samples of a release.
 #![allow(
@@ -27,6 +27,9 @@ use crate::child_process::ChildProcess;
 
 /// The release whose samples need `cargo xtask migrate`.
 const FORMAT_1: &str = "f3c2f78";
+
+/// The samples of the agent and of `resp`. Each of these programs has a `test_releases.py` among its tests.
+const OTHER_PROGRAMS: [&str; 2] = ["objects", "resp"];
 
 const ETCD: &str = "CLUSTERKIT_ETCD";
 
@@ -306,7 +309,7 @@ fn manifests(release: &str) -> BTreeMap<String, Manifest> {
         let Some(name) = file.strip_suffix(".tar.xz") else {
             continue;
         };
-        if (release, name) != (FORMAT_1, "embed") {
+        if (release, name) != (FORMAT_1, "embed") && !OTHER_PROGRAMS.contains(&name) {
             let json = fs::read(path.with_file_name(format!("{name}.json"))).unwrap();
             let manifest: Manifest = serde_json::from_slice(&json).unwrap();
             assert_eq!(manifest.commit, release);

@@ -1,4 +1,4 @@
-"""Real processes of `resp` and Valkey. `cargo xtask test --step resp` names the binary in the variable `RESP`."""
+"""Real processes of `resp` and Valkey. `cargo xtask test --step resp` names the binaries in `RESP` and `CLI`."""
 
 import contextlib
 import json

@@ -24,6 +24,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
     println!(
         "add it to RELEASES in xtask/src/harness/old_builds.rs, and to docs/guides/operations/upgrade.md"
     );
+    println!("record the samples `objects` and `resp` as docs/develop.md describes");
     Ok(())
 }
 
