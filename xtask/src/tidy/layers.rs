@@ -7,6 +7,9 @@ use serde_json::Value;
 
 use super::finding::Finding;
 
+/// Our crates share unstable items, so Cargo must not combine two versions of them.
+const EXACT_VERSION: &str = concat!("=", env!("CARGO_PKG_VERSION"));
+
 /// Our crates, each with those of our crates that it may depend on, also for tests.
 const LAYERS: &[(&str, &[&str])] = &[
     ("clusterkit-core", &[]),
@@ -179,6 +182,15 @@ fn check_dependency(name: &str, may: &[&str], dependency: &Value) -> Vec<Finding
         let message = format!("may not depend on {target}: dependencies point down only");
         findings.push(Finding::error(name, "layers", message));
     }
+    // Cargo does not resolve the dev-dependencies of a published crate for its users.
+    if target.starts_with("clusterkit")
+        && !of_tests
+        && let Some(requirement) = dependency["req"].as_str()
+        && requirement != EXACT_VERSION
+    {
+        let message = format!("requires {target} {requirement}, must be {EXACT_VERSION}");
+        findings.push(Finding::error(name, "versions", message));
+    }
     if let Some((_, inside)) = WALLS.iter().find(|(walled, _)| *walled == target)
         && !inside.contains(&name)
         && !(matches!(target, "rmp-serde" | "prost") && of_tests)
@@ -232,6 +244,15 @@ mod tests {
         assert!(check_one("clusterkit-core", &json!({"name": "tokio"}))[0].contains("pure core"));
         let of_tests = json!({"name": "criterion", "kind": "dev"});
         assert!(check_one("clusterkit-core", &of_tests).is_empty());
+    }
+
+    #[test]
+    fn our_crates_require_each_others_exact_version() {
+        let core = |requirement| json!({"name": "clusterkit-core", "req": requirement});
+        assert!(check_one("clusterkit", &core(EXACT_VERSION)).is_empty());
+        for loose in ["^0.1.5", "=0.1", "*"] {
+            assert!(check_one("clusterkit", &core(loose))[0].contains("must be ="));
+        }
     }
 
     #[test]
