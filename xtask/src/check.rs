@@ -30,12 +30,38 @@ pub(crate) struct TestArgs {
     /// Stop at the first step that fails.
     #[arg(long)]
     fail_fast: bool,
+    /// Fail a step that is skipped, wholly or in part.
+    #[arg(long)]
+    deny_skips: bool,
+    /// With --deny-skips: the steps that may still be skipped.
+    #[arg(
+        long,
+        value_enum,
+        value_delimiter = ',',
+        value_name = "STEPS",
+        requires = "deny_skips",
+        hide_possible_values = true
+    )]
+    may_skip: Vec<Step>,
     /// Run only the tests of this package, on the libraries that are built already.
-    #[arg(short, long, conflicts_with_all = ["steps", "full", "fail_fast"])]
+    #[arg(short, long, conflicts_with_all = ["steps", "full", "fail_fast", "deny_skips"])]
     package: Option<String>,
     /// With --package: run only the tests whose names contain one of these.
     #[arg(requires = "package", value_name = "FILTER")]
     filters: Vec<String>,
+}
+
+impl TestArgs {
+    /// Turns the `result` of `step` into a failure if it is a skip that is denied.
+    fn deny_skip(&self, step: Step, result: anyhow::Result<()>) -> anyhow::Result<()> {
+        let is_denied = self.deny_skips && !self.may_skip.contains(&step);
+        match result {
+            Err(error) if is_denied && error.is::<Skipped>() => {
+                bail!("--deny-skips forbids this skip: {error:#}")
+            }
+            result => result,
+        }
+    }
 }
 
 /// A check. Those before [`Self::Clippy`] run by default.
@@ -45,7 +71,7 @@ enum Step {
     Fmt,
     /// `cargo xtask tidy`
     Tidy,
-    /// Unit and integration tests, with nextest if it is installed. Some need etcd.
+    /// Unit and integration tests, with nextest if it is installed. Some need etcd or nginx.
     Tests,
     /// Examples in the documentation.
     Doctests,
@@ -137,7 +163,7 @@ impl Step {
                 run_command(&mut converter_cargo("test")?)?;
                 cargo(&format!("test --workspace --tests --locked {MIGRATED}"))
             }
-            Self::Tests => Ok(suite::run(None, &[])?),
+            Self::Tests => tests(),
             Self::Doctests => cargo("test --workspace --doc --locked"),
             Self::Docs => run_command(
                 cargo_as_clippy("doc")?
@@ -247,18 +273,13 @@ pub(crate) fn run(args: &TestArgs, cli: &clap::Command) -> anyhow::Result<()> {
         let title = format!("[{}/{}] {}", index + 1, steps.len(), step.name());
         println!("\n{}", style(format!("=== {title}")).bold().cyan());
         let watch = Stopwatch::start();
-        let result = step.run(cli);
+        let result = args.deny_skip(step, step.run(cli));
         let failure = result.as_ref().err().filter(|error| !error.is::<Skipped>());
         if let Some(failure) = failure {
             println!("{} {failure:#}", style("failed:").red().bold());
         }
         let stop = failure.is_some() && args.fail_fast;
         results.push((step.name(), watch.elapsed(), result));
-        if step == Step::Tests
-            && let Err(skipped) = needs_etcd()
-        {
-            results.push((String::from("tests on etcd"), Duration::ZERO, Err(skipped)));
-        }
         left -= 1;
         if stop {
             break;
@@ -312,6 +333,18 @@ fn needs(probe: &str) -> anyhow::Result<()> {
 
 fn needs_etcd() -> anyhow::Result<()> {
     Etcd::check_installed().map_err(|missing| Skipped(missing.to_string()).into())
+}
+
+fn tests() -> anyhow::Result<()> {
+    suite::run(None, &[])?;
+    let missing = suite::missing_servers().join(" or ");
+    ensure!(
+        missing.is_empty(),
+        Skipped(format!(
+            "only the tests that need {missing}; all others passed"
+        ))
+    );
+    Ok(())
 }
 
 fn python() -> anyhow::Result<()> {
@@ -422,7 +455,24 @@ fn verify_unit() -> anyhow::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use clap::FromArgMatches;
+
     use super::*;
+
+    #[test]
+    fn a_denied_skip_is_a_failure_unless_its_step_is_exempt() {
+        for (line, is_skipped) in [
+            ("test", true),
+            ("test --deny-skips", false),
+            ("test --deny-skips --may-skip=go", false),
+            ("test --deny-skips --may-skip=go,book,go", true),
+        ] {
+            let cli = TestArgs::augment_args(clap::Command::new("test"));
+            let args = TestArgs::from_arg_matches(&cli.get_matches_from(line.split(' '))).unwrap();
+            let error = args.deny_skip(Step::Book, needs("false")).unwrap_err();
+            assert_eq!(error.is::<Skipped>(), is_skipped, "{line}");
+        }
+    }
 
     #[test]
     fn a_step_without_its_tool_is_named_as_skipped_and_does_not_count_as_passed() {

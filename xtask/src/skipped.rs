@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-/// The error of a step that cannot run on this machine, with the reason. It is reported, and is no failure.
+/// The error of a step that cannot run on this machine, with the reason. It is a failure only with `--deny-skips`.
 #[derive(Debug)]
 pub(crate) struct Skipped(pub(crate) String);
 

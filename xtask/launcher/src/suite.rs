@@ -19,12 +19,13 @@ const NGINX_TEST: &str = "nginx::the_dashboard";
 /// Runs the tests of `package`, or of all, whose names contain one of `filters`. Leaves out those whose server is not installed.
 pub fn run(package: Option<&str>, filters: &[&str]) -> io::Result<()> {
     let mut skips = vec![OUTSIDE, MIGRATED];
-    let has_etcd = works("etcd --version") && works("etcdctl version");
+    let missing = missing_servers();
+    let has_etcd = !missing.contains(&"etcd");
     if !has_etcd {
         eprintln!("skipping the tests that need etcd: `etcd` or `etcdctl` is not installed");
         skips.push(ETCD_MODULE);
     }
-    if !works("nginx -v") {
+    if missing.contains(&"nginx") {
         eprintln!("skipping the test that needs nginx: it is not installed");
         skips.push(NGINX_TEST);
     }
@@ -63,4 +64,16 @@ pub fn run(package: Option<&str>, filters: &[&str]) -> io::Result<()> {
         test(format!("test --workspace --exclude {ETCD_PACKAGE} --tests"))?;
     }
     test(format!("test {} --lib", only(ETCD_PACKAGE)))
+}
+
+/// Returns the servers that some tests need, and that are not installed.
+pub fn missing_servers() -> Vec<&'static str> {
+    let mut missing = Vec::new();
+    if !(works("etcd --version") && works("etcdctl version")) {
+        missing.push("etcd");
+    }
+    if !works("nginx -v") {
+        missing.push("nginx");
+    }
+    missing
 }
