@@ -1,25 +1,26 @@
 //! `cargo xtask bench`: measures clusters of real processes and prints the results.
 //!
-//! Without a subcommand it prints the `report`. Each other bench has its own module.
-//! Benches of single functions are in the crates that they measure.
+//! `subjects` has the measurements, which the `report` or a subcommand selects. They share the clusters of `nodes`, the
+//! load `generator`, and `figures`. Benchmarks of single functions are in the package `benches`.
 
-mod control_plane;
-mod failover;
+mod command;
 mod figures;
 mod generator;
-mod measured;
-mod memory;
+mod machine;
+mod nodes;
+mod programs;
 mod protocol;
 mod report;
-mod settle;
-mod steady;
+mod row;
+mod subjects;
+mod turns;
 mod usage;
-mod writes;
 
 use clap::{Args, Subcommand};
 
 pub(crate) use figures::percentile;
-pub(crate) use steady::Burners;
+pub(crate) use subjects::steady::Burners;
+use subjects::{control_plane, failover_steps, formation, memory, steady, writes};
 
 /// Options of `cargo xtask bench`.
 #[derive(Args)]
@@ -36,11 +37,11 @@ enum What {
     /// Compare etcd with embedded Raft, and gRPC between nodes with the default. Needs etcd.
     ControlPlane(control_plane::ControlPlaneArgs),
     /// Kill a primary and measure the time until its successor serves.
-    Failover(failover::FailoverArgs),
+    Failover(failover_steps::FailoverArgs),
     /// Fill, restart and extend a cluster with much data, and measure its memory and its WAL.
     Memory(memory::MemoryArgs),
     /// Start empty nodes and measure the time until every partition is fully replicated.
-    Settle(settle::SettleArgs),
+    Settle(formation::SettleArgs),
     /// Load every core and check that no running node is marked down.
     Steady(steady::SteadyArgs),
     /// Count acknowledged writes per second, also against another build.
@@ -54,9 +55,9 @@ pub(crate) fn run(args: &BenchArgs) -> anyhow::Result<()> {
     };
     match what {
         What::ControlPlane(args) => control_plane::run(args),
-        What::Failover(args) => failover::run(args),
+        What::Failover(args) => failover_steps::run(args),
         What::Memory(args) => memory::run(args),
-        What::Settle(args) => settle::run(args),
+        What::Settle(args) => formation::run(args),
         What::Steady(args) => steady::run(args),
         What::Writes(args) => writes::run(args),
     }

@@ -44,6 +44,23 @@ impl Cluster {
         Ok(token.context("the response has no token")?.to_owned())
     }
 
+    /// Repeats [`Self::create_token`] until the cluster can serve it.
+    pub(crate) async fn wait_for_token(
+        &mut self,
+        id: &str,
+        grant: &str,
+        name: &str,
+        timeout: Duration,
+    ) -> anyhow::Result<String> {
+        let mut token = String::new();
+        let create = async |cluster: &Self| {
+            token = cluster.create_token(id, grant, name).await?;
+            Ok(())
+        };
+        self.wait_until("a token", timeout, create).await?;
+        Ok(token)
+    }
+
     /// Rotates the CA through `id`. Returns until when clients trust the previous one.
     pub(crate) async fn rotate_ca(
         &self,

@@ -158,12 +158,10 @@ fn start(cluster: &mut Cluster, store: Store, token: Option<&str>) -> anyhow::Re
 
 /// Creates the tokens `operate`, `read` and `revoked`, and lets `api` use the first.
 async fn create_tokens(cluster: &mut Cluster, api: &mut Api) -> anyhow::Result<Value> {
-    let (first, mut operate) = (NODES[0].0, String::new());
-    let create = async |cluster: &Cluster| {
-        operate = cluster.create_token(first, "operate", "operate").await?;
-        Ok(())
-    };
-    cluster.wait_until("a token", TIMEOUT, create).await?;
+    let first = NODES[0].0;
+    let operate = cluster
+        .wait_for_token(first, "operate", "operate", TIMEOUT)
+        .await?;
     api.http = secured_http(&operate)?;
     api.wait_settled(cluster).await?;
     let read = cluster.create_token(first, "read", "read").await?;

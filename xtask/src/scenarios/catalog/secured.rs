@@ -56,13 +56,9 @@ impl Test {
         grant: &str,
         name: &str,
     ) -> anyhow::Result<String> {
-        let mut made = String::new();
-        let make = async |cluster: &Cluster| {
-            made = cluster.create_token(id, grant, name).await?;
-            Ok(())
-        };
-        self.cluster
-            .wait_until("a token", FAILOVER_TIMEOUT, make)
+        let made = self
+            .cluster
+            .wait_for_token(id, grant, name, FAILOVER_TIMEOUT)
             .await?;
         if grant != "join" {
             self.cluster.authenticate_with(&made)?;

@@ -6,10 +6,11 @@ use serde_json::{Value, json};
 use tokio::runtime::Handle;
 use tokio::task::block_in_place;
 
+use super::figures::{median, ratios};
+use super::generator::{Load, Sample};
 use super::nodes::Nodes;
 use super::row::{Outcome, Rounds, number};
-use crate::bench::figures::median;
-use crate::bench::generator::{Load, Sample};
+use crate::ui;
 
 /// The length of the first run of a load, which is not counted.
 const WARM_UP: Duration = Duration::from_millis(200);
@@ -40,6 +41,25 @@ pub(super) fn rate(sample: &Outcome<Sample>) -> Outcome<f64> {
     Ok(sample.as_ref()?.per_second)
 }
 
+/// Returns the results of each of the `variants` in all `rounds`. Each round begins one variant later. Ends at the first error.
+pub(super) async fn rotate<V, T>(
+    rounds: usize,
+    variants: &[V],
+    measure: impl AsyncFn(&V) -> anyhow::Result<T>,
+) -> anyhow::Result<Vec<Vec<T>>> {
+    let bar = ui::bar("measuring", (rounds * variants.len()) as u64);
+    let mut results = Vec::from_iter(variants.iter().map(|_| Vec::new()));
+    for round in 0..rounds {
+        for turn in 0..variants.len() {
+            let at = (round + turn) % variants.len();
+            results[at].push(Box::pin(measure(&variants[at])).await?);
+            bar.inc(1);
+        }
+    }
+    bar.finish_and_clear();
+    Ok(results)
+}
+
 fn medians(rounds: &Rounds<Sample>) -> Outcome<Sample> {
     Ok(Sample {
         per_second: rounds.median(|it| it.per_second)?,
@@ -48,7 +68,7 @@ fn medians(rounds: &Rounds<Sample>) -> Outcome<Sample> {
     })
 }
 
-pub(super) struct Turns {
+pub(crate) struct Turns {
     pub(super) rounds: u8,
     lasts: Duration,
     /// The medians of every load so far, with its name.
@@ -85,12 +105,9 @@ impl Turns {
             .run(what, workloads)
             .await
             .map(|it| it.values(|it| it.per_second));
-        rates.each_ref().map(|own| {
-            let rounds = own.as_ref()?.iter().zip(rates[0].as_ref()?);
-            Ok(median(&Vec::from_iter(
-                rounds.map(|(own, first)| own / first),
-            )))
-        })
+        rates
+            .each_ref()
+            .map(|own| Ok(median(&ratios(own.as_ref()?, rates[0].as_ref()?))))
     }
 
     async fn run<const N: usize>(

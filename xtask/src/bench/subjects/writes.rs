@@ -12,19 +12,20 @@ use anyhow::{Context, ensure};
 use clap::Args;
 use clusterkit_http::Method;
 use futures_util::future::try_join_all;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::task::block_in_place;
 
-use super::failover::{Subject, load};
-use super::figures::median;
-use super::generator::{self, Operation};
-use super::measured::Measured;
-use super::protocol::{Protocol, http};
-use super::usage::anonymous_memory;
+use crate::bench::command::CommandArgs;
+use crate::bench::figures::{median, print_table, ratios};
+use crate::bench::generator::{self, Operation};
+use crate::bench::nodes::Nodes;
+use crate::bench::protocol::{Protocol, http};
+use crate::bench::turns::rotate;
+use crate::bench::usage::anonymous_memory;
 use crate::clock::Stopwatch;
 use crate::harness::{Cluster, Member};
 use crate::kv::Records;
-use crate::{runtime, ui};
+use crate::runtime;
 
 const NODES: usize = 3;
 /// Number of different keys in the measurements of speed.
@@ -37,9 +38,11 @@ pub(super) const VALUE: &str = match str::from_utf8(&[b'v'; 100]) {
 /// Number of records in the measurement of memory.
 const RECORDS: u32 = 20_000;
 /// Number of writers that make these records.
-const MAKERS: u16 = 64;
+const MAKERS: u32 = 64;
 /// Timeout for a write.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for a write of [`fill`], which may wait for the compaction of gigabytes.
+const FILL_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Options of `cargo xtask bench writes`.
 #[derive(Args)]
@@ -60,7 +63,7 @@ pub(crate) struct WritesArgs {
     #[arg(long)]
     secured: bool,
     #[command(flatten)]
-    measured: Measured,
+    command: CommandArgs,
 }
 
 fn seconds(text: &str) -> Result<Duration, &'static str> {
@@ -68,14 +71,6 @@ fn seconds(text: &str) -> Result<Duration, &'static str> {
     seconds
         .map(Duration::from_secs_f64)
         .ok_or("must be 0.05 to 255")
-}
-
-/// A cluster that is measured.
-#[derive(Debug)]
-struct Program {
-    path: PathBuf,
-    name: &'static str,
-    is_secured: bool,
 }
 
 /// What is written.
@@ -99,29 +94,45 @@ struct Load {
     what: What,
 }
 
-/// What was measured of one program.
-#[derive(Debug, Default)]
-struct Found {
-    /// Writes per second: one list for each load, with one value for each round.
-    rates: Vec<Vec<f64>>,
-    /// How much memory a node uses at the start, in bytes.
-    begun: u64,
-    /// How much memory the records have added to the node that has grown most, in bytes.
-    grown: u64,
+pub(crate) fn run(args: &WritesArgs) -> anyhow::Result<()> {
+    args.command
+        .run(|binary| runtime::run(measure(binary, args)))
 }
 
-/// Runs the bench.
-pub(crate) fn run(args: &WritesArgs) -> anyhow::Result<()> {
-    let path = args.measured.prepare()?;
-    let program = |path: &Path, name, is_secured| Program {
-        path: path.to_owned(),
-        name,
-        is_secured,
-    };
-    let mut programs = vec![program(&path, "writes/s", false)];
+async fn measure(binary: &Path, args: &WritesArgs) -> anyhow::Result<Value> {
+    let mut programs = vec![("this program", binary, false)];
     let other = args.against.as_deref();
-    programs.extend(other.map(|path| program(path, "other program", false)));
-    programs.extend(args.secured.then(|| program(&path, "secured", true)));
+    programs.extend(other.map(|path| ("other program", path, false)));
+    programs.extend(args.secured.then_some(("secured", binary, true)));
+    let mut clusters = Vec::new();
+    let mut grown = Vec::new();
+    for (name, path, is_secured) in programs {
+        let cluster = Nodes::prepare(path, args.command.node_args, NODES)?;
+        let (cluster, records) = Nodes::with_client(cluster, is_secured).await?;
+        grown.push(growth(name, &cluster, &records).await?);
+        clusters.push((cluster, records));
+    }
+    let mut rows = Vec::new();
+    for load in loads(args) {
+        let write = async |(cluster, records): &(Cluster, Records)| {
+            if args.secured || load.what == What::Log {
+                return rate(cluster, records, load, args.seconds).await;
+            }
+            let requests = prepared(cluster, records, load)?;
+            Ok(block_in_place(|| requests.run(args.seconds))?.per_second)
+        };
+        let rates = rotate(args.rounds.into(), &clusters, write).await?;
+        rows.push(row(load, &rates));
+    }
+    for (cluster, _) in &mut clusters {
+        cluster.check_alive()?;
+    }
+    println!();
+    print_table("load writes_per_s ratios", &rows);
+    Ok(json!({"loads": rows, "grown_bytes": grown}))
+}
+
+fn loads(args: &WritesArgs) -> Vec<Load> {
     let most = args.writers.iter().max().copied().unwrap_or(1);
     let each = |what| {
         let writers = args.writers.iter();
@@ -135,124 +146,61 @@ pub(crate) fn run(args: &WritesArgs) -> anyhow::Result<()> {
     if !args.secured {
         loads.extend(each(What::Earlier).take(1).chain(each(What::Nothing)));
     }
-    ui::headline(&format!("bench writes: {NODES} nodes, load {}", load()));
-    let found = runtime::run(measure(args, &programs, &loads))?;
-
-    let mut header = vec![String::from("writers"), programs[0].name.to_owned()];
-    for other in &programs[1..] {
-        header.extend([other.name, "ratio"].map(str::to_owned));
-    }
-    let mut rows = vec![header];
-    for (at, load) in loads.iter().enumerate() {
-        let what = match load.what {
-            What::Records => "",
-            What::OnePartition => ", one partition",
-            What::Log => ", Raft log entries",
-            What::Earlier => ", clients of the Go releases",
-            What::Nothing => ", no write",
-        };
-        let rates: Vec<f64> = found.iter().map(|found| median(&found.rates[at])).collect();
-        let mut row = vec![
-            format!("{}{what}", load.writers),
-            format!("{:.0}", rates[0]),
-        ];
-        for (other, rate) in found.iter().zip(&rates).skip(1) {
-            // Within one round, the machine changes least.
-            let rounds = found[0].rates[at].iter().zip(&other.rates[at]);
-            let ratio = median(&Vec::from_iter(rounds.map(|(ours, theirs)| ours / theirs)));
-            row.extend([format!("{rate:.0}"), format!("{ratio:.2}")]);
-        }
-        rows.push(row);
-    }
-    print!("{}", ui::table(&rows));
-    println!();
-    for (program, found) in programs.iter().zip(&found) {
-        let [begun, grown] = [found.begun, found.grown].map(|bytes| bytes.div_ceil(1 << 20));
-        println!(
-            "  {}: a node uses {begun} MiB, and {grown} MiB more with {RECORDS} records of 100 bytes",
-            program.name
-        );
-    }
-    if args.measured.json {
-        let rows = loads.iter().enumerate().map(|(at, load)| {
-            let rates = found.iter().map(|found| median(&found.rates[at]).round());
-            json!({
-                "writers": load.writers,
-                "one_partition": load.what == What::OnePartition,
-                "log": load.what == What::Log,
-                "earlier_clients": load.what == What::Earlier,
-                "no_write": load.what == What::Nothing,
-                "writes_per_s": rates.collect::<Vec<_>>(),
-            })
-        });
-        let grown: Vec<u64> = found.iter().map(|found| found.grown).collect();
-        println!(
-            "{}",
-            json!({"loads": rows.collect::<Vec<_>>(), "grown_bytes": grown})
-        );
-    }
-    Ok(())
+    loads
 }
 
-async fn measure(
-    args: &WritesArgs,
-    programs: &[Program],
-    loads: &[Load],
-) -> anyhow::Result<Vec<Found>> {
-    let rounds = u64::from(args.rounds) * programs.len() as u64;
-    let bar = ui::bar("writing", rounds * loads.len() as u64);
-    let mut clusters = Vec::new();
-    for program in programs {
-        clusters.push(prepare(program, args, loads.len()).await?);
-    }
-    for _ in 0..args.rounds {
-        for (at, load) in loads.iter().enumerate() {
-            for (subject, found) in &mut clusters {
-                let lasts = args.seconds;
-                found.rates[at].push(match args.secured || load.what == What::Log {
-                    true => rate(subject, *load, lasts).await?,
-                    false => block_in_place(|| prepared(subject, *load)?.run(lasts))?.per_second,
-                });
-                bar.inc(1);
-            }
-        }
-    }
-    bar.finish_and_clear();
-    for (subject, _) in &mut clusters {
-        subject.cluster.check_alive()?;
-    }
-    Ok(clusters.into_iter().map(|(_, found)| found).collect())
+/// `rates` has the rounds of each program. The ratios are those of the first program to the others.
+fn row(load: Load, rates: &[Vec<f64>]) -> Value {
+    let what = match load.what {
+        What::Records => "",
+        What::OnePartition => ", one partition",
+        What::Log => ", Raft log entries",
+        What::Earlier => ", clients of the Go releases",
+        What::Nothing => ", no write",
+    };
+    json!({
+        "load": format!("{} writers{what}", load.writers),
+        "writers": load.writers,
+        "one_partition": load.what == What::OnePartition,
+        "log": load.what == What::Log,
+        "earlier_clients": load.what == What::Earlier,
+        "no_write": load.what == What::Nothing,
+        "writes_per_s": Vec::from_iter(rates.iter().map(|rounds| median(rounds).round())),
+        "ratios": Vec::from_iter(rates[1..].iter().map(|other| median(&ratios(&rates[0], other)))),
+    })
 }
 
-/// Forms a cluster of `program`, and measures the memory that the first records take.
-async fn prepare(
-    program: &Program,
-    args: &WritesArgs,
-    loads: usize,
-) -> anyhow::Result<(Subject, Found)> {
-    let node_args = args.measured.node_args;
-    let mut subject = Subject::form(&program.path, node_args, NODES, program.is_secured).await?;
-    // The bench does not read the lines of the nodes.
-    subject.lines.close();
-    let before = memory(&subject.cluster)?;
-    let records = &subject.records;
-    let makers = (0..MAKERS).map(|maker| async move {
-        for number in (u32::from(maker)..RECORDS).step_by(MAKERS.into()) {
-            let key = format!("record/{number}");
-            records.put(&key, VALUE.as_bytes(), WRITE_TIMEOUT).await?;
+/// Returns the bytes of memory that the first records add to the node that grows most.
+async fn growth(name: &str, cluster: &Cluster, records: &Records) -> anyhow::Result<u64> {
+    let before = memory(cluster)?;
+    fill(records, "record/", RECORDS, VALUE.as_bytes(), MAKERS).await?;
+    let nodes = before.iter().zip(memory(cluster)?);
+    let grown = nodes.map(|(before, after)| after.saturating_sub(*before));
+    let grown = grown.max().unwrap_or_default();
+    let begun = before.into_iter().max().unwrap_or_default();
+    let [used, more] = [begun, grown].map(|bytes| bytes.div_ceil(1 << 20));
+    println!(
+        "  {name}: a node uses {used} MiB, and {more} MiB more with {RECORDS} records of 100 bytes"
+    );
+    Ok(grown)
+}
+
+/// Writes `count` records, whose keys are `prefix` and a number.
+pub(super) async fn fill(
+    records: &Records,
+    prefix: &str,
+    count: u32,
+    value: &[u8],
+    writers: u32,
+) -> anyhow::Result<()> {
+    let writing = (0..writers).map(|writer| async move {
+        for number in (writer..count).step_by(writers as usize) {
+            let key = format!("{prefix}{number}");
+            records.put(&key, value, FILL_TIMEOUT).await?;
         }
         anyhow::Ok(())
     });
-    try_join_all(makers).await?;
-    let after = memory(&subject.cluster)?;
-    let grown = before.iter().zip(&after);
-    let grown = grown.map(|(before, after)| after.saturating_sub(*before));
-    let found = Found {
-        rates: vec![Vec::new(); loads],
-        begun: before.iter().max().copied().unwrap_or_default(),
-        grown: grown.max().unwrap_or_default(),
-    };
-    Ok((subject, found))
+    try_join_all(writing).await.map(drop)
 }
 
 /// Returns the keys of a measurement.
@@ -265,8 +213,12 @@ fn keys(records: &Records, is_hot: bool) -> Vec<String> {
 }
 
 /// Writes for about `lasts`, and returns the number of acknowledged writes per second.
-async fn rate(subject: &Subject, load: Load, lasts: Duration) -> anyhow::Result<f64> {
-    let (records, cluster) = (&subject.records, &subject.cluster);
+async fn rate(
+    cluster: &Cluster,
+    records: &Records,
+    load: Load,
+    lasts: Duration,
+) -> anyhow::Result<f64> {
     let keys = &keys(records, load.what == What::OnePartition);
     let leader = &cluster.leader().await?;
     let watch = Stopwatch::start();
@@ -293,9 +245,13 @@ async fn rate(subject: &Subject, load: Load, lasts: Duration) -> anyhow::Result<
 }
 
 /// Returns a load that writes records to their primaries.
-pub(super) fn record_writes(subject: &Subject, writers: u16) -> anyhow::Result<generator::Load> {
+pub(super) fn record_writes(
+    cluster: &Cluster,
+    records: &Records,
+    writers: u16,
+) -> anyhow::Result<generator::Load> {
     let what = What::Records;
-    prepared(subject, Load { writers, what })
+    prepared(cluster, records, Load { writers, what })
 }
 
 /// Returns a load that writes as the clients of the Go releases do: to every node, on new connections.
@@ -318,8 +274,7 @@ pub(super) fn go_client_writes(
 }
 
 /// Prepares the requests of `load` for the generator.
-fn prepared(subject: &Subject, load: Load) -> anyhow::Result<generator::Load> {
-    let (records, cluster) = (&subject.records, &subject.cluster);
+fn prepared(cluster: &Cluster, records: &Records, load: Load) -> anyhow::Result<generator::Load> {
     let keys = keys(records, load.what == What::OnePartition).into_iter();
     if load.what == What::Earlier {
         return Ok(go_client_writes(cluster, keys, load.writers));

@@ -12,9 +12,9 @@ use std::sync::Arc;
 use tokio::task::block_in_place;
 
 use self::loads::{Figures, Pattern, measure};
-use super::nodes::{FIRST, Nodes};
-use super::programs::{Program, Programs};
-use super::row::{Outcome, Row};
+use crate::bench::nodes::{FIRST, Nodes};
+use crate::bench::programs::{Program, Programs};
+use crate::bench::row::{Outcome, Row};
 use crate::harness::NodeArgs;
 use crate::kv::Records;
 use crate::skew::{self, BALANCED, Skew};
@@ -25,7 +25,7 @@ const TRACE: &str = include_str!("../../../data/web12.csv");
 /// Nodes and partitions, the number of seeds, and the target for the load over its bound.
 const CLUSTERS: [((usize, u32), u32, f64); 2] = [((12, 256), 6, 1.10), ((100, 4_096), 2, 1.15)];
 
-pub(super) async fn rows(programs: &Programs) -> Vec<Row> {
+pub(crate) async fn rows(programs: &Programs) -> Vec<Row> {
     let mut rows = block_in_place(simulated);
     let real = real(programs).await;
     let what = "load of six `kv` nodes with all hot keys on one";

@@ -8,13 +8,13 @@ use tokio::time::sleep;
 use xtask_launcher::works;
 
 use super::idle::wait_until_quiet;
-use super::nodes::{self, FIRST, Nodes};
-use super::programs::{Program, Programs};
-use super::row::{Missing, Outcome, Row};
 use super::throughput::KV_CLIENTS;
-use super::turns::{Turns, Workload, generated, on_nodes, rate};
 use crate::bench::generator::Load;
+use crate::bench::nodes::{self, FIRST, Nodes};
+use crate::bench::programs::{Program, Programs};
 use crate::bench::protocol::{Protocol, http};
+use crate::bench::row::{Missing, Outcome, Row};
+use crate::bench::turns::{Turns, Workload, generated, on_nodes, rate};
 use crate::bench::usage::{cores_during, resident_memory};
 use crate::harness::{NodeArgs, PythonServer};
 use crate::workspace::root;
@@ -65,7 +65,7 @@ async fn start_application((name, value): (&str, &str)) -> Outcome<PythonServer>
     Ok(PythonServer::start(&script, &[(name, value.to_owned())]).await?)
 }
 
-pub(super) async fn handlers(programs: &Programs, turns: &mut Turns) -> Vec<Row> {
+pub(crate) async fn handlers(programs: &Programs, turns: &mut Turns) -> Vec<Row> {
     let prepared: Outcome<_> = async {
         let (valkey, agents) = (
             nodes::valkey(true).await?,
@@ -146,7 +146,7 @@ struct Idle {
     added_megabytes: f64,
 }
 
-pub(super) async fn idle(programs: &Programs) -> Vec<Row> {
+pub(crate) async fn idle(programs: &Programs) -> Vec<Row> {
     let idle = measure_idle(programs).await;
     let figure = |field: fn(&Idle) -> f64| Ok(field(idle.as_ref()?));
     let cpu = Row::new(

@@ -11,22 +11,22 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use clap::Args;
-use clusterkit_client::{Grant, Token};
-use clusterkit_http::net::TcpNetwork;
-use indicatif::ProgressBar;
+use fastrand::Rng;
+use serde_json::{Value, json};
 use tokio::sync::mpsc::Receiver;
 use tokio::time::timeout;
 
-use super::figures::{self, Run};
-use super::measured::Measured;
+use crate::bench::command::CommandArgs;
+use crate::bench::figures::{millis, print_table};
+use crate::bench::nodes::{Nodes, wait_healthy};
 use crate::clock::{Stopwatch, human, seed_of_now};
 use crate::harness::{Cluster, Line, NodeArgs};
 use crate::kv::Records;
-use crate::{convergence, runtime, ui};
+use crate::{runtime, ui};
 
 /// Number of runs per cluster. Every node then fails about twice within a minute.
 const RUNS_PER_CLUSTER: usize = 6;
-/// Timeout for a cluster to form or to recover.
+/// Timeout for a cluster to recover.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for a failover.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -47,136 +47,115 @@ pub(crate) struct FailoverArgs {
     #[arg(long)]
     secured: bool,
     #[command(flatten)]
-    measured: Measured,
+    command: CommandArgs,
 }
 
-/// Runs the bench.
+/// The measurements of one failover run. All times start at the kill.
+#[derive(Clone, Debug)]
+pub(super) struct Run {
+    /// Whether the killed node was the leader.
+    leader: bool,
+    /// Until another node became the leader, if the killed node was it.
+    elected: Option<Duration>,
+    /// Until the leader marked the node down.
+    marked_down: Duration,
+    /// Until the new primary called its hook.
+    hook: Duration,
+    /// Until all partitions of the node had a new primary, by their hooks.
+    last_hook: Duration,
+    /// Until the new primary accepted a write.
+    pub(super) write: Duration,
+}
+
+/// The name of a step of a failover, and its time in a run.
+type Step = (&'static str, fn(&Run) -> Option<Duration>);
+
+const STEPS: [Step; 5] = [
+    ("elected", |run| run.elected),
+    ("marked_down", |run| Some(run.marked_down)),
+    ("hook", |run| Some(run.hook)),
+    ("last_hook", |run| Some(run.last_hook)),
+    ("write", |run| Some(run.write)),
+];
+
 pub(crate) fn run(args: &FailoverArgs) -> anyhow::Result<()> {
-    let binary = args.measured.prepare()?;
-    let seed = args.seed.unwrap_or_else(seed_of_now);
-    let profile = args.measured.node_args.profile;
-    ui::headline(&format!(
-        "bench failover: {} runs, {} nodes, profile {}, seed {seed}, load {}",
-        args.runs,
-        args.nodes,
-        profile.name(),
-        load()
-    ));
-    let progress = ui::bar("killing primaries", u64::from(args.runs));
-    let watch = Stopwatch::start();
-    let mut bench = Bench {
-        binary: &binary,
-        node_args: args.measured.node_args,
-        nodes: usize::from(args.nodes),
-        is_secured: args.secured,
-        rng: fastrand::Rng::with_seed(seed),
-        progress: progress.clone(),
-        runs: Vec::new(),
-    };
-    let ended = runtime::run(bench.run(usize::from(args.runs)));
-    progress.finish_and_clear();
-    if bench.runs.is_empty() {
-        return ended;
+    let node_args = args.command.node_args;
+    let profile = node_args.profile;
+    args.command.run(|binary| {
+        let seed = args.seed.unwrap_or_else(seed_of_now);
+        let allowed = human(profile.removal());
+        println!("  seed {seed}; the profile allows {allowed} for a follower, and an election more for the leader\n");
+        let mut rng = Rng::with_seed(seed);
+        let progress = ui::bar("killing primaries", args.runs.into());
+        let mut runs = Vec::new();
+        let killing = async {
+            while runs.len() < args.runs.into() {
+                let mut watched = Watched::form(binary, node_args, args.nodes, args.secured).await?;
+                for _ in 0..RUNS_PER_CLUSTER.min(usize::from(args.runs) - runs.len()) {
+                    runs.push(watched.fail_over(runs.len().is_multiple_of(2), &mut rng).await?);
+                    progress.inc(1);
+                }
+            }
+            Ok(())
+        };
+        // After a failure or Ctrl-C, the finished runs are still shown.
+        let ended = runtime::run(Box::pin(killing));
+        progress.finish_and_clear();
+        let (document, rows) = summarize(&runs, profile.name());
+        print_table("from_kill_to killed runs min_ms p50_ms p99_ms max_ms", &rows);
+        ended.map(|()| document)
+    })
+}
+
+/// Returns the JSON document, in which `p50_ms` and `p99_ms` are the times until the first write, and the rows of the table.
+fn summarize(runs: &[Run], profile: &str) -> (Value, Vec<Value>) {
+    let mut document = json!({"profile": profile});
+    let mut rows = Vec::new();
+    for (prefix, leader) in [
+        ("", None),
+        ("follower_", Some(false)),
+        ("leader_", Some(true)),
+    ] {
+        let is_chosen = |run: &&Run| leader.is_none_or(|leader| run.leader == leader);
+        let chosen = runs.iter().filter(is_chosen);
+        document[format!("{prefix}runs")] = json!(chosen.clone().count());
+        for (step, time) in STEPS {
+            let times = Vec::from_iter(chosen.clone().filter_map(time));
+            let [min, p50, p99, max] = [0, 50, 99, 100].map(|percent| millis(&times, percent));
+            if leader.is_some() && !times.is_empty() {
+                rows.push(json!({
+                    "from_kill_to": step, "killed": prefix.trim_end_matches('_'), "runs": times.len(),
+                    "min_ms": min, "p50_ms": p50, "p99_ms": p99, "max_ms": max,
+                }));
+            }
+            document[format!("{prefix}{step}_p50_ms")] = p50;
+            document[format!("{prefix}{step}_p99_ms")] = p99;
+        }
     }
-    print!("{}", figures::table(&bench.runs));
-    println!(
-        "\n  {} runs in {}; the profile `{}` allows {} for a follower, and the time of an election more for \
-         the leader; load {}",
-        bench.runs.len(),
-        human(watch.elapsed()),
-        profile.name(),
-        human(profile.removal()),
-        load()
-    );
-    // After a failure the measured runs are still shown, but the bench has no result.
-    ended?;
-    if args.measured.json {
-        println!("{}", figures::document(&bench.runs, profile.name()));
-    }
-    Ok(())
+    document["p50_ms"] = document["write_p50_ms"].clone();
+    document["p99_ms"] = document["write_p99_ms"].clone();
+    (document, rows)
 }
 
-/// Forms a cluster of three nodes, and measures the failover of its leader and then of a follower.
-pub(super) async fn of_leader_and_follower(
-    binary: &Path,
-    node_args: NodeArgs,
-) -> anyhow::Result<Vec<Run>> {
-    let mut bench = Bench {
-        binary,
-        node_args,
-        nodes: 3,
-        is_secured: false,
-        rng: fastrand::Rng::new(),
-        progress: ProgressBar::hidden(),
-        runs: Vec::new(),
-    };
-    bench.run(2).await?;
-    Ok(bench.runs)
-}
-
-/// Returns the average load of the machine over the last minute, which is printed with every
-/// result.
-pub(super) fn load() -> String {
-    let text = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
-    text.split(' ').next().unwrap_or_default().to_owned()
-}
-
-struct Bench<'a> {
-    binary: &'a Path,
-    node_args: NodeArgs,
-    nodes: usize,
-    is_secured: bool,
-    rng: fastrand::Rng,
-    progress: ProgressBar,
-    runs: Vec<Run>,
-}
-
-/// A cluster that is healthy at the start of each run.
-pub(super) struct Subject {
+/// A cluster whose log lines are read as they are written.
+pub(super) struct Watched {
     pub(super) cluster: Cluster,
     pub(super) records: Records,
     pub(super) lines: Receiver<Line>,
     pub(super) watch: Stopwatch,
 }
 
-impl Subject {
-    /// Forms a cluster of `nodes` nodes and waits until it is healthy.
+impl Watched {
     pub(super) async fn form(
         binary: &Path,
         node_args: NodeArgs,
-        nodes: usize,
+        nodes: u8,
         is_secured: bool,
     ) -> anyhow::Result<Self> {
-        let mut cluster = Cluster::new(binary, node_args)?;
+        let mut cluster = Nodes::prepare(binary, node_args, nodes.into())?;
         let watch = Stopwatch::start();
         let lines = cluster.listen(watch);
-        let ids: Vec<String> = (1..=nodes).map(|n| format!("node-{n}")).collect();
-        for id in &ids {
-            cluster.add(id)?;
-        }
-        let seeds: anyhow::Result<Vec<String>> = ids
-            .iter()
-            .map(|id| Ok(cluster.member(id)?.address()))
-            .collect();
-        let seeds = seeds?;
-        let shared = is_secured.then(|| Token::generate(Grant::Join));
-        let shared = shared.transpose()?.map(|token| token.to_string());
-        for id in &ids {
-            if let Some(token) = &shared {
-                cluster.set_option(id, "TOKEN", token)?;
-            }
-            cluster.start(id, &seeds)?;
-        }
-        let token = match is_secured {
-            true => Some(operate(&mut cluster, &ids[0]).await?),
-            false => None,
-        };
-        healthy(&mut cluster).await?;
-        let seeds = cluster.seeds();
-        let records = match token {
-            Some(token) => Records::connect_over(TcpNetwork::shared(), &token, &seeds).await?,
-            None => Records::connect(&seeds).await?,
-        };
+        let (cluster, records) = Nodes::with_client(cluster, is_secured).await?;
         Ok(Self {
             cluster,
             records,
@@ -184,88 +163,52 @@ impl Subject {
             watch,
         })
     }
-}
 
-/// Creates a token for the bench through `id`, as soon as the cluster is formed.
-async fn operate(cluster: &mut Cluster, id: &str) -> anyhow::Result<Token> {
-    let mut made = String::new();
-    let make = async |cluster: &Cluster| {
-        made = cluster.create_token(id, "operate", "bench").await?;
-        Ok(())
-    };
-    cluster
-        .wait_until("a token", RECOVERY_TIMEOUT, make)
-        .await?;
-    cluster.authenticate_with(&made)?;
-    Ok(made.parse()?)
-}
-
-impl Bench<'_> {
-    async fn run(&mut self, runs: usize) -> anyhow::Result<()> {
-        while self.runs.len() < runs {
-            self.progress.set_message("forming a cluster");
-            let mut subject =
-                Subject::form(self.binary, self.node_args, self.nodes, self.is_secured).await?;
-            for _ in 0..RUNS_PER_CLUSTER.min(runs - self.runs.len()) {
-                let measured = Box::pin(self.kill_one(&mut subject)).await;
-                let run = measured.with_context(|| {
-                    let kept = subject.cluster.keep_directory();
-                    format!("run {}, logs in {}", self.runs.len() + 1, kept.display())
-                })?;
-                self.runs.push(run);
-                self.progress.inc(1);
-            }
-        }
-        Ok(())
+    /// Kills the leader or a follower. The cluster is healthy before and after that.
+    pub(super) async fn fail_over(
+        &mut self,
+        of_leader: bool,
+        rng: &mut Rng,
+    ) -> anyhow::Result<Run> {
+        let run = Box::pin(self.kill_one(of_leader, rng)).await;
+        run.with_context(|| format!("logs in {}", self.cluster.keep_directory().display()))
     }
 
-    /// Does one run. The cluster is healthy before and after it.
-    async fn kill_one(&mut self, subject: &mut Subject) -> anyhow::Result<Run> {
-        let of_leader = self.runs.len().is_multiple_of(2);
-        let leader = subject.cluster.leader().await?;
+    async fn kill_one(&mut self, of_leader: bool, rng: &mut Rng) -> anyhow::Result<Run> {
+        let leader = self.cluster.leader().await?;
         let victim = if of_leader {
             leader
         } else {
-            let ids = subject.cluster.up();
+            let ids = self.cluster.up();
             let followers: Vec<String> = ids.into_iter().filter(|id| *id != leader).collect();
-            self.rng.choice(&followers).context("no follower")?.clone()
+            rng.choice(&followers).context("no follower")?.clone()
         };
-        let whom = if of_leader { "leader" } else { "follower" };
-        self.progress
-            .set_message(format!("killing {victim}, {whom}"));
-        let view = subject.cluster.newest_view().await?;
+        let view = self.cluster.newest_view().await?;
         let owned = view.partitions.iter().enumerate();
         let owned = owned.filter(|(_, row)| row.primary.as_ref() == Some(&victim));
         let owned: Vec<u64> = owned.map(|(partition, _)| partition as u64).collect();
-        let partition = *self
-            .rng
+        let partition = *rng
             .choice(&owned)
             .with_context(|| format!("{victim} is not the primary of any partition"))?;
-        let key = self.key_of(&subject.records, partition)?;
-        subject
-            .records
-            .put(&key, b"before", FAILOVER_TIMEOUT)
-            .await?;
+        let key = self.key_of(partition, rng)?;
+        self.records.put(&key, b"before", FAILOVER_TIMEOUT).await?;
 
-        while subject.lines.try_recv().is_ok() {}
-        let killed = subject.watch.elapsed();
-        subject.cluster.kill(&victim)?;
+        while self.lines.try_recv().is_ok() {}
+        let killed = self.watch.elapsed();
+        self.cluster.kill(&victim)?;
         let mut notes = Notes::new(&victim, owned, partition, of_leader);
         let write = async {
             loop {
-                let accepted = subject
-                    .records
-                    .write(&key, b"after", FAILOVER_TIMEOUT)
-                    .await?;
+                let accepted = self.records.write(&key, b"after", FAILOVER_TIMEOUT).await?;
                 // The victim may have sent a response just before it was killed.
                 if accepted.node != victim {
-                    return anyhow::Ok((accepted, subject.watch.elapsed()));
+                    return anyhow::Ok((accepted, self.watch.elapsed()));
                 }
             }
         };
         let read = async {
             while !notes.is_complete() {
-                let line = subject.lines.recv().await;
+                let line = self.lines.recv().await;
                 notes.take(&line.context("the logs of the nodes have ended")?);
             }
             anyhow::Ok(())
@@ -283,35 +226,21 @@ impl Bench<'_> {
         );
         let run = notes.run(of_leader, killed, written, &accepted.node)?;
 
-        self.progress.set_message("healing");
-        subject.cluster.restart(&victim)?;
-        healthy(&mut subject.cluster).await?;
+        self.cluster.restart(&victim)?;
+        wait_healthy(&mut self.cluster, RECOVERY_TIMEOUT).await?;
         Ok(run)
     }
 
     /// Returns an unused key of `partition`.
-    fn key_of(&mut self, records: &Records, partition: u64) -> anyhow::Result<String> {
+    fn key_of(&self, partition: u64, rng: &mut Rng) -> anyhow::Result<String> {
         for _ in 0..1_000_000 {
-            let key = format!("bench/{:016x}", self.rng.u64(..));
-            if records.locate(&key).0 as u64 == partition {
+            let key = format!("bench/{:016x}", rng.u64(..));
+            if self.records.locate(&key).0 as u64 == partition {
                 return Ok(key);
             }
         }
         bail!("no key of partition {partition} was found");
     }
-}
-
-async fn healthy(cluster: &mut Cluster) -> anyhow::Result<()> {
-    cluster
-        .wait_until("a healthy cluster", RECOVERY_TIMEOUT, check_health)
-        .await?;
-    Ok(())
-}
-
-/// Checks that all running nodes are ready and show the same recovered cluster.
-pub(super) async fn check_health(cluster: &Cluster) -> anyhow::Result<()> {
-    cluster.all_ready().await?;
-    convergence::healed(&cluster.views().await?, &cluster.up())
 }
 
 /// The events that the logs of the surviving nodes have shown.
@@ -461,5 +390,31 @@ mod tests {
         let parts = [run.marked_down, run.hook, run.last_hook, run.write];
         assert_eq!(parts, [ms(200), ms(210), ms(220), ms(230)]);
         assert_eq!(run.elected, Some(ms(10)));
+    }
+
+    fn run(leader: bool, write: u64) -> Run {
+        let ms = Duration::from_millis;
+        Run {
+            leader,
+            elected: leader.then_some(ms(50)),
+            marked_down: ms(write - 20),
+            hook: ms(write - 10),
+            last_hook: ms(write - 5),
+            write: ms(write),
+        }
+    }
+
+    #[test]
+    fn leaders_and_followers_are_separate() {
+        let runs = [run(false, 100), run(true, 300), run(false, 200)];
+        let (document, rows) = summarize(&runs, "fast");
+        assert_eq!(document["runs"], 3);
+        assert_eq!(document["p50_ms"], 200.0);
+        assert_eq!(document["p99_ms"], 300.0);
+        assert_eq!(document["leader_runs"], 1);
+        assert_eq!(document["follower_write_p50_ms"], 100.0);
+        assert_eq!(document["leader_hook_p50_ms"], 290.0);
+        assert_eq!(document["follower_elected_p50_ms"], Value::Null);
+        assert_eq!(rows.len(), 9);
     }
 }

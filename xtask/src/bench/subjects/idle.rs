@@ -7,9 +7,9 @@ use std::time::Duration;
 use anyhow::ensure;
 use tokio::time::sleep;
 
-use super::nodes::{self, Nodes};
-use super::programs::{Program, Programs};
-use super::row::{Missing, Outcome, Row};
+use crate::bench::nodes::{self, Nodes};
+use crate::bench::programs::{Program, Programs};
+use crate::bench::row::{Missing, Outcome, Row};
 use crate::bench::usage::{Traffic, cores_during, resident_memory};
 use crate::clock::Stopwatch;
 use crate::harness::{Etcd, NodeArgs};
@@ -31,7 +31,7 @@ struct Usage {
     bytes_per_second: Outcome<f64>,
 }
 
-pub(super) async fn rows(programs: &Programs) -> Vec<Row> {
+pub(crate) async fn rows(programs: &Programs) -> Vec<Row> {
     let start = |partitions| {
         let node_args = NodeArgs {
             partitions: Some(partitions),

@@ -6,7 +6,7 @@ use std::fmt;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::bench::figures::median;
+use super::figures::median;
 use crate::skipped::Skipped;
 
 pub(super) const HEADER: &str = "| what | ClusterKit | compared with | ratio | target | result |\n\
@@ -88,7 +88,7 @@ enum Target {
 }
 
 #[derive(Debug)]
-pub(super) struct Row {
+pub(crate) struct Row {
     what: String,
     ours: Outcome<f64>,
     baseline: Option<(&'static str, Outcome<f64>)>,

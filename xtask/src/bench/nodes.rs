@@ -1,25 +1,26 @@
-//! [`Nodes`]: a settled cluster for the report and `bench settle`, and the start of the peers.
+//! [`Nodes`]: the settled cluster on which every subject is measured, and the start of the peers.
 //!
-//! The report waits for `/v1/settled`. Comparing the topologies of all nodes would cost them more than forming does.
+//! It waits for `/v1/settled`. Comparing the topologies of all nodes would cost them more than forming does.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use clusterkit_client::Client;
+use clusterkit_client::{Client, Grant, Token};
+use clusterkit_http::net::TcpNetwork;
 
 use super::row::{Missing, Outcome};
-use crate::bench::failover::check_health;
 use crate::convergence;
 use crate::harness::{Cluster, Etcd, Member, NodeArgs, Valkey};
+use crate::kv::Records;
 
 /// The node that the others join, and that gets the requests of a load.
-pub(crate) const FIRST: &str = "node-1";
+pub(super) const FIRST: &str = "node-1";
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
 
-pub(crate) struct Nodes {
-    pub(crate) cluster: Cluster,
+pub(super) struct Nodes {
+    pub(super) cluster: Cluster,
     pub(super) leader: String,
     /// The epoch at which the cluster has settled.
     epoch: Option<u64>,
@@ -33,7 +34,7 @@ impl Nodes {
     }
 
     /// Returns a cluster of `count` nodes that do not run yet.
-    pub(crate) fn prepare(
+    pub(super) fn prepare(
         program: &Path,
         node_args: NodeArgs,
         count: usize,
@@ -50,13 +51,34 @@ impl Nodes {
 
     /// Starts all nodes at once, with three of them as seeds.
     pub(super) async fn start_together(mut cluster: Cluster) -> anyhow::Result<Self> {
-        let seeds = Vec::from_iter(cluster.members().take(3).map(Member::address));
-        let ids = Vec::from_iter(cluster.members().map(|member| member.id.clone()));
-        for id in &ids {
-            cluster.set_option(id, "EXPECT", ids.len().to_string())?;
-            cluster.start(id, &seeds)?;
-        }
+        start_all(&mut cluster)?;
         Self::settle(cluster).await
+    }
+
+    /// Starts a prepared cluster of `kv`, and connects a client to it.
+    pub(super) async fn with_client(
+        mut cluster: Cluster,
+        is_secured: bool,
+    ) -> anyhow::Result<(Cluster, Records)> {
+        if is_secured {
+            cluster.set_for_all(&[("TOKEN", &Token::generate(Grant::Join)?.to_string())])?;
+        }
+        start_all(&mut cluster)?;
+        let mut token = None;
+        if is_secured {
+            let operate = cluster
+                .wait_for_token(FIRST, "operate", "bench", SETTLE_TIMEOUT)
+                .await?;
+            cluster.authenticate_with(&operate)?;
+            token = Some(operate.parse()?);
+        }
+        wait_healthy(&mut cluster, SETTLE_TIMEOUT).await?;
+        let seeds = cluster.seeds();
+        let records = match token {
+            Some(token) => Records::connect_over(TcpNetwork::shared(), &token, &seeds).await?,
+            None => Records::connect(&seeds).await?,
+        };
+        Ok((cluster, records))
     }
 
     /// Waits until the cluster has settled with all its nodes, and they are ready.
@@ -64,7 +86,7 @@ impl Nodes {
         Self::settle_within(cluster, SETTLE_TIMEOUT).await
     }
 
-    pub(crate) async fn settle_within(
+    pub(super) async fn settle_within(
         mut cluster: Cluster,
         timeout: Duration,
     ) -> anyhow::Result<Self> {
@@ -91,7 +113,7 @@ impl Nodes {
     }
 
     /// Checks that every partition has all its replicas.
-    pub(crate) async fn check_replicated(&self) -> anyhow::Result<()> {
+    pub(super) async fn check_replicated(&self) -> anyhow::Result<()> {
         let ids = BTreeSet::from_iter(self.cluster.members().map(|member| member.id.as_str()));
         convergence::whole(&self.cluster.view_of(FIRST).await?, &ids)
     }
@@ -119,6 +141,27 @@ impl Nodes {
         let keys = keys.filter(is_owned).collect();
         Ok((client, keys))
     }
+}
+
+fn start_all(cluster: &mut Cluster) -> anyhow::Result<()> {
+    let seeds = Vec::from_iter(cluster.members().take(3).map(Member::address));
+    let ids = Vec::from_iter(cluster.members().map(|member| member.id.clone()));
+    for id in &ids {
+        cluster.set_option(id, "EXPECT", ids.len().to_string())?;
+        cluster.start(id, &seeds)?;
+    }
+    Ok(())
+}
+
+pub(super) async fn wait_healthy(cluster: &mut Cluster, timeout: Duration) -> anyhow::Result<()> {
+    let healthy = cluster.wait_until("a healthy cluster", timeout, check_health);
+    Box::pin(healthy).await.map(drop)
+}
+
+/// Checks that all running nodes are ready and show the same recovered cluster.
+async fn check_health(cluster: &Cluster) -> anyhow::Result<()> {
+    cluster.all_ready().await?;
+    convergence::healed(&cluster.views().await?, &cluster.up())
 }
 
 /// Starts an etcd with its default settings.

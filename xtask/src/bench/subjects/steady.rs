@@ -13,14 +13,13 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use clap::Args;
-use indicatif::ProgressBar;
 use serde_json::json;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
-use super::failover::{Subject, load, marks_down};
-use super::figures::{millis, percentile, rounded};
-use super::measured::Measured;
-use crate::clock::{Stopwatch, human};
+use super::failover_steps::{Watched, marks_down};
+use crate::bench::command::CommandArgs;
+use crate::bench::figures::{millis, print_table};
+use crate::clock::Stopwatch;
 use crate::harness::Line;
 use crate::{runtime, ui};
 
@@ -42,7 +41,7 @@ pub(crate) struct SteadyArgs {
     #[arg(long)]
     burners: Option<usize>,
     #[command(flatten)]
-    measured: Measured,
+    command: CommandArgs,
 }
 
 /// The results.
@@ -68,65 +67,29 @@ impl Seen {
     }
 }
 
-/// Runs the bench.
 pub(crate) fn run(args: &SteadyArgs) -> anyhow::Result<()> {
-    let binary = args.measured.prepare()?;
     let cores = available_parallelism().map_or(1, usize::from);
     let burners = args.burners.unwrap_or(cores);
-    let profile = args.measured.node_args.profile;
-    let lasts = Duration::from_secs(60 * u64::from(args.minutes));
-    ui::headline(&format!(
-        "bench steady: {} for {} nodes, profile {}, {burners} threads compute on {cores} cores",
-        human(lasts),
-        args.nodes,
-        profile.name(),
-    ));
-    let bar = ui::bar("seconds watched", lasts.as_secs());
-    let burning = Burners::start(burners);
     let mut seen = Seen::default();
-    let watching = watch(&binary, args, lasts, &bar, &mut seen);
-    let ended = runtime::run(watching);
-    let load = load();
-    drop(burning);
-    bar.finish_and_clear();
-    ended?;
-
-    let shown = |percent| percentile(&seen.writes, percent).map_or_else(String::new, millis);
-    let header = [
-        "marked down",
-        "elections",
-        "writes",
-        "failed",
-        "p50",
-        "p99",
-        "max",
-    ];
-    let mut row: Vec<String> = [
-        seen.removals.len(),
-        seen.elections,
-        seen.writes.len(),
-        seen.failed,
-    ]
-    .iter()
-    .map(ToString::to_string)
-    .collect();
-    row.extend([50, 99, 100].map(shown));
-    print!("{}", ui::table(&[header.map(str::to_owned).to_vec(), row]));
-    println!("\n  load {load} at the end; all nodes ran without interruption");
-    if args.measured.json {
+    args.command.run(|binary| {
+        let _burning = Burners::start(burners);
+        runtime::run(watch(binary, args, &mut seen))?;
         let document = json!({
-            "profile": profile.name(),
+            "profile": args.command.node_args.profile.name(),
             "minutes": args.minutes,
             "burners": burners,
             "removals": seen.removals.len(),
             "elections": seen.elections,
             "writes": seen.writes.len(),
             "failed": seen.failed,
-            "p50_ms": rounded(percentile(&seen.writes, 50)),
-            "p99_ms": rounded(percentile(&seen.writes, 99)),
+            "p50_ms": millis(&seen.writes, 50),
+            "p99_ms": millis(&seen.writes, 99),
+            "max_ms": millis(&seen.writes, 100),
         });
-        println!("{document}");
-    }
+        let fields = "burners removals elections writes failed p50_ms p99_ms max_ms";
+        print_table(fields, [&document]);
+        Ok(document)
+    })?;
     ensure!(
         seen.removals.is_empty(),
         "running nodes were marked down {} times:\n{}",
@@ -136,21 +99,11 @@ pub(crate) fn run(args: &SteadyArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn watch(
-    binary: &Path,
-    args: &SteadyArgs,
-    lasts: Duration,
-    bar: &ProgressBar,
-    seen: &mut Seen,
-) -> anyhow::Result<()> {
-    let mut subject = Subject::form(
-        binary,
-        args.measured.node_args,
-        usize::from(args.nodes),
-        false,
-    )
-    .await?;
-    while let Ok(line) = subject.lines.try_recv() {
+async fn watch(binary: &Path, args: &SteadyArgs, seen: &mut Seen) -> anyhow::Result<()> {
+    let lasts = Duration::from_secs(60 * u64::from(args.minutes));
+    let bar = ui::bar("seconds watched", lasts.as_secs());
+    let mut watched = Watched::form(binary, args.command.node_args, args.nodes, false).await?;
+    while let Ok(line) = watched.lines.try_recv() {
         seen.take(&line);
     }
     // The formation needs an election, so elections before this point do not count as a problem.
@@ -158,11 +111,11 @@ async fn watch(
         seen.removals.is_empty(),
         "a node was marked down while the cluster formed"
     );
-    let begun = subject.watch.elapsed();
+    let begun = watched.watch.elapsed();
     let mut ticks = interval(WRITE_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     for number in 0_u64.. {
-        let passed = subject.watch.elapsed() - begun;
+        let passed = watched.watch.elapsed() - begun;
         bar.set_position(passed.as_secs());
         if passed >= lasts {
             break;
@@ -170,19 +123,20 @@ async fn watch(
         ticks.tick().await;
         let key = format!("steady/{}", number % 1_000);
         let took = Stopwatch::start();
-        let write = subject.records.put(&key, b"value", WRITE_TIMEOUT);
+        let write = watched.records.put(&key, b"value", WRITE_TIMEOUT);
         match timeout(WRITE_TIMEOUT, write).await {
             Ok(Ok(())) => seen.writes.push(took.elapsed()),
             Ok(Err(_)) | Err(_) => seen.failed += 1,
         }
-        while let Ok(line) = subject.lines.try_recv() {
+        while let Ok(line) = watched.lines.try_recv() {
             seen.take(&line);
         }
     }
-    subject.cluster.check_alive()?;
-    subject.cluster.check_no_panic()?;
+    bar.finish_and_clear();
+    watched.cluster.check_alive()?;
+    watched.cluster.check_no_panic()?;
     if !seen.removals.is_empty() {
-        let kept = subject.cluster.keep_directory();
+        let kept = watched.cluster.keep_directory();
         ui::say(&format!("logs in {}", kept.display()));
     }
     Ok(())

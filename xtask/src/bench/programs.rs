@@ -53,7 +53,7 @@ impl Program {
     }
 }
 
-pub(super) struct Programs(BTreeMap<Program, Outcome<PathBuf>>);
+pub(crate) struct Programs(BTreeMap<Program, Outcome<PathBuf>>);
 
 impl Programs {
     /// Finds the `needed` programs in `directory`, or builds them if there is none.

@@ -8,13 +8,13 @@ use anyhow::Context;
 use clusterkit_http::client::HttpRequest;
 
 use super::failover::{first_success, millis_until, of_etcd, pause};
-use super::nodes::{self, FIRST, Nodes};
-use super::programs::{Program, Programs};
-use super::row::{Missing, Outcome, Rounds, Row};
 use super::throughput::KV_CLIENTS;
-use super::turns::{Turns, Workload, generated, on_nodes, rate};
 use crate::bench::generator::Load;
+use crate::bench::nodes::{self, FIRST, Nodes};
+use crate::bench::programs::{Program, Programs};
 use crate::bench::protocol::{Protocol, http};
+use crate::bench::row::{Missing, Outcome, Rounds, Row};
+use crate::bench::turns::{Turns, Workload, generated, on_nodes, rate};
 use crate::clock::Stopwatch;
 use crate::harness::{Nginx, NodeArgs};
 
@@ -26,7 +26,7 @@ struct Agents {
     applications: BTreeMap<String, Nginx>,
 }
 
-pub(super) async fn rows(programs: &Programs, turns: &mut Turns) -> Vec<Row> {
+pub(crate) async fn rows(programs: &Programs, turns: &mut Turns) -> Vec<Row> {
     let requests = Box::pin(requests(programs, turns)).await;
     let (mut ours, mut etcd) = (Rounds::new(), Rounds::new());
     for _ in 0..turns.rounds {

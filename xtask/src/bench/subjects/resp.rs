@@ -6,12 +6,12 @@ use anyhow::{Context, ensure};
 use resp_rs::cluster::hash_slot;
 use tokio::task::block_in_place;
 
-use super::nodes::{self, FIRST, Nodes};
-use super::programs::{Program, Programs};
-use super::row::{Outcome, Row};
 use super::throughput::{Access, KV_CLIENTS, keys, resp_load, with_store};
-use super::turns::{Turns, generated, on_nodes, rate};
 use crate::bench::generator::Load;
+use crate::bench::nodes::{self, FIRST, Nodes};
+use crate::bench::programs::{Program, Programs};
+use crate::bench::row::{Outcome, Row};
+use crate::bench::turns::{Turns, generated, on_nodes, rate};
 use crate::harness::{Store, Valkey, valkey_command};
 
 /// A multiple of the length of a pipeline.
@@ -135,7 +135,7 @@ async fn own_slots(address: &str) -> anyhow::Result<Vec<u16>> {
     Ok(slots)
 }
 
-pub(super) async fn rates(programs: &Programs, turns: &mut Turns) -> Vec<Row> {
+pub(crate) async fn rates(programs: &Programs, turns: &mut Turns) -> Vec<Row> {
     let mut rows = Vec::new();
     for (store, cases) in [(Store::Memory, IN_MEMORY), (Store::Disk, ON_DISK)] {
         let systems = Systems::start(programs, store, KEYS).await;
@@ -157,7 +157,7 @@ pub(super) async fn rates(programs: &Programs, turns: &mut Turns) -> Vec<Row> {
     rows
 }
 
-pub(super) async fn latency(programs: &Programs) -> Vec<Row> {
+pub(crate) async fn latency(programs: &Programs) -> Vec<Row> {
     let measured: Outcome<_> = async {
         let systems = Systems::start(programs, Store::Disk, LATENCY_KEYS).await?;
         Ok(measure_p99(&systems).await?)

@@ -7,9 +7,8 @@ use std::process::Command;
 
 use serde::Serialize;
 
+use super::figures::median;
 use super::row::number;
-use crate::bench::failover::load;
-use crate::bench::figures::median;
 use crate::clock::Stopwatch;
 use crate::harness::Valkey;
 
@@ -79,4 +78,11 @@ fn version(program: &Path) -> Option<String> {
     let mut words = text.split_whitespace();
     let (name, version) = (words.next()?, words.nth(1)?);
     Some(format!("{name} {}", version.trim_start_matches("v=")))
+}
+
+/// Returns the average load of the machine over the last minute, which is printed with every
+/// result.
+pub(super) fn load() -> String {
+    let text = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
+    text.split(' ').next().unwrap_or_default().to_owned()
 }

@@ -2,14 +2,13 @@
 
 use std::slice::Chunks;
 
-use super::nodes::{self, FIRST, Nodes};
-use super::programs::{Program, Programs};
-use super::row::{Outcome, Row};
-use super::turns::{Turns, Workload, generated, on_nodes, rate};
-use crate::bench::failover::Subject;
+use super::writes::{VALUE, go_client_writes};
 use crate::bench::generator::{Load, Sample};
+use crate::bench::nodes::{self, FIRST, Nodes};
+use crate::bench::programs::{Program, Programs};
 use crate::bench::protocol::{Protocol, etcd_put, http};
-use crate::bench::writes::{VALUE, go_client_writes};
+use crate::bench::row::{Outcome, Row};
+use crate::bench::turns::{Turns, Workload, generated, on_nodes, rate};
 use crate::harness::{Etcd, NodeArgs, Store, Valkey, resp};
 use crate::kv::Records;
 
@@ -31,7 +30,7 @@ pub(super) fn keys() -> impl Iterator<Item = String> {
 }
 
 /// Both systems respond when two of three members have synced the entry. Requests go to the leader.
-pub(super) async fn commits(programs: &Programs, turns: &mut Turns) -> Vec<Row> {
+pub(crate) async fn commits(programs: &Programs, turns: &mut Turns) -> Vec<Row> {
     let nodes = Nodes::three(programs.path(Program::Hooks), NodeArgs::default()).await;
     let etcd = nodes::etcd();
     let mut rows = Vec::new();
@@ -81,7 +80,7 @@ pub(super) enum Keys {
 }
 
 /// Both systems respond when all three replicas have the write: in memory, or synced.
-pub(super) async fn kv(programs: &Programs, turns: &mut Turns) -> Vec<Row> {
+pub(crate) async fn kv(programs: &Programs, turns: &mut Turns) -> Vec<Row> {
     let kv = programs.path(Program::Kv);
     let nodes = Nodes::three(kv.clone(), with_store(Store::Memory)).await;
     let valkey = nodes::valkey(false).await;
@@ -193,16 +192,11 @@ pub(super) fn resp_load(
     Load::on(address, protocol, requests, KV_CLIENTS, pids)
 }
 
-pub(super) async fn go_clients(programs: &Programs, turns: &mut Turns) -> Vec<Row> {
-    let start = async |program| -> Outcome<Subject> {
-        let forming = Subject::form(programs.path(program)?, NodeArgs::default(), 3, false);
-        let mut subject = forming.await?;
-        subject.lines.close();
-        Ok(subject)
-    };
+pub(crate) async fn go_clients(programs: &Programs, turns: &mut Turns) -> Vec<Row> {
+    let start = |program| Nodes::three(programs.path(program), NodeArgs::default());
     let (ours, released) = (start(Program::Kv).await, start(Program::FirstKv).await);
-    let writes = |subject: &Outcome<Subject>| -> Outcome<Workload<'static>> {
-        let cluster = &subject.as_ref()?.cluster;
+    let writes = |nodes: &Outcome<Nodes>| -> Outcome<Workload<'static>> {
+        let cluster = &nodes.as_ref()?.cluster;
         generated(go_client_writes(cluster, keys().take(KEYS), GO_CLIENTS))
     };
     let workloads = [

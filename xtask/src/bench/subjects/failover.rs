@@ -14,10 +14,10 @@ use futures_util::stream::FuturesUnordered;
 use serde_json::{Value, json};
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
-use super::nodes::{self, Nodes};
-use super::programs::{Program, Programs};
-use super::row::{Outcome, Rounds, Row};
-use crate::bench::writes::VALUE;
+use super::writes::VALUE;
+use crate::bench::nodes::{self, Nodes};
+use crate::bench::programs::{Program, Programs};
+use crate::bench::row::{Outcome, Rounds, Row};
 use crate::clock::Stopwatch;
 use crate::harness::{Etcd, NodeArgs};
 
@@ -39,7 +39,7 @@ struct Recovery {
     read: f64,
 }
 
-pub(super) async fn rows(programs: &Programs, rounds: u8) -> Vec<Row> {
+pub(crate) async fn rows(programs: &Programs, rounds: u8) -> Vec<Row> {
     let victims = [Victim::Follower, Victim::Leader, Victim::Supervised];
     let (mut ours, mut etcd) = ([const { Rounds::new() }; 3], Rounds::new());
     for _ in 0..rounds {

@@ -2,23 +2,6 @@
 //!
 //! Each section returns rows, and `row` prints them. docs/reference/performance.md explains the method.
 
-mod agent;
-mod balancing;
-mod failover;
-mod footprint;
-mod formation;
-mod idle;
-mod library;
-mod machine;
-pub(super) mod nodes;
-mod objects;
-mod programs;
-mod resp;
-mod row;
-mod services;
-mod throughput;
-mod turns;
-
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -27,14 +10,16 @@ use clap::{Args, ValueEnum};
 use serde::Serialize;
 use serde_json::json;
 
-use super::failover::load;
-use crate::clock::{Stopwatch, human};
+use super::command::framed;
+use super::programs::{Program, Programs};
+use super::row::{self, Row};
+use super::subjects::{
+    agent, balancing, failover, footprint, formation, idle, library, objects, resp, services,
+    throughput,
+};
+use super::turns::Turns;
 use crate::workspace::root;
 use crate::{runtime, ui};
-use machine::Machine;
-use programs::{Program, Programs};
-use row::Row;
-use turns::Turns;
 
 /// Options of the report.
 #[derive(Args)]
@@ -138,46 +123,39 @@ pub(super) fn run(args: &ReportArgs) -> anyhow::Result<()> {
     sections.retain(|section| args.only.is_empty() || args.only.contains(section));
     let needed = sections.iter().flat_map(|section| section.programs());
     let programs = Programs::prepare(needed.copied().collect(), args.programs.as_deref())?;
-    let machine = Machine::describe()?;
-    println!("\n{machine}\n\n{}", row::HEADER);
-
-    let watch = Stopwatch::start();
     let mut turns = Turns::new(args.rounds, Duration::from_secs(args.seconds.into()));
     let (mut rows, mut documents) = (Vec::new(), Vec::new());
-    for section in sections {
-        let spinner = ui::spinner(format!("measuring {section:?}"));
-        let measured = runtime::run(async { Ok(section.measure(&programs, &mut turns).await) });
-        spinner.finish_and_clear();
-        for row in measured? {
-            println!("{row}");
-            let mut document = row.document();
-            document["section"] = json!(section);
-            documents.push(document);
-            rows.push(row);
+    framed(args.json, |machine| {
+        println!("{}", row::HEADER);
+        for section in sections {
+            let spinner = ui::spinner(format!("measuring {section:?}"));
+            let measured = runtime::run(async { Ok(section.measure(&programs, &mut turns).await) });
+            spinner.finish_and_clear();
+            for row in measured? {
+                println!("{row}");
+                let mut document = row.document();
+                document["section"] = json!(section);
+                documents.push(document);
+                rows.push(row);
+            }
         }
-    }
-    print!("{}{}", row::notes(&rows), turns.table());
+        print!("{}{}", row::notes(&rows), turns.table());
 
-    let document = json!({
-        "machine": machine,
-        "rounds": args.rounds,
-        "seconds": args.seconds,
-        "rows": documents,
-        "loads": turns.document(),
-    });
-    let target = root()?.join("target");
-    let path = target.join("bench.json");
-    std::fs::create_dir_all(&target)
-        .and_then(|()| std::fs::write(&path, format!("{document:#}\n")))
-        .with_context(|| format!("cannot write {}", path.display()))?;
-    let took = human(watch.elapsed());
-    println!(
-        "\n{took}; load {} at the end; saved as target/bench.json",
-        load()
-    );
-    if args.json {
-        println!("{document}");
-    }
+        let document = json!({
+            "machine": machine,
+            "rounds": args.rounds,
+            "seconds": args.seconds,
+            "rows": documents,
+            "loads": turns.document(),
+        });
+        let target = root()?.join("target");
+        let path = target.join("bench.json");
+        std::fs::create_dir_all(&target)
+            .and_then(|()| std::fs::write(&path, format!("{document:#}\n")))
+            .with_context(|| format!("cannot write {}", path.display()))?;
+        println!("\nsaved as target/bench.json");
+        Ok(document)
+    })?;
     let failed = rows.iter().filter(|row| row.has_failed()).count();
     ensure!(failed == 0, "{failed} of {} rows failed", rows.len());
     Ok(())

@@ -6,12 +6,12 @@ use std::process::Command;
 
 use anyhow::{Context, ensure};
 
-use super::programs::{Program, Programs};
-use super::row::{Missing, Outcome, Row};
+use crate::bench::programs::{Program, Programs};
+use crate::bench::row::{Missing, Outcome, Row};
 use crate::harness::installed;
 use crate::workspace::{cargo, root};
 
-pub(super) fn rows(programs: &Programs) -> Vec<Row> {
+pub(crate) fn rows(programs: &Programs) -> Vec<Row> {
     let row = |what: &str, program| Row::new(what, size(programs, program));
     let mut rows = vec![
         row("`embed` optimised for size, stripped, MB", Program::Embed).at_most(13.0),

@@ -9,15 +9,15 @@ use anyhow::{anyhow, ensure};
 use tokio::task::block_in_place;
 
 use super::idle::wait_until_quiet;
-use super::nodes::{FIRST, Nodes};
-use super::programs::{Program, Programs};
-use super::row::{Outcome, Row};
 use super::throughput::{KV_CLIENTS, with_store};
-use super::turns::{Turns, Workload, generated, on_nodes};
+use super::writes::VALUE;
 use crate::bench::generator::Load;
+use crate::bench::nodes::{FIRST, Nodes};
+use crate::bench::programs::{Program, Programs};
 use crate::bench::protocol::{Protocol, http};
+use crate::bench::row::{Outcome, Row};
+use crate::bench::turns::{Turns, Workload, generated, on_nodes};
 use crate::bench::usage::cores_during;
-use crate::bench::writes::VALUE;
 use crate::harness::Store;
 use crate::kv::Records;
 
@@ -29,7 +29,7 @@ const TIMERS: usize = 1_000_000;
 const READ_INTERVAL: Duration = Duration::from_millis(20);
 const IDLE_WINDOW: Duration = Duration::from_secs(20);
 
-pub(super) async fn rows(programs: &Programs, turns: &mut Turns) -> Vec<Row> {
+pub(crate) async fn rows(programs: &Programs, turns: &mut Turns) -> Vec<Row> {
     let start = |store| Nodes::three(programs.path(Program::Kv), with_store(store));
     let mut rows = Vec::new();
     for (store, name) in [

@@ -7,12 +7,12 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tokio::runtime::Handle;
 
-use super::nodes::{FIRST, Nodes};
-use super::programs::{Program, Programs};
-use super::row::{Outcome, Row};
 use super::throughput::{Access, KV_CLIENTS, Keys, on_kv, with_store};
-use super::turns::{Turns, Workload, on_nodes, rate};
 use crate::bench::generator::Sample;
+use crate::bench::nodes::{FIRST, Nodes};
+use crate::bench::programs::{Program, Programs};
+use crate::bench::row::{Outcome, Row};
+use crate::bench::turns::{Turns, Workload, on_nodes, rate};
 use crate::bench::usage::cpu_seconds;
 use crate::harness::{NodeArgs, Store};
 
@@ -38,7 +38,7 @@ async fn measure<T: DeserializeOwned>(nodes: &Nodes, name: &str) -> anyhow::Resu
     Ok(HttpClient::default().json(&address, request).await?)
 }
 
-pub(super) async fn writes(programs: &Programs, turns: &mut Turns) -> Vec<Row> {
+pub(crate) async fn writes(programs: &Programs, turns: &mut Turns) -> Vec<Row> {
     let mut rows = Vec::new();
     for (name, store) in [("in memory", Store::Memory), ("on disk", Store::Disk)] {
         let start = |program| Nodes::three(programs.path(program), with_store(store));
@@ -71,7 +71,7 @@ fn direct_writes(nodes: &Outcome<Nodes>) -> Outcome<Workload<'_>> {
     }))
 }
 
-pub(super) async fn placement(programs: &Programs) -> Vec<Row> {
+pub(crate) async fn placement(programs: &Programs) -> Vec<Row> {
     let node_args = NodeArgs {
         partitions: Some(4_096),
         ..with_store(Store::Memory)

@@ -10,14 +10,14 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use clap::Args;
-use futures_util::future::try_join_all;
 use serde_json::json;
 use tokio::time::sleep;
 
-use super::failover::{Subject, check_health, load};
-use super::figures::{millis, percentile, rounded};
-use super::measured::Measured;
-use super::usage::anonymous_memory;
+use super::writes::fill;
+use crate::bench::command::CommandArgs;
+use crate::bench::figures::{millis, print_table};
+use crate::bench::nodes::{Nodes, wait_healthy};
+use crate::bench::usage::anonymous_memory;
 use crate::clock::Stopwatch;
 use crate::harness::Cluster;
 use crate::kv::Records;
@@ -25,7 +25,7 @@ use crate::{runtime, ui};
 
 const NODES: [&str; 3] = ["node-1", "node-2", "node-3"];
 const JOINING: &str = "node-4";
-const MEGABYTE: u64 = 1_000_000;
+const MEGABYTE: f64 = 1e6;
 const VALUE_BYTES: usize = 100_000;
 const WRITERS: u32 = 3;
 const SAMPLE_EVERY: Duration = Duration::from_millis(10);
@@ -44,7 +44,7 @@ pub(crate) struct MemoryArgs {
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(0..=20))]
     overwrites: u8,
     #[command(flatten)]
-    measured: Measured,
+    command: CommandArgs,
 }
 
 /// What was measured in one phase. The sizes are the highest of any node, in bytes.
@@ -69,63 +69,31 @@ struct Bench<'a> {
     phases: RefCell<Vec<Phase>>,
 }
 
-/// Runs the bench.
 pub(crate) fn run(args: &MemoryArgs) -> anyhow::Result<()> {
-    let binary = args.measured.prepare()?;
-    let (size, nodes) = (args.megabytes, args.measured.node_args.shown());
-    ui::headline(&format!("bench memory: {size} MB{nodes}, load {}", load()));
-    let phases = runtime::run(Box::pin(measure(&binary, args)))?;
-    let header = [
-        "phase",
-        "time",
-        "memory MB",
-        "x data",
-        "WAL MB",
-        "at end",
-        "small write p50",
-        "max",
-    ];
-    let mut rows = vec![header.map(str::to_owned).to_vec()];
-    for phase in &phases {
-        let percent = phase.memory * 100 / (u64::from(size) * MEGABYTE);
-        let latency = |at| percentile(&phase.probes, at).map_or_else(String::new, millis);
-        rows.push(vec![
-            phase.name.to_owned(),
-            format!("{:.1} s", phase.took.as_secs_f64()),
-            (phase.memory / MEGABYTE).to_string(),
-            format!("{}.{:02}", percent / 100, percent % 100),
-            (phase.wal / MEGABYTE).to_string(),
-            (phase.wal_at_end / MEGABYTE).to_string(),
-            latency(50),
-            latency(100),
-        ]);
-    }
-    print!("{}", ui::table(&rows));
-    println!("\n  load {} at the end", load());
-    if args.measured.json {
-        let phases = phases.iter().map(|phase| {
-            json!({
-                "phase": phase.name,
-                "took_ms": rounded(Some(phase.took)),
-                "memory_bytes": phase.memory,
-                "wal_bytes": phase.wal,
-                "wal_at_end_bytes": phase.wal_at_end,
-                "small_write_max_ms": rounded(percentile(&phase.probes, 100)),
-            })
-        });
-        println!(
-            "{}",
-            json!({"megabytes": size, "phases": phases.collect::<Vec<_>>()})
-        );
-    }
-    Ok(())
+    let row = |phase: &Phase| {
+        json!({
+            "phase": phase.name,
+            "took_ms": millis(&[phase.took], 100),
+            "memory_bytes": phase.memory,
+            "times_data": phase.memory as f64 / (f64::from(args.megabytes) * MEGABYTE),
+            "wal_bytes": phase.wal,
+            "wal_at_end_bytes": phase.wal_at_end,
+            "small_write_p50_ms": millis(&phase.probes, 50),
+            "small_write_max_ms": millis(&phase.probes, 100),
+        })
+    };
+    args.command.run(|binary| {
+        let phases = runtime::run(Box::pin(measure(binary, args)))?;
+        let phases = Vec::from_iter(phases.iter().map(row));
+        let fields = "phase took_ms memory_bytes times_data wal_bytes wal_at_end_bytes small_write_p50_ms small_write_max_ms";
+        print_table(fields, &phases);
+        Ok(json!({"megabytes": args.megabytes, "phases": phases}))
+    })
 }
 
 async fn measure(binary: &Path, args: &MemoryArgs) -> anyhow::Result<Vec<Phase>> {
-    let mut subject = Subject::form(binary, args.measured.node_args, NODES.len(), false).await?;
-    // The bench does not read the lines of the nodes.
-    subject.lines.close();
-    let (cluster, records) = (&mut subject.cluster, &subject.records);
+    let cluster = Nodes::prepare(binary, args.command.node_args, NODES.len())?;
+    let (ref mut cluster, ref records) = Nodes::with_client(cluster, false).await?;
     let directory = cluster.directory().to_owned();
     let bench = Bench {
         records,
@@ -139,7 +107,7 @@ async fn measure(binary: &Path, args: &MemoryArgs) -> anyhow::Result<Vec<Phase>>
     for round in 0..=args.overwrites {
         let name = if round == 0 { "fill" } else { "overwrite" };
         bench
-            .phase(name, fill(records, keys, &value(round)))
+            .phase(name, fill(records, "k", keys, &value(round), WRITERS))
             .await?;
     }
     for (name, nodes) in [
@@ -163,16 +131,6 @@ async fn measure(binary: &Path, args: &MemoryArgs) -> anyhow::Result<Vec<Phase>>
     Ok(bench.phases.take())
 }
 
-async fn fill(records: &Records, keys: u32, value: &[u8]) -> anyhow::Result<()> {
-    let writers = (0..WRITERS).map(|writer| async move {
-        for number in (writer..keys).step_by(WRITERS as usize) {
-            records.put(&format!("k{number}"), value, TIMEOUT).await?;
-        }
-        anyhow::Ok(())
-    });
-    try_join_all(writers).await.map(drop)
-}
-
 impl Bench<'_> {
     /// Starts those of `nodes` that do not run, and waits until the cluster is healthy.
     async fn start(&self, cluster: &mut Cluster, nodes: &[&'static str]) -> anyhow::Result<()> {
@@ -183,8 +141,7 @@ impl Bench<'_> {
             let pid = cluster.member(id)?.pid().context("the node does not run")?;
             self.pids.borrow_mut().insert(id, pid);
         }
-        let healthy = cluster.wait_until("a healthy cluster", TIMEOUT, check_health);
-        Box::pin(healthy).await.map(drop)
+        wait_healthy(cluster, TIMEOUT).await
     }
 
     /// Runs `work`, while it samples the nodes and sends small writes.

@@ -1,0 +1,52 @@
+//! [`CommandArgs`]: the options that all subcommands have, and the frame of every run, which the `report` uses too.
+
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use serde_json::Value;
+
+use super::machine::{Machine, load};
+use crate::clock::{Stopwatch, human};
+use crate::harness::{NodeArgs, ProgramArgs};
+
+#[derive(Args)]
+pub(super) struct CommandArgs {
+    /// Print the results as one JSON object on the last line.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    pub(super) node_args: NodeArgs,
+    /// Measure a debug build instead of the release build.
+    #[arg(long)]
+    debug: bool,
+    /// Measure the binary at this path.
+    #[arg(long, value_name = "PATH", conflicts_with = "debug")]
+    program: Option<PathBuf>,
+}
+
+impl CommandArgs {
+    /// Builds `kv`, and runs `measure` on it.
+    pub(super) fn run(
+        &self,
+        measure: impl FnOnce(&Path) -> anyhow::Result<Value>,
+    ) -> anyhow::Result<()> {
+        let binary = ProgramArgs::of(!self.debug, self.program.clone()).prepare()?;
+        framed(self.json, |_| measure(&binary))
+    }
+}
+
+/// Describes the machine before and after `measure`, which prints its tables and returns the same results as JSON.
+pub(super) fn framed(
+    prints_json: bool,
+    measure: impl FnOnce(&Machine) -> anyhow::Result<Value>,
+) -> anyhow::Result<()> {
+    let machine = Machine::describe()?;
+    println!("\n{machine}\n");
+    let watch = Stopwatch::start();
+    let document = measure(&machine)?;
+    println!("\n{}; load {} at the end", human(watch.elapsed()), load());
+    if prints_json {
+        println!("{document}");
+    }
+    Ok(())
+}
