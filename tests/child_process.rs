@@ -21,11 +21,16 @@ impl ChildProcess {
         Self::spawn(command.stdout(log.try_clone().unwrap()).stderr(log))
     }
 
-    /// Sends SIGTERM and waits for the exit.
-    pub(crate) fn terminate(&mut self) -> ExitStatus {
-        let kill = format!("kill {}", self.id());
+    /// Sends the signal with this `name`, such as `STOP`.
+    pub(crate) fn signal(&self, name: &str) {
+        let kill = format!("kill -s {name} {}", self.id());
         let sent = Command::new("sh").args(["-c", &kill]).status();
         assert!(sent.unwrap().success());
+    }
+
+    /// Sends SIGTERM and waits for the exit.
+    pub(crate) fn terminate(&mut self) -> ExitStatus {
+        self.signal("TERM");
         self.wait().unwrap()
     }
 }

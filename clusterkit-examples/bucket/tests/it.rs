@@ -1,63 +1,52 @@
 //! Three real processes on one local directory as the object store. Nodes are stopped and killed.
 
-use std::fs::{self, File};
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+#[path = "../../../tests/child_process.rs"]
+mod child_process;
+#[path = "../../../tests/fleet.rs"]
+mod fleet;
+
+use std::fs;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clusterkit::testing::ReservedPort;
 use clusterkit_http::Method;
 use clusterkit_http::api::v1::LocateDocument;
 use clusterkit_http::client::{HttpClient, HttpRequest};
 use slatedb::object_store::local::LocalFileSystem;
 use slatedb::{CloseReason, Db, ErrorKind};
-use tempfile::TempDir;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-const NODES: usize = 3;
+use fleet::{Fleet, NODES, send_to_any};
+
+/// The object store, in the directory of the fleet.
+const STORE: &str = "store";
 const LIMIT: Duration = Duration::from_secs(60);
 /// How long one node may take to answer. A paused node does not answer.
 const ATTEMPT: Duration = Duration::from_secs(3);
-
-/// A running node. Dropping it is `kill -9`.
-struct Process(Child);
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        // The process may have ended.
-        let _ = self.0.kill();
-        self.0.wait().unwrap();
-    }
-}
 
 /// Asks the nodes on these addresses.
 #[derive(Clone)]
 struct Asker {
     client: HttpClient,
-    addresses: Vec<String>,
+    addresses: [String; NODES],
 }
 
 impl Asker {
     /// Sends `request` to `node`. After a temporary refusal, tries the next node.
     async fn ask(&self, node: usize, request: HttpRequest) -> (u16, String) {
-        let asking = async {
-            let mut tries = tokio::time::interval(Duration::from_millis(20));
-            for address in self.addresses.iter().cycle().skip(node) {
-                tries.tick().await;
-                let request = request.clone().within(ATTEMPT);
-                if let Ok(answer) = self.client.send(address, request).await
-                    && !matches!(answer.status(), 421 | 503 | 504)
-                {
-                    let text = String::from_utf8_lossy(answer.body()).into_owned();
-                    return (answer.status(), text);
-                }
-            }
-            unreachable!("the addresses repeat without end")
-        };
-        let answered = tokio::time::timeout(LIMIT, asking).await;
-        answered.unwrap_or_else(|_| panic!("no answer to {request:?}"))
+        let mut addresses = self.addresses.clone();
+        addresses.rotate_left(node % NODES);
+        send_to_any(&self.client, &addresses, &request.within(ATTEMPT)).await
+    }
+
+    /// Waits until every node can take over.
+    async fn settled(&self) {
+        for node in 0..NODES {
+            let settled = HttpRequest::get("/v1/settled");
+            assert_eq!(self.ask(node, settled).await.0, 200);
+        }
     }
 
     async fn put(&self, node: usize, name: &str, value: String) {
@@ -79,89 +68,15 @@ impl Asker {
     }
 }
 
-struct Fleet {
-    dir: TempDir,
-    asker: Asker,
-    running: Vec<Option<Process>>,
-    _ports: Vec<ReservedPort>,
-}
-
-impl Fleet {
-    fn start() -> Self {
-        let ports: Vec<_> = (0..NODES).map(|_| ReservedPort::any()).collect();
-        let addresses = ports.iter().map(ReservedPort::address);
-        let asker = Asker {
-            client: HttpClient::default(),
-            addresses: addresses.collect(),
-        };
-        let mut fleet = Self {
-            dir: tempfile::tempdir().unwrap(),
-            asker,
-            running: (0..NODES).map(|_| None).collect(),
-            _ports: ports,
-        };
-        (0..NODES).for_each(|node| fleet.run(node));
-        fleet
-    }
-
-    fn run(&mut self, node: usize) {
-        let log = self.dir.path().join(format!("{node}.log"));
-        let log = File::options().append(true).create(true).open(log).unwrap();
-        let mut command = Command::new(env!("CARGO_BIN_EXE_bucket"));
-        command
-            .env("NODE_ID", format!("node-{node}"))
-            .env("HTTP_ADDR", &self.asker.addresses[node])
-            .env("JOIN_ADDR", self.asker.addresses.join(","))
-            .env("DATA_DIR", self.data(node))
-            .env("BUCKET", format!("file://{}", self.store().display()))
-            .stdout(log.try_clone().unwrap())
-            .stderr(log);
-        self.running[node] = Some(Process(command.spawn().unwrap()));
-    }
-
-    fn kill(&mut self, node: usize) {
-        self.running[node] = None;
-    }
-
-    fn signal(&self, node: usize, signal: &str) {
-        let id = self.running[node].as_ref().unwrap().0.id().to_string();
-        let sent = Command::new("kill").args([signal, &id]).status();
-        assert!(sent.unwrap().success());
-    }
-
-    /// Stops a node as a supervisor does, and waits for its end.
-    fn stop(&mut self, node: usize) {
-        self.signal(node, "-TERM");
-        let ended = self.running[node].take().unwrap().0.wait().unwrap();
-        assert!(ended.success(), "{ended}");
-    }
-
-    /// Waits until every node can take over.
-    async fn settled(&self) {
-        for node in 0..NODES {
-            let settled = HttpRequest::get("/v1/settled");
-            assert_eq!(self.asker.ask(node, settled).await.0, 200);
-        }
-    }
-
-    fn data(&self, node: usize) -> PathBuf {
-        self.dir.path().join(format!("node-{node}"))
-    }
-
-    fn store(&self) -> PathBuf {
-        self.dir.path().join("store")
-    }
-}
-
-impl Drop for Fleet {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            for node in 0..NODES {
-                let log = fs::read_to_string(self.dir.path().join(format!("{node}.log")));
-                eprintln!("{}", log.unwrap_or_default());
-            }
-        }
-    }
+fn start() -> (Fleet, Asker) {
+    let fleet = Fleet::start(env!("CARGO_BIN_EXE_bucket"), |bucket, _, dir| {
+        bucket.env("BUCKET", format!("file://{}", dir.join(STORE).display()));
+    });
+    let asker = Asker {
+        client: HttpClient::default(),
+        addresses: fleet.addresses(),
+    };
+    (fleet, asker)
 }
 
 /// Writes one item after the other through `node`, and lists those that were acknowledged.
@@ -175,38 +90,38 @@ async fn write_items(asker: Asker, node: usize, acknowledged: watch::Sender<Vec<
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_acknowledged_item_is_lost_while_nodes_stop_fail_and_pause() {
-    let mut fleet = Fleet::start();
+    let (mut fleet, asker) = start();
     let acknowledged = watch::Sender::new(Vec::new());
     let mut writers = JoinSet::new();
     for node in 0..NODES {
-        writers.spawn(write_items(fleet.asker.clone(), node, acknowledged.clone()));
+        writers.spawn(write_items(asker.clone(), node, acknowledged.clone()));
     }
     let mut acknowledged = acknowledged.subscribe();
     let rounds = std::env::var("KILLS").map_or(3, |kills| kills.parse().unwrap());
     for round in 0..rounds {
         // Each node meets each fault.
         let node = (round + round / 3) % NODES;
-        fleet.settled().await;
+        asker.settled().await;
         match round % 3 {
             0 => fleet.stop(node),
             1 => fleet.kill(node),
-            _ => fleet.signal(node, "-STOP"),
+            _ => fleet.process(node).unwrap().signal("STOP"),
         }
         // The others go on with all partitions.
         let before = acknowledged.borrow().len();
         let goes_on = acknowledged.wait_for(|names| names.len() >= before + 50);
         let goes_on = tokio::time::timeout(LIMIT, goes_on).await;
         assert!(goes_on.is_ok_and(|names| names.is_ok()), "round {round}");
-        match fleet.running[node] {
+        match fleet.process(node) {
             // It may still believe that it owns its partitions.
-            Some(_) => fleet.signal(node, "-CONT"),
+            Some(paused) => paused.signal("CONT"),
             None => fleet.run(node),
         }
     }
     writers.shutdown().await;
     let written = acknowledged.borrow().clone();
     for (at, name) in written.iter().enumerate() {
-        let found = fleet.asker.get(at % NODES, name).await;
+        let found = asker.get(at % NODES, name).await;
         assert_eq!(found, (200, format!("value of {name}")));
     }
     let written = written.len();
@@ -226,38 +141,38 @@ fn contains(dir: &Path, text: &str) -> bool {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn another_node_serves_the_items_of_a_killed_one_although_none_has_a_copy() {
-    let mut fleet = Fleet::start();
-    fleet.settled().await;
-    fleet.asker.put(0, "ada", "first program".into()).await;
-    assert!(contains(&fleet.store(), "first program"));
+    let (mut fleet, asker) = start();
+    asker.settled().await;
+    asker.put(0, "ada", "first program".into()).await;
+    assert!(contains(&fleet.dir.path().join(STORE), "first program"));
     for node in 0..NODES {
         assert!(!contains(&fleet.data(node), "first program"));
     }
-    let owner = &fleet.asker.locate("ada").await.holders[0].node;
+    let owner = &asker.locate("ada").await.holders[0].node;
     let owner = (0..NODES).find(|node| *owner == *format!("node-{node}"));
     fleet.kill(owner.unwrap());
     fs::remove_dir_all(fleet.data(owner.unwrap())).unwrap();
-    let found = fleet.asker.get(owner.unwrap() + 1, "ada").await;
+    let found = asker.get(owner.unwrap() + 1, "ada").await;
     assert_eq!(found, (200, "first program".into()));
     let delete = HttpRequest::new(Method::Delete, "/items/ada");
-    assert_eq!(fleet.asker.ask(0, delete).await.0, 200);
-    assert_eq!(fleet.asker.get(0, "ada").await.0, 404);
+    assert_eq!(asker.ask(0, delete).await.0, 200);
+    assert_eq!(asker.get(0, "ada").await.0, 404);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_earlier_owner_cannot_write_when_its_successor_has_opened_the_database() {
-    let fleet = Fleet::start();
-    fleet.settled().await;
-    fleet.asker.put(0, "ada", "before".into()).await;
+    let (fleet, asker) = start();
+    asker.settled().await;
+    asker.put(0, "ada", "before".into()).await;
     // This test takes the part of a process that wrongly believes that it is the owner.
-    let store = LocalFileSystem::new_with_prefix(fleet.store()).unwrap();
-    let partition = fleet.asker.locate("ada").await.partition.to_string();
+    let store = LocalFileSystem::new_with_prefix(fleet.dir.path().join(STORE)).unwrap();
+    let partition = asker.locate("ada").await.partition.to_string();
     let old = Db::open(partition, Arc::new(store)).await.unwrap();
     assert_eq!(old.get("ada").await.unwrap().unwrap(), "before");
     // The owner opens the database again.
-    fleet.asker.put(0, "ada", "after".into()).await;
+    asker.put(0, "ada", "after".into()).await;
     let written = async { old.put("ada", "late").await?.await_durable().await };
     let refused = written.await.unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::Closed(CloseReason::Fenced));
-    assert_eq!(fleet.asker.get(1, "ada").await, (200, "after".into()));
+    assert_eq!(asker.get(1, "ada").await, (200, "after".into()));
 }

@@ -1,7 +1,5 @@
 //! The example `chat` on three processes, through a handover and a kill.
 
-use std::process::Command;
-
 use clusterkit::testing::ReservedPort;
 use clusterkit_http::client::{HttpClient, HttpRequest};
 use serde_json::Value;
@@ -10,8 +8,8 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::LIMIT;
-use crate::child_process::ChildProcess;
 use crate::eventually;
+use crate::fleet::{Fleet, NODES};
 
 const TEXT: u8 = 0x81;
 const CLOSE: u8 = 0x88;
@@ -71,24 +69,16 @@ async fn ask(port: &ReservedPort, request: HttpRequest) -> Option<Value> {
 
 #[tokio::test]
 async fn a_room_stays_one_room_through_a_handover_and_a_kill() {
-    let dir = tempfile::tempdir().unwrap();
-    let [cluster, users] = [(); 2].map(|()| [(); 3].map(|()| ReservedPort::any()));
-    let seeds = cluster.each_ref().map(ReservedPort::address).join(",");
-    let mut processes = [0, 1, 2].map(|node| {
-        let mut chat = Command::new(env!("CARGO_BIN_EXE_chat"));
-        chat.env_clear()
-            .env("NODE_ID", node.to_string())
-            .env("HTTP_ADDR", cluster[node].address())
+    let users = [(); NODES].map(|()| ReservedPort::any());
+    let mut fleet = Fleet::start(env!("CARGO_BIN_EXE_chat"), |chat, node, _| {
+        chat.env("NODE_ID", node.to_string())
             .env("PORT", users[node].port().to_string())
-            .env("DATA_DIR", dir.path().join(node.to_string()))
-            .env("JOIN_ADDR", &seeds)
             .env("EXPECT", "3")
             .env("CLUSTERKIT_PARTITIONS", "4")
             // An expired lease closes sockets too, so a pause of the machine must not cause one.
             .env("CLUSTERKIT_PROFILE", "wan");
-        ChildProcess::spawn_logged(&mut chat, &dir.path().join(format!("{node}.log")))
     });
-    for port in &cluster {
+    for port in &fleet.ports {
         let is_settled = async || {
             ask(port, HttpRequest::get("/v1/settled")).await?;
             let status = ask(port, HttpRequest::get("/v1/status")).await?;
@@ -97,7 +87,7 @@ async fn a_room_stays_one_room_through_a_handover_and_a_kill() {
         eventually(2 * LIMIT, "a cluster that survives a kill", is_settled).await;
     }
     let owner = async || {
-        let found = ask(&cluster[0], HttpRequest::get("/v1/locate?key=lobby")).await?;
+        let found = ask(&fleet.ports[0], HttpRequest::get("/v1/locate?key=lobby")).await?;
         let holder = Some(&found["holders"][0]).filter(|it| it["role"] == "primary")?;
         holder["node"].as_str()?.parse::<usize>().ok()
     };
@@ -110,7 +100,7 @@ async fn a_room_stays_one_room_through_a_handover_and_a_kill() {
     bob.hears(1, "one").await;
 
     let handover = HttpRequest::post(format!("/v1/nodes/{first}/handover"));
-    ask(&cluster[first], handover).await.unwrap();
+    ask(&fleet.ports[first], handover).await.unwrap();
     for socket in [&mut ann, &mut bob] {
         let goodbye = [&1012_u16.to_be_bytes()[..], b"connect again"].concat();
         assert_eq!(socket.frame().await, Some((CLOSE, goodbye)));
@@ -125,10 +115,10 @@ async fn a_room_stays_one_room_through_a_handover_and_a_kill() {
     ann.say("two").await;
     ann.hears(2, "two").await;
 
-    processes[second].kill().unwrap();
+    fleet.kill(second);
     assert_eq!(ann.frame().await, None);
     // Bob was away for the second message, and reaches the cluster's own port.
-    let mut bob = Socket::join(&cluster[third], 1).await;
+    let mut bob = Socket::join(&fleet.ports[third], 1).await;
     bob.hears(2, "two").await;
     let mut ann = Socket::join(&users[first], 2).await;
     ann.say("three").await;

@@ -13,6 +13,8 @@ mod earlier;
 #[cfg(unix)]
 #[path = "../../../tests/etcd_server.rs"]
 mod etcd_server;
+#[path = "../../../tests/fleet.rs"]
+mod fleet;
 mod load;
 mod process;
 mod releases;

@@ -2,111 +2,30 @@
 
 #[path = "../../../tests/child_process.rs"]
 mod child_process;
+#[path = "../../../tests/fleet.rs"]
+mod fleet;
 
 use std::cell::RefCell;
 use std::fs;
-use std::path::PathBuf;
-use std::process::Command;
 use std::time::Duration;
 
-use clusterkit::testing::ReservedPort;
 use clusterkit_http::Method;
 use clusterkit_http::client::{HttpClient, HttpRequest};
 use futures_util::future::join_all;
-use tempfile::TempDir;
 
 use crate::seeds::repetitions;
-use child_process::ChildProcess;
+use fleet::{Fleet, NODES};
 
-const NODES: usize = 3;
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Three nodes of an example on fixed addresses.
-struct Fleet {
-    program: PathBuf,
-    dir: TempDir,
-    addresses: Vec<String>,
-    running: Vec<Option<ChildProcess>>,
-    client: HttpClient,
-    _ports: Vec<ReservedPort>,
-}
-
-impl Fleet {
-    fn start(example: &str) -> Self {
-        let ports: Vec<_> = (0..NODES).map(|_| ReservedPort::any()).collect();
-        let addresses = ports.iter().map(ReservedPort::address);
-        // Cargo builds the examples beside the directory of the tests.
-        let tests = std::env::current_exe().unwrap();
-        let program = tests
-            .ancestors()
-            .nth(2)
-            .unwrap()
-            .join("examples")
-            .join(example);
-        let mut fleet = Self {
-            program,
-            dir: tempfile::tempdir().unwrap(),
-            addresses: addresses.collect(),
-            running: (0..NODES).map(|_| None).collect(),
-            client: HttpClient::default(),
-            _ports: ports,
-        };
-        for node in 0..NODES {
-            fleet.run(node);
-        }
-        fleet
-    }
-
-    fn run(&mut self, node: usize) {
-        let mut command = Command::new(&self.program);
-        command
-            .env("NODE_ID", format!("node-{}", node + 1))
-            .env("HTTP_ADDR", &self.addresses[node])
-            .env("JOIN_ADDR", self.addresses.join(","))
-            .env("DATA_DIR", self.dir.path().join(node.to_string()))
-            .env("LOCKS", self.dir.path())
-            .env("OUTPUT", self.dir.path())
-            .env("UNPAID_MS", "3000");
-        self.running[node] = Some(ChildProcess::spawn_logged(&mut command, &self.log(node)));
-    }
-
-    fn kill(&mut self, node: usize) {
-        self.running[node] = None;
-    }
-
-    /// Stops a node as a supervisor does, and waits for its end.
-    fn stop(&mut self, node: usize) {
-        let ended = self.running[node].take().unwrap().terminate();
-        assert!(ended.success(), "{ended}\n{}", self.logs());
-    }
-
-    fn log(&self, node: usize) -> PathBuf {
-        self.dir.path().join(format!("{node}.log"))
-    }
-
-    fn logs(&self) -> String {
-        let logs = (0..NODES).map(|node| fs::read_to_string(self.log(node)).unwrap_or_default());
-        logs.collect::<Vec<_>>().join("\n")
-    }
-
-    /// Sends `request` to `node` until the answer is not a temporary refusal.
-    async fn ask(&self, node: usize, request: &HttpRequest) -> (u16, String) {
-        let asking = async {
-            let mut tries = tokio::time::interval(Duration::from_millis(20));
-            loop {
-                tries.tick().await;
-                let request = request.clone().within(LIMIT);
-                if let Ok(answer) = self.client.send(&self.addresses[node], request).await
-                    && !matches!(answer.status(), 421 | 503 | 504)
-                {
-                    let text = String::from_utf8_lossy(answer.body()).into_owned();
-                    return (answer.status(), text);
-                }
-            }
-        };
-        let answered = tokio::time::timeout(LIMIT, asking).await;
-        answered.unwrap_or_else(|_| panic!("no answer of node {node}:\n{}", self.logs()))
-    }
+fn start(example: &str) -> Fleet {
+    // Cargo builds the examples beside the directory of the tests.
+    let tests = std::env::current_exe().unwrap();
+    let examples = tests.ancestors().nth(2).unwrap().join("examples");
+    Fleet::start(examples.join(example), |command, _, dir| {
+        command.envs([("LOCKS", dir), ("OUTPUT", dir)]);
+        command.env("UNPAID_MS", "3000");
+    })
 }
 
 /// Writes new notes through `address` without a pause, and adds the names of the acknowledged ones to `written`.
@@ -128,9 +47,9 @@ async fn no_acknowledged_note_is_lost_when_nodes_are_killed() {
     const WRITERS: usize = 6;
     let kills =
         std::env::var("KILLS").map_or_else(|_| repetitions(4, 8), |kills| kills.parse().unwrap());
-    let (mut fleet, written) = (Fleet::start("notes"), RefCell::default());
+    let (mut fleet, written) = (start("notes"), RefCell::default());
     let writers = (0..WRITERS).map(|writer| {
-        let address = fleet.addresses[writer % NODES].clone();
+        let address = fleet.ports[writer % NODES].address();
         write_notes(address, writer.to_string(), &written)
     });
     let writing = join_all(writers);
@@ -144,7 +63,7 @@ async fn no_acknowledged_note_is_lost_when_nodes_are_killed() {
                 }
             };
             let goes_on = tokio::time::timeout(LIMIT, going_on).await;
-            assert!(goes_on.is_ok(), "{}", fleet.logs());
+            assert!(goes_on.is_ok());
             let victims = match round % 4 {
                 _ if round == kills => return,
                 3 => 0..NODES,
@@ -161,8 +80,8 @@ async fn no_acknowledged_note_is_lost_when_nodes_are_killed() {
     let written = written.into_inner();
     for (number, name) in written.iter().enumerate() {
         let get = HttpRequest::get(format!("/notes/{name}"));
-        let found = fleet.ask(number % NODES, &get).await;
-        assert_eq!(found, (200, name.clone()), "{}", fleet.logs());
+        let found = fleet.send(number % NODES, &get).await;
+        assert_eq!(found, (200, name.clone()));
     }
     println!("{kills} kills: all {} notes are there", written.len());
 }
@@ -191,21 +110,16 @@ async fn jobs_go_on(fleet: &Fleet, times: usize) {
         }
     };
     let goes_on = tokio::time::timeout(LIMIT, going_on).await;
-    assert!(goes_on.is_ok(), "{}", fleet.logs());
+    assert!(goes_on.is_ok());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_job_runs_on_two_nodes_while_nodes_stop_and_fail() {
-    let mut fleet = Fleet::start("scheduler");
+    let mut fleet = start("scheduler");
     for job in 0..JOBS {
         let add = format!("/jobs/job-{job}?every=50");
         let add = HttpRequest::new(Method::Put, add);
-        assert_eq!(
-            fleet.ask(job % NODES, &add).await.0,
-            200,
-            "{}",
-            fleet.logs()
-        );
+        assert_eq!(fleet.send(job % NODES, &add).await.0, 200);
     }
     let settled = HttpRequest::get("/v1/settled");
     // Each of them moves the primaries of a node to the others, and then back.
@@ -215,29 +129,34 @@ async fn no_job_runs_on_two_nodes_while_nodes_stop_and_fail() {
         // Otherwise the partitions move faster than their jobs begin.
         jobs_go_on(&fleet, 1).await;
         let node = round % NODES;
-        let path = format!("/v1/nodes/node-{}", node + 1);
+        let path = format!("/v1/nodes/node-{node}");
         let handover = format!("{path}/handover");
-        let begun = fleet.ask(node, &HttpRequest::post(&handover)).await;
-        assert_eq!(begun.0, 200, "{}\n{}", begun.1, fleet.logs());
+        let begun = fleet.send(node, &HttpRequest::post(&handover)).await;
+        assert_eq!(begun.0, 200, "{}", begun.1);
         let handing_over = async {
             let mut looks = tokio::time::interval(Duration::from_millis(20));
             let look = HttpRequest::get(path);
-            while !fleet.ask(node, &look).await.1.contains(r#""primaries":0,"#) {
+            while !fleet
+                .send(node, &look)
+                .await
+                .1
+                .contains(r#""primaries":0,"#)
+            {
                 looks.tick().await;
             }
         };
         let done = tokio::time::timeout(LIMIT, handing_over).await;
-        assert!(done.is_ok(), "{}", fleet.logs());
+        assert!(done.is_ok());
         let back = HttpRequest::new(Method::Delete, handover);
-        assert_eq!(fleet.ask(node, &back).await.0, 200, "{}", fleet.logs());
-        assert_eq!(fleet.ask(node, &settled).await.0, 200, "{}", fleet.logs());
+        assert_eq!(fleet.send(node, &back).await.0, 200);
+        assert_eq!(fleet.send(node, &settled).await.0, 200);
     }
     let kills =
         std::env::var("KILLS").map_or_else(|_| repetitions(1, 3), |kills| kills.parse().unwrap());
     for round in 0..2 * kills {
         let node = round % NODES;
         // The jobs of a partition go on while two of its copies are complete.
-        assert_eq!(fleet.ask(node, &settled).await.0, 200, "{}", fleet.logs());
+        assert_eq!(fleet.send(node, &settled).await.0, 200);
         match round % 2 {
             0 => fleet.stop(node),
             _ => fleet.kill(node),
@@ -246,7 +165,7 @@ async fn no_job_runs_on_two_nodes_while_nodes_stop_and_fail() {
         jobs_go_on(&fleet, 5).await;
         fleet.run(node);
     }
-    assert!(!fleet.logs().contains("RUNS TWICE"), "{}", fleet.logs());
+    assert!(!fleet.logs().contains("RUNS TWICE"));
     let runs: usize = runs(&fleet).iter().sum();
     println!(
         "{handovers} handovers, {kills} stops, {kills} kills: {runs} runs of jobs, none twice"
@@ -256,7 +175,7 @@ async fn no_job_runs_on_two_nodes_while_nodes_stop_and_fail() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_queue_is_handled_in_its_order_while_nodes_fail() {
     const QUEUES: usize = 4;
-    let mut fleet = Fleet::start("queue");
+    let mut fleet = start("queue");
     let messages = 30;
     for message in 0..messages {
         if message % 10 == 5 {
@@ -266,8 +185,8 @@ async fn every_queue_is_handled_in_its_order_while_nodes_fail() {
         }
         for queue in 0..QUEUES {
             let add = HttpRequest::post(format!("/queues/q{queue}")).body(message.to_string());
-            let added = fleet.ask((message + queue) % NODES, &add).await;
-            assert_eq!(added.0, 200, "{}", fleet.logs());
+            let added = fleet.send((message + queue) % NODES, &add).await;
+            assert_eq!(added.0, 200);
         }
     }
     let handled = || fs::read_to_string(fleet.dir.path().join("handled")).unwrap_or_default();
@@ -279,7 +198,7 @@ async fn every_queue_is_handled_in_its_order_while_nodes_fail() {
         }
     };
     let ended = tokio::time::timeout(LIMIT, all_handled).await;
-    assert!(ended.is_ok(), "{}\n{}", handled(), fleet.logs());
+    assert!(ended.is_ok(), "{}", handled());
     for queue in 0..QUEUES {
         let name = format!("q{queue} ");
         let handled = handled();
@@ -293,52 +212,56 @@ async fn every_queue_is_handled_in_its_order_while_nodes_fail() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn entries_of_the_cache_expire_on_every_node() {
-    let fleet = Fleet::start("cache");
+    let fleet = start("cache");
     let put = |key: &str, seconds: u64| {
         let path = format!("/cache/{key}?seconds={seconds}");
         HttpRequest::new(Method::Put, path).body("value")
     };
-    assert_eq!(fleet.ask(0, &put("long", 600)).await.0, 200);
-    assert_eq!(fleet.ask(1, &put("short", 1)).await.0, 200);
+    assert_eq!(fleet.send(0, &put("long", 600)).await.0, 200);
+    assert_eq!(fleet.send(1, &put("short", 1)).await.0, 200);
     let get = |key: &str| HttpRequest::get(format!("/cache/{key}"));
     let expired = async {
         let mut looks = tokio::time::interval(Duration::from_millis(50));
-        while fleet.ask(2, &get("short")).await.0 != 404 {
+        while fleet.send(2, &get("short")).await.0 != 404 {
             looks.tick().await;
         }
     };
     tokio::time::timeout(LIMIT, expired).await.unwrap();
     for node in 0..NODES {
-        let found = fleet.ask(node, &get("long")).await;
-        assert_eq!(found, (200, String::from("value")), "{}", fleet.logs());
+        let found = fleet.send(node, &get("long")).await;
+        assert_eq!(found, (200, String::from("value")));
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_seat_that_is_not_paid_goes_to_one_who_waits() {
-    let mut fleet = Fleet::start("seats");
+    let mut fleet = start("seats");
     let may_fail = async {
         let mut looks = tokio::time::interval(Duration::from_millis(20));
-        let look = HttpRequest::get("/v1/may-stop?nodes=node-1");
-        while !fleet.ask(0, &look).await.1.contains(r#""may_stop":true"#) {
+        let look = HttpRequest::get("/v1/may-stop?nodes=node-0");
+        while !fleet.send(0, &look).await.1.contains(r#""may_stop":true"#) {
             looks.tick().await;
         }
     };
     let grown = tokio::time::timeout(LIMIT, may_fail).await;
-    assert!(grown.is_ok(), "{}", fleet.logs());
+    assert!(grown.is_ok());
     let put = |seat: &str, guest: &'static str| {
         let path = format!("/events/gala/seats/{seat}");
         HttpRequest::new(Method::Put, path).body(guest)
     };
     let paid = HttpRequest::post("/events/gala/seats/1/paid");
     let show = HttpRequest::get("/events/g%61la");
-    assert_eq!(fleet.ask(0, &put("1", "Ada")).await.0, 200);
-    assert_eq!(fleet.ask(1, &paid).await.0, 200);
-    assert_eq!(fleet.ask(1, &paid).await.0, 200, "paying twice is no error");
-    assert_eq!(fleet.ask(2, &put("1", "Bob")).await, (409, "Ada".into()));
-    assert_eq!(fleet.ask(2, &put("2", "Cid")).await.0, 200);
+    assert_eq!(fleet.send(0, &put("1", "Ada")).await.0, 200);
+    assert_eq!(fleet.send(1, &paid).await.0, 200);
+    assert_eq!(
+        fleet.send(1, &paid).await.0,
+        200,
+        "paying twice is no error"
+    );
+    assert_eq!(fleet.send(2, &put("1", "Bob")).await, (409, "Ada".into()));
+    assert_eq!(fleet.send(2, &put("2", "Cid")).await.0, 200);
     let waiting = HttpRequest::post("/events/gala/waiting").body("Bob");
-    assert_eq!(fleet.ask(1, &waiting).await.0, 200);
+    assert_eq!(fleet.send(1, &waiting).await.0, 200);
     // The node that has the reservation may fail. Another one ends it.
     fleet.kill(0);
     let called = async {
@@ -348,13 +271,8 @@ async fn a_seat_that_is_not_paid_goes_to_one_who_waits() {
         }
     };
     let called = tokio::time::timeout(LIMIT, called).await;
-    assert!(called.is_ok(), "{}", fleet.logs());
-    assert_eq!(
-        fleet.ask(1, &show).await,
-        (200, r#"{"1":"Ada"}"#.into()),
-        "{}",
-        fleet.logs()
-    );
+    assert!(called.is_ok());
+    assert_eq!(fleet.send(1, &show).await, (200, r#"{"1":"Ada"}"#.into()));
     // The jobs end with the process.
     fleet.stop(1);
 }
