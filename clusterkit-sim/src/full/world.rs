@@ -1,6 +1,7 @@
 //! The world of one run: its machines, its time and the order of events.
 
 mod start;
+mod views;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -9,10 +10,9 @@ use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use clusterkit::{ClusterKit, STOP_LIMIT};
-use clusterkit_core::control::View;
-use clusterkit_core::event::{Event, EventKind, LeaveReason, NodeLeft};
-use clusterkit_core::id::{EventSeq, Incarnation, RaftId};
+use clusterkit::STOP_LIMIT;
+use clusterkit_core::event::Event;
+use clusterkit_core::id::{Incarnation, RaftId};
 use clusterkit_core::lease::LeaseTiming;
 
 use super::clock::WallShift;
@@ -25,7 +25,7 @@ use super::keys::Keys;
 use super::machine::{Machine, TURN};
 use super::net::{CLUSTER_NAME, client_host, host, name};
 use super::oracle::Oracle;
-use super::owners::{Asked, Tokens};
+use super::owners::Tokens;
 use super::program::{Cast, End, HTTP_PORT, Platform, Probe, Shared, SimClient};
 use super::scenes::{FAULTS_BEGIN, draw_faults};
 use super::{accidents, builds};
@@ -37,8 +37,6 @@ use crate::{
     SeedReport, Trace, Unsynced, Violation,
 };
 
-/// A process that shows no new view is asked for its tokens once in this number of turns.
-const TOKENS_EVERY: usize = 5;
 /// Pause before an ended application is started again.
 const RESTART_PAUSE: Duration = Duration::from_millis(300);
 /// Time that an application may need for closing, after the limit of its shutdown.
@@ -545,187 +543,6 @@ impl World {
         let id = format!("node-{number}");
         let newest = self.oracle.newest();
         newest.is_some_and(|state| state.node_by_id(&id).is_some())
-    }
-
-    /// Returns node `index` with its view. If it is or was the leader, also records how far it has
-    /// committed the log.
-    fn look_at_leader(&mut self, index: usize) -> Option<(ClusterKit, Arc<View>)> {
-        let node = &mut self.nodes[index];
-        let Some(cluster) = node.probe.cluster() else {
-            self.miss_leader(index);
-            return None;
-        };
-        let view = cluster.log_view();
-        let leader = view.leadership.leader;
-        // A leader that has left the cluster is not a member, but leads until there is another
-        // leader.
-        let leads = view.leadership.is_leader || leader.is_some() && leader == node.member;
-        let led = leads.then_some(view.leadership.term);
-        if std::mem::replace(&mut node.led, led).is_some() || leads {
-            self.oracle.see_leader(&view);
-        }
-        Some((cluster, view))
-    }
-
-    /// Records that node `index` cannot be checked any more.
-    fn miss_leader(&mut self, index: usize) {
-        if let Some(term) = self.nodes[index].led.take() {
-            self.oracle.miss_leader(term);
-        }
-    }
-
-    /// Checks what node `index` publishes.
-    fn look(&mut self, index: usize) -> Result<(), Violation> {
-        let Some((cluster, view)) = self.look_at_leader(index) else {
-            return Ok(());
-        };
-        let node = &mut self.nodes[index];
-        let Some(me) = view.topology.this_node().map(|me| me.raft_id) else {
-            return Ok(());
-        };
-        let is_new = view.version != node.seen;
-        let turn_of_it = self.turns.wrapping_add(index).is_multiple_of(TOKENS_EVERY);
-        // A process that stops ends its lease without a new view, and its successor follows within a few turns.
-        let is_stopping = node.returns.is_some() || node.retired;
-        if (is_new || turn_of_it || is_stopping) && !node.machine.is_paused() {
-            let _entered = node.machine.enter();
-            let asked = Asked {
-                index,
-                node: me,
-                cluster: &cluster,
-                local: node.machine.local(),
-                ppm: node.machine.ppm(),
-                has_slept: node.machine.has_slept_within(
-                    view.state
-                        .lease_terms()
-                        .map_or(LeaseTiming::LAN.lease, |terms| terms.wait),
-                ),
-            };
-            let partitions = view.topology.partition_count();
-            self.tokens.ask(asked, partitions, self.now);
-        } else if is_new {
-            self.tokens.learned(index, &view.state, self.now);
-        }
-        if !is_new {
-            return Ok(());
-        }
-        node.seen = view.version;
-        let former = node.member.replace(me).filter(|former| *former != me);
-        let known = view.state.node(me).is_some_and(|known| {
-            let up = known.status.takes_part();
-            up && Some(known.incarnation) != node.earlier
-        });
-        let known_since = known.then(|| node.known_since.unwrap_or(self.now));
-        if let Some(notes) = self.notes.get_mut(node.notes) {
-            notes.member = Some(me);
-        }
-        self.formed = true;
-        let applied = view.applied.0;
-        let changed = applied != node.applied;
-        if applied < node.applied {
-            let detail = format!(
-                "the applied index of node {me} went back from {} to {applied}",
-                node.applied
-            );
-            return Err(Violation::new("applied-backwards", detail, self.now));
-        }
-        node.applied = applied;
-        let (number, leadership) = (u64::from(node.number), view.leadership);
-        let epoch = view.topology.epoch().0;
-        let leader = leadership.leader.unwrap_or(RaftId(0)).0;
-        let numbers = [number, applied, epoch, leadership.term, leader];
-        self.trace.step(self.now, "view", &numbers, || {
-            format!("node-{number} applied {applied} epoch {epoch} {leadership:?}")
-        });
-        let known = self.committed.len();
-        if view.state.last_event().0 > known as u64 && view.state.generation() == 0 {
-            // The numbers of events begin with 1, and have no gaps before a recovery.
-            let (events, _) = view.state.events_after(EventSeq::default());
-            let clocks_agree = ![FaultKind::Drift, FaultKind::WrongClock]
-                .iter()
-                .any(|kind| self.faults.has(*kind));
-            for event in events.iter().skip(known) {
-                if self.trace.keeps_lines() {
-                    self.trace.comment(self.now, &format!("{event:?}"));
-                }
-                if clocks_agree {
-                    self.oracle.check_decision(event, self.now)?;
-                }
-                self.committed.push(Event::clone(event));
-            }
-            self.check_removals(known)?;
-        }
-        // A node that is marked down shows that together with the event.
-        self.nodes[index].known_since = known_since;
-        if let Some(former) = former {
-            self.check_replacement(index, former, me)?;
-        }
-        self.check_copies(index, me)?;
-        // Every node learns of a commit from etcd, some before the leader.
-        let leader_waits = self.leader_waits() || self.etcd.is_some();
-        self.oracle.see(me, &view, changed, leader_waits, self.now)
-    }
-
-    /// Checks that no other process than that of node `index` runs as the member `me`.
-    fn check_copies(&self, index: usize, me: RaftId) -> Result<(), Violation> {
-        if !self.nodes.iter().any(|node| node.is_copy) {
-            return Ok(());
-        }
-        let runs_too = |node: &Node| {
-            let view = node.probe.cluster().map(|cluster| cluster.log_view());
-            let member = view.and_then(|view| Some(view.topology.this_node()?.raft_id));
-            member == Some(me)
-        };
-        let mut others = self.nodes.iter().enumerate();
-        let Some((_, other)) = others.find(|(at, node)| *at != index && runs_too(node)) else {
-            return Ok(());
-        };
-        let (here, there) = (self.nodes[index].host, other.host);
-        let detail = format!("two processes run as member {me}, at {here} and at {there}");
-        Err(Violation::new("copies-are-refused", detail, self.now))
-    }
-
-    /// Checks that the events after the first `known` mark no node down that other members reach,
-    /// and no node because the leader itself was cut off.
-    fn check_removals(&self, known: usize) -> Result<(), Violation> {
-        let timing = LeaseTiming::FAST;
-        let since = self.now.saturating_sub(FaultSchedule::stable_for(timing));
-        // A previous leader may not know its successor yet, and one that is still starting shows no view.
-        let leader = self.nodes.iter().max_by_key(|node| node.led);
-        let Some(leader) =
-            leader.filter(|leader| leader.led.is_some() && leader.is_up_since(since))
-        else {
-            return Ok(());
-        };
-        // Then no other node has to confirm it as the leader.
-        let voters = leader.probe.cluster().map(|it| it.metrics().log.voters);
-        let leads_alone = voters.is_some_and(|voters| voters.len() == 1) || self.etcd.is_some();
-        let others = self.nodes.iter();
-        let others = others.filter(|node| node.number != leader.number && !leads_alone);
-        let others: Vec<(u32, u32)> = others.map(Node::place).collect();
-        for event in &self.committed[known..] {
-            let EventKind::NodeLeft(NodeLeft {
-                node,
-                reason: LeaveReason::Failed,
-                ..
-            }) = event.kind
-            else {
-                continue;
-            };
-            let removed = self.nodes.iter().find(|it| it.member == Some(node));
-            let Some(removed) = removed.filter(|removed| removed.is_up_since(since)) else {
-                continue;
-            };
-            let (from, to) = (leader.place(), removed.place());
-            let broken = self
-                .faults
-                .false_removal(from, to, &others, timing, self.now);
-            if let Some(rule) = broken.filter(|_| !self.has_etcd_delayed([from, to])) {
-                let detail = format!("node-{} marks node-{} down", from.0, to.0);
-                return Err(Violation::new(rule, detail, self.now));
-            }
-        }
-        Ok(())
     }
 
     fn start_clients(&mut self) {
