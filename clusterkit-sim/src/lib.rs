@@ -57,7 +57,9 @@
 //!
 //! # Cargo features
 //!
-//! The only feature, `planted`, is deprecated and has no effect.
+//! - `kv` (default): `full::run`, `full::run_on_etcd` and the binary, which simulate the key-value service of
+//!   `clusterkit-examples`. [`Simulation`] does not need it.
+//! - `planted` is deprecated and has no effect.
 
 #[doc(hidden)]
 pub mod balancing;

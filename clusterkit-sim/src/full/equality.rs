@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use clusterkit::describe;
+use clusterkit_client::BackupClient;
+use clusterkit_http::client::{ClientLimits, HttpClient};
 
 use super::program::SimClient;
-use super::restores::backups;
 use crate::Violation;
 
 /// Time after the last fault for which replicas may differ. Every two seconds the service looks for unfinished writes,
@@ -13,6 +14,9 @@ use crate::Violation;
 pub(super) const COPIES_MAX: Duration = Duration::from_secs(15);
 /// Pause before differing replicas are compared again.
 pub(super) const COPIES_PAUSE: Duration = Duration::from_millis(250);
+/// How long one step of an operator's command is retried.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// Checks that `verify` finds all replicas intact and equal.
 pub(super) async fn check_equal(client: &SimClient) -> Result<(), Violation> {
     let violation = |rule, detail: String| Violation::new(rule, detail, client.true_time());
@@ -36,4 +40,11 @@ pub(super) async fn await_equal(client: &SimClient) -> Result<(), Violation> {
             checked => return checked,
         }
     }
+}
+
+/// Returns the operator's client on the machine of `client`.
+pub(super) fn backups(client: &SimClient) -> BackupClient {
+    let http = HttpClient::over(client.network(), ClientLimits::default());
+    let backups = BackupClient::new(client.seeds()).http(http);
+    backups.retry_timeout(RETRY_TIMEOUT).overwrite(true)
 }

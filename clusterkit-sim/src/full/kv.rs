@@ -19,20 +19,19 @@ use clusterkit_http::client::{ClientLimits, HttpClient, HttpRequest};
 
 use super::availability::check_served;
 use super::equality::{COPIES_MAX, COPIES_PAUSE, check_equal};
+use super::order::check_order;
 use super::program::{Cast, Process, Program, ProgramError, SimClient, Verdicts};
 use super::restores::Restores;
 use super::services::{LOCK_TTL, Services};
 use super::tenants;
 use super::workload::{self, NEW_KEYS, Workload};
-use crate::check::linear::{self, Linear};
 use crate::check::records::{self, Copies, Losses};
-use crate::check::{ClientOperation, History, Value};
+use crate::check::{ClientOperation, Value};
 use crate::{Rng, Violation};
 
 /// Port of the key-value service.
 const KV_PORT: u16 = 9_080;
-/// Maximum number of situations that the search for an order examines per key.
-const LINEAR_STEPS: u64 = 100_000;
+
 /// Timeout for reading one replica.
 const LOOK_LIMIT: Duration = Duration::from_secs(2);
 
@@ -324,17 +323,6 @@ impl Kv {
         }
         Ok(all)
     }
-}
-
-/// Checks that `history` is linearizable.
-pub(super) fn check_order(client: &SimClient, history: &History) -> Result<(), Violation> {
-    if let Linear::Undecided(keys) = linear::check(history, LINEAR_STEPS)? {
-        for key in keys {
-            let check = format_args!("linearizability of `{key}`");
-            client.observer().undecided(check);
-        }
-    }
-    Ok(())
 }
 
 /// Checks that a new plan would change nothing.

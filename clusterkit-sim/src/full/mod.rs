@@ -9,7 +9,7 @@
 //!   timers late;
 //! - network: `fabric` behaves like TCP over a bad network, and `net` gives nodes access to it;
 //! - disk: [`crate::disk`];
-//! - etcd, with [`run_on_etcd`]: a model behind its gRPC API (`etcd`);
+//! - etcd, with `run_on_etcd`: a model behind its gRPC API (`etcd`);
 //! - threads: none. Blocking work runs in the task that requests it;
 //! - randomness: node identities and everything else come from the seed. `fastrand`, which the Raft
 //!   layer, the client and retries use, is seeded for the thread of a run. The randomness inside
@@ -23,6 +23,13 @@
 //! `world` injects the faults, and `oracle` checks every node after every turn. A [`Program`] runs on the machines:
 //! `kv` for `cargo xtask sim`, whose clients (`workload`) record a history, or a user's application through
 //! [`Simulation`].
+#![cfg_attr(
+    not(feature = "kv"),
+    allow(
+        dead_code,
+        reason = "the world records some facts only for the checks of `kv`"
+    )
+)]
 
 mod accidents;
 mod availability;
@@ -40,20 +47,26 @@ mod forks;
 mod hooks;
 mod keyholders;
 mod keys;
+#[cfg(feature = "kv")]
 mod kv;
 mod machine;
 mod net;
 mod objects;
 mod oracle;
+mod order;
 mod owners;
 mod platform;
 mod program;
+#[cfg(feature = "kv")]
 mod restores;
 mod scenes;
+#[cfg(feature = "kv")]
 mod services;
 mod simulation;
+#[cfg(feature = "kv")]
 mod tenants;
 mod volumes;
+#[cfg(feature = "kv")]
 mod workload;
 mod world;
 
@@ -68,6 +81,7 @@ use crate::{Rng, RunOptions, SeedReport};
 ///
 /// # Panics
 /// If code in the run panics outside of a task.
+#[cfg(feature = "kv")]
 #[must_use]
 pub fn run(seed: u64, options: &RunOptions) -> SeedReport {
     run_as(seed, options.clone(), kv::cast)
@@ -77,6 +91,7 @@ pub fn run(seed: u64, options: &RunOptions) -> SeedReport {
 ///
 /// # Panics
 /// If code in the run panics outside of a task.
+#[cfg(feature = "kv")]
 #[must_use]
 pub fn run_on_etcd(seed: u64, options: &RunOptions) -> SeedReport {
     run_as(seed, options.clone(), |rng, nodes| Cast {

@@ -17,7 +17,7 @@ use tokio::time::sleep;
 use self::callers::Callers;
 use self::checks::Books;
 use super::equality::{COPIES_PAUSE, await_equal};
-use super::kv::check_order;
+use super::order::check_order;
 use super::program::{Cast, Process, Program, ProgramError, SimClient};
 use crate::{FaultKind, Rng, Violation};
 

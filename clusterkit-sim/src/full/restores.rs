@@ -12,11 +12,11 @@ use std::time::Duration;
 
 use clusterkit::describe;
 use clusterkit::load::Balancing;
-use clusterkit_client::{BackupClient, without_threads};
+use clusterkit_client::without_threads;
 use clusterkit_examples::kv::Medium;
-use clusterkit_http::client::{ClientLimits, HttpClient};
 use tempfile::TempDir;
 
+use super::equality::backups;
 use super::program::SimClient;
 use super::workload::Workload;
 use crate::Violation;
@@ -33,8 +33,7 @@ const SPLIT_PERMILLE: u32 = 400;
 /// The longest pause between two commands of the operator.
 const PAUSE_MAX: Duration = Duration::from_millis(200);
 
-/// How long one step of a command is retried, and how long the last restore may take after the faults.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long the last restore may take after the faults.
 const FINISH_MAX: Duration = Duration::from_secs(40);
 
 #[derive(Debug, Default)]
@@ -47,13 +46,6 @@ struct Progress {
     /// When the first restore began, and when the one after the last success did.
     begun: Option<(Duration, Duration)>,
     is_unfinished: bool,
-}
-
-/// Returns the operator's client on the machine of `client`.
-pub(super) fn backups(client: &SimClient) -> BackupClient {
-    let http = HttpClient::over(client.network(), ClientLimits::default());
-    let backups = BackupClient::new(client.seeds()).http(http);
-    backups.retry_timeout(RETRY_TIMEOUT).overwrite(true)
 }
 
 impl Restores {

@@ -1,0 +1,20 @@
+//! The final check that the history of the clients is linearizable. [`linear`] has the search.
+
+use super::program::SimClient;
+use crate::Violation;
+use crate::check::History;
+use crate::check::linear::{self, Linear};
+
+/// Maximum number of situations that the search for an order examines per key.
+const LINEAR_STEPS: u64 = 100_000;
+
+/// Checks that `history` is linearizable.
+pub(super) fn check_order(client: &SimClient, history: &History) -> Result<(), Violation> {
+    if let Linear::Undecided(keys) = linear::check(history, LINEAR_STEPS)? {
+        for key in keys {
+            let check = format_args!("linearizability of `{key}`");
+            client.observer().undecided(check);
+        }
+    }
+    Ok(())
+}
