@@ -65,6 +65,7 @@
 pub mod balancing;
 pub mod check;
 pub mod core_level;
+mod coverage;
 mod deprecated;
 pub mod disk;
 pub mod full;
@@ -77,6 +78,9 @@ mod standing;
 mod trace;
 mod violation;
 
+/// Unstable: only for the crates of ClusterKit.
+#[doc(hidden)]
+pub use coverage::{CheckRecord, Checker};
 #[allow(deprecated, reason = "released names stay")]
 pub use deprecated::{Client, Outcome, Report};
 pub use full::{Failure, Observer, Process, Program, ProgramError, SimClient, Simulation, Totals};

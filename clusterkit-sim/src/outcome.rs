@@ -6,6 +6,8 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
+use crate::FaultSchedule;
+use crate::coverage::{CheckRecord, Checker};
 use crate::violation::Violation;
 
 /// How much of ClusterKit a simulation runs.
@@ -100,6 +102,9 @@ pub struct SeedOutcome {
     pub trace_hash: u64,
     /// The checks that gave no verdict.
     pub open_checks: OpenChecks,
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    pub checks: CheckRecord,
 }
 
 impl SeedOutcome {
@@ -123,7 +128,30 @@ impl SeedOutcome {
                 skipped: 0,
                 undecided: 0,
             },
+            checks: CheckRecord::EMPTY,
         }
+    }
+
+    /// Adds the verdicts of the run that has just ended on this thread, with `faults`.
+    pub(crate) fn collect_checks(&mut self, faults: &FaultSchedule) {
+        let counted = self.checks.skipped.len();
+        if let Err(detail) = self.checks.collect(faults) {
+            let rule = Checker::SkipsAreJustified.name();
+            self.violation
+                .get_or_insert_with(|| Violation::new(rule, detail, self.virtual_time));
+        }
+        self.open_checks.skipped += (self.checks.skipped.len() - counted) as u64;
+        if let Some(failed) = self.failed_check() {
+            self.checks.passed.remove(&failed);
+        }
+    }
+
+    /// Returns the check that has found the violation, unless it is one of the application's own.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    pub fn failed_check(&self) -> Option<Checker> {
+        Checker::of(&self.violation.as_ref()?.rule)
     }
 }
 
@@ -133,8 +161,12 @@ impl fmt::Display for SeedOutcome {
         let micros = self.virtual_time.as_micros();
         write!(f, "outcome {level} {seed} {micros} {hash:016x}")?;
         let open = self.open_checks;
-        if open != OpenChecks::default() {
+        let has_checks = self.checks != CheckRecord::EMPTY;
+        if open != OpenChecks::default() || has_checks {
             write!(f, "/{}/{}/{}", open.excused, open.skipped, open.undecided)?;
+        }
+        if has_checks {
+            write!(f, "/{}", self.checks)?;
         }
         if let Some(violation) = &self.violation {
             let at = violation.at.as_micros();
@@ -179,6 +211,7 @@ impl FromStr for SeedOutcome {
             skipped: count()?,
             undecided: count()?,
         };
+        let checks = CheckRecord::read(parts.next().unwrap_or_default()).ok_or_else(malformed)?;
         let violation = match words.next() {
             None => None,
             Some(rule) => {
@@ -188,6 +221,7 @@ impl FromStr for SeedOutcome {
         };
         Ok(Self {
             open_checks,
+            checks,
             ..Self::new(seed, level, violation, virtual_time, trace_hash)
         })
     }

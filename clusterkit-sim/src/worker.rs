@@ -17,10 +17,7 @@ fn run(cli: &Cli, seed: u64, options: &RunOptions) -> Result<SeedReport, String>
         )),
         Level::Core => {
             let mut report = clusterkit_sim::core_level::run(seed, options);
-            let violation = &mut report.outcome.violation;
-            *violation = violation
-                .take()
-                .or_else(|| clusterkit_sim::balancing::run(seed).err());
+            clusterkit_sim::balancing::run_after(&mut report.outcome);
             Ok(report)
         }
         Level::Full if cli.objects => Ok(clusterkit_sim::full::run_objects(
@@ -79,6 +76,9 @@ pub(crate) fn show(cli: &Cli, seed: u64) -> Result<bool, String> {
     let (seconds, hash) = (outcome.virtual_time.as_secs_f64(), outcome.trace_hash);
     let steps = report.trace.steps();
     println!("{seconds:.3} virtual seconds, {steps} steps, trace hash {hash:016x}");
+    for (checker, cause) in &outcome.checks.skipped {
+        println!("skipped: {checker}, because of {cause}");
+    }
     println!("checks: {}", outcome.open_checks);
     match &outcome.violation {
         None => println!("every invariant held"),

@@ -18,7 +18,8 @@ use clusterkit_core::state::ClusterState;
 
 use self::loads::{Noise, Pattern};
 use self::model::{INTERVAL, Model, place};
-use crate::Violation;
+use crate::coverage::{self, Checker};
+use crate::{FaultSchedule, SeedOutcome, Violation};
 
 /// The limits that the manual promises. They are repeated here, so that the balancer cannot change them.
 const HANDOVERS_MAX: usize = 8;
@@ -46,6 +47,7 @@ pub fn run(seed: u64) -> Result<(), Violation> {
         run.model.silent = None;
     }
     let (rates, mut quiet) = (run.rates.clone(), 0);
+    Checker::BalancerSettles.ran();
     for _ in 0..SETTLE_SAMPLES_MAX {
         quiet = if run.sample(&rates)? { 0 } else { quiet + 1 };
         if quiet > REST_SAMPLES + 20 {
@@ -53,9 +55,21 @@ pub fn run(seed: u64) -> Result<(), Violation> {
         }
     }
     Err(run.violation(
-        "balancer-settles",
+        Checker::BalancerSettles,
         "the steps do not end under constant load",
     ))
+}
+
+/// Runs the seed of `outcome`, unless it has failed already, and adds the result.
+///
+/// Unstable: only for the crates of ClusterKit.
+#[doc(hidden)]
+pub fn run_after(outcome: &mut SeedOutcome) {
+    if outcome.violation.is_none() {
+        coverage::begin();
+        outcome.violation = run(outcome.seed).err();
+        outcome.collect_checks(&FaultSchedule::default());
+    }
 }
 
 struct Run {
@@ -95,8 +109,8 @@ impl Run {
         }
     }
 
-    fn violation(&self, rule: &str, detail: impl std::fmt::Display) -> Violation {
-        Violation::new(rule, detail, INTERVAL * self.samples)
+    fn violation(&self, checker: Checker, detail: impl std::fmt::Display) -> Violation {
+        Violation::new(checker.name(), detail, INTERVAL * self.samples)
     }
 
     fn live(&self) -> Vec<RaftId> {
@@ -132,9 +146,10 @@ impl Run {
                 self.model.apply(&down);
                 self.model.apply(&Command::MarkUp { nodes, at });
                 self.model.settle();
+                Checker::FailoverKeepsBalance.ran_if(!is_due);
                 if !is_due && primaries(&self.model.state) != primaries(&before) {
                     let detail = format_args!("node {node} has not got its primaries back");
-                    return Err(self.violation("failover-keeps-balance", detail));
+                    return Err(self.violation(Checker::FailoverKeepsBalance, detail));
                 }
             }
             5 if live.len() > 4 && before.config().replication_factor > 1 => {
@@ -151,9 +166,10 @@ impl Run {
                     let request = self.model.plan_request();
                     self.model.apply(&request.command(&place(&request)));
                     self.model.settle();
+                    Checker::MoveStays.ran();
                     if primaries(&self.model.state)[partition.index()] != Some(node) {
                         let detail = format_args!("partition {partition} has left node {node}");
-                        return Err(self.violation("move-stays", detail));
+                        return Err(self.violation(Checker::MoveStays, detail));
                     }
                 }
             }
@@ -185,25 +201,28 @@ impl Run {
         if steps.is_empty() {
             return Ok(false);
         }
+        Checker::BalancerKeepsBudget.ran();
         self.check_budget(&steps)?;
         for node in steps.iter().filter(|it| it.is_copy).map(|it| it.to) {
             let (now, capacity) = (self.model.used(node), self.model.capacities.get(&node));
             let has_room = capacity.is_some_and(|it| now as f64 <= (FILL_MAX + 0.001) * *it as f64);
+            Checker::SwapHasRoom.ran();
             if now > used[&node] && !has_room {
                 let detail =
                     format_args!("a swap has filled node {node} to {now} of {capacity:?} bytes");
-                return Err(self.violation("swap-has-room", detail));
+                return Err(self.violation(Checker::SwapHasRoom, detail));
             }
         }
         let effect = self.plan_effect(None);
         let after = std::mem::replace(&mut self.model.state, before);
         let due = self.plan_effect(None);
         self.model.state = after;
+        Checker::PlanKeepsSteps.ran();
         if effect.0 > due.0 || (due == (0, 0) && effect.1 > 0) {
             let detail = format_args!(
                 "a plan has {effect:?} moves and handovers after {steps:?}, and had {due:?}"
             );
-            return Err(self.violation("plan-keeps-steps", detail));
+            return Err(self.violation(Checker::PlanKeepsSteps, detail));
         }
         Ok(true)
     }
@@ -235,7 +254,7 @@ impl Run {
                 || (is_silent && own().count() > 0)
             {
                 let detail = format_args!("node {node} takes part in {} steps", own().count());
-                return Err(self.violation("balancer-keeps-budget", detail));
+                return Err(self.violation(Checker::BalancerKeepsBudget, detail));
             }
         }
         for LoadStep { partition, .. } in steps {
@@ -244,7 +263,7 @@ impl Run {
                 .insert(*partition, self.samples + REST_SAMPLES);
             if until > Some(self.samples) {
                 let detail = format_args!("partition {partition} moves before sample {until:?}");
-                return Err(self.violation("balancer-keeps-budget", detail));
+                return Err(self.violation(Checker::BalancerKeepsBudget, detail));
             }
         }
         Ok(())
@@ -253,6 +272,7 @@ impl Run {
     /// Checks that no plan since `before` has given a replica to a nearly full node, while another one had room.
     fn check_full_nodes(&self, before: &ClusterState) -> Result<(), Violation> {
         let (state, live) = (&self.model.state, self.live());
+        Checker::FullNodeIsSpared.ran_if(live.iter().any(|node| before.is_nearly_full(*node)));
         for ((id, now), then) in state.partitions_by_id().zip(before.partitions()) {
             let filled = now
                 .members()
@@ -263,7 +283,7 @@ impl Run {
             if let Some((filled, spare)) = filled.zip(spare) {
                 let detail =
                     format_args!("partition {id} went to node {filled}, although {spare} has room");
-                return Err(self.violation("full-node-is-spared", detail));
+                return Err(self.violation(Checker::FullNodeIsSpared, detail));
             }
         }
         Ok(())

@@ -22,6 +22,7 @@ mod oracles;
 mod scale;
 mod world;
 
+use crate::coverage;
 use crate::run::{RunOptions, SeedReport};
 use crate::{Level, SeedOutcome};
 
@@ -43,12 +44,12 @@ pub fn run_with_external_log(seed: u64, options: &RunOptions) -> SeedReport {
 }
 
 fn finish(seed: u64, mut world: world::World) -> SeedReport {
+    coverage::begin();
     let violation = world.run().err();
     let (now, hash) = (world.now, world.trace.hash());
     let mut outcome = SeedOutcome::new(seed, Level::Core, violation, now, hash);
     outcome.open_checks.excused = world.oracle.excused.len() as u64;
-    // The checks of leases assume clocks within their margin.
-    outcome.open_checks.skipped = u64::from(!world.trusts_clocks);
+    outcome.collect_checks(&world.faults);
     let (faults, trace) = world.into_parts();
     SeedReport::new(outcome, faults, trace)
 }

@@ -19,6 +19,7 @@ use super::node::process::NEWER;
 use super::oracles::violation::{Check, ensure};
 use super::world::agenda::{Agenda, Event, Purpose, Slot};
 use super::world::{World, setup};
+use crate::coverage::Checker;
 use crate::run::RunOptions;
 use crate::seed_lists::SeedLists;
 use crate::{FaultSchedule, Violation};
@@ -164,7 +165,7 @@ impl World {
         while !is_done(self) {
             let next = self.agenda.next().filter(|(at, _)| *at < deadline);
             let Some((at, event)) = next else {
-                return ensure(false, "every-operation-ends", || {
+                return ensure(false, Checker::EveryOperationEnds, || {
                     format!("the phase has not ended after entry {}", self.log.index)
                 });
             };

@@ -9,6 +9,7 @@ use super::durability::number;
 use super::scenes::LONG;
 use super::world::World;
 use crate::check::{ClientCall, Ending, History};
+use crate::coverage::{Cause, Checker};
 use crate::{Fault, Side, Violation};
 
 /// The end of a long fault, in which writes must succeed.
@@ -33,9 +34,7 @@ impl World {
                 let window = self.now - WINDOW..self.now;
                 self.shared.verdicts().must_serve.push(window);
             }
-            _ => self
-                .shared
-                .skip(format_args!("availability: too many faults")),
+            _ => Checker::Availability.skip(Cause::TooManyFaults),
         }
     }
 
@@ -46,6 +45,7 @@ impl World {
         let state = self.oracle.newest();
         let partitions = state.map_or(0, |state| state.config().partition_count);
         for window in &self.shared.verdicts().must_serve {
+            Checker::Availability.ran();
             let during = claims
                 .iter()
                 .filter(|claim| claim.from < window.end && window.start < claim.until);

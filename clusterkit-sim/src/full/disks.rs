@@ -9,6 +9,7 @@ use clusterkit_core::id::RaftId;
 use super::durability::Damage;
 use super::faults::{Change, Found};
 use super::world::{Node, World};
+use crate::coverage::{Cause, Checker};
 use crate::disk::SimDisk;
 use crate::{FaultKind, Unsynced, Violation};
 
@@ -52,7 +53,11 @@ impl World {
             .any(|event| matches!(&event.kind, EventKind::NodeLeft(it) if it.node == former));
         // A process on a copy makes the original directory stale.
         let is_damaged = self.damage == Some(Damage::Done(index));
-        if !was_replaced || is_damaged || self.faults.has(FaultKind::CopyDirectory) {
+        if !was_replaced {
+            return Ok(());
+        }
+        if is_damaged || self.faults.has(FaultKind::CopyDirectory) {
+            Checker::MembersKeepTheirLog.skip(Cause::StaleDirectory);
             return Ok(());
         }
         let number = node.number;

@@ -14,6 +14,7 @@ use super::machine::Machine;
 use super::program::SimClient;
 use super::world::{QUIET_MAX, World};
 use crate::check::owners;
+use crate::coverage::{Cause, Checker};
 use crate::{Fault, Violation};
 
 /// Timeout for every client call after the last fault.
@@ -45,11 +46,13 @@ impl World {
                 return Err(Violation::new("call-hangs", detail, self.now));
             }
         }
-        match self.shared.clocks_are_kept {
-            true => owners::check_tokens(&self.tokens.claims())?,
-            false => self
-                .shared
-                .skip(format_args!("one owner: a clock drifts too far")),
+        Checker::CallsEnd.ran();
+        if self.shared.clocks_are_kept {
+            let claims = self.tokens.claims();
+            Checker::OneTokenAPartition.ran_if(!claims.is_empty());
+            owners::check_tokens(&claims)?;
+        } else {
+            Checker::OneTokenAPartition.skip(Cause::Drift);
         }
         self.check_owned()?;
         self.recover(quiet + QUIET_MAX)?;
@@ -58,14 +61,17 @@ impl World {
             self.operate(&Fault::Rebalance {});
             self.recover(quiet + QUIET_MAX)?;
         }
-        match self.is_lost {
-            true => self
-                .shared
-                .skip(format_args!("recovery and hooks: the quorum is lost")),
-            false if self.oracle.newest().is_some_and(|it| it.generation() > 0) => self
-                .shared
-                .skip(format_args!("hooks: a recovery has skipped events")),
-            false => self.check_hooks()?,
+        if self.is_lost {
+            Cause::QuorumLoss.skips(&[Checker::ClusterRecovers, Checker::HookDelivery]);
+        } else if self
+            .oracle
+            .newest()
+            .is_some_and(|state| state.generation() > 0)
+        {
+            // A recovery skips events.
+            Checker::HookDelivery.skip(Cause::Fork);
+        } else {
+            self.check_hooks()?;
         }
         let excuses = self.durability.excuses(self.oracle.newest());
         if excuses.partitions() > 0 {
@@ -130,6 +136,7 @@ impl World {
             self.turn()?;
             let Some(trouble) = self.trouble() else {
                 if self.now >= *well_since.get_or_insert(self.now) + WELL {
+                    Checker::ClusterRecovers.ran();
                     self.note(format_args!("well again"));
                     return Ok(());
                 }
@@ -226,6 +233,7 @@ impl World {
             .filter(|notes| is_member(notes.member))
             .map(|notes| Arc::clone(&notes.recorder))
             .collect();
+        Checker::HookDelivery.ran();
         super::hooks::check(&self.committed, &self.notes, &living, until, self.now)
     }
 }

@@ -8,6 +8,7 @@ use clusterkit_http::client::{ClientLimits, HttpClient};
 
 use super::program::SimClient;
 use crate::Violation;
+use crate::coverage::Checker;
 
 /// Time after the last fault for which replicas may differ. Every two seconds the service looks for unfinished writes,
 /// and it finishes each within five seconds.
@@ -20,6 +21,7 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Checks that `verify` finds all replicas intact and equal.
 pub(super) async fn check_equal(client: &SimClient) -> Result<(), Violation> {
     let violation = |rule, detail: String| Violation::new(rule, detail, client.true_time());
+    Checker::ReplicasEndEqual.ran();
     let compared = backups(client).verify_replicas().await;
     let all = compared.map_err(|error| violation("copy-unreadable", describe(&error)))?;
     match all

@@ -18,6 +18,7 @@ use super::faults::Change;
 use super::scenes::millis;
 use super::volumes::is_last_holder;
 use super::world::{QUIET_MAX, World};
+use crate::coverage::{Cause, Checker};
 use crate::{Unsynced, Violation};
 
 /// How long the operator waits for the cluster before the next command.
@@ -30,6 +31,20 @@ const REQUEST_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// After this time, each replica has recorded in its WAL that a write is committed.
 const CHECKPOINTED: Duration = Duration::from_millis(500);
+
+/// The checks of the world that end with the fork.
+const NEED_ONE_HISTORY: &[Checker] = &[
+    Checker::StateInvariants,
+    Checker::ReplicasAgree,
+    Checker::FeatureLevelsNeverFall,
+    Checker::OnePrimaryAnEpoch,
+    Checker::OneTokenAPartition,
+    Checker::OneLeaderATerm,
+    Checker::OneCluster,
+    Checker::AppliedIsCommitted,
+    Checker::LastCopyStays,
+    Checker::HookDelivery,
+];
 
 impl World {
     pub(super) fn play_fork(&mut self) -> Result<(), Violation> {
@@ -64,8 +79,7 @@ impl World {
         self.stop_all()?;
 
         self.has_forked = true;
-        self.shared
-            .skip(format_args!("one history: most nodes are restored"));
+        Cause::Fork.skips(NEED_ONE_HISTORY);
         for (&index, copy) in restored.iter().zip(copies) {
             self.nodes[index].disk = copy;
         }
@@ -222,6 +236,7 @@ impl World {
 
     /// Checks that the cluster has the keys that were `copied`, and that those to be `kept` are at least set aside.
     fn check_kept(&mut self, copied: &[String], kept: &[String]) -> Result<(), Violation> {
+        Checker::LostHistoryIsSetAside.ran();
         let mut aside = String::new();
         for node in &self.nodes {
             let names = node.disk.names_with_content();

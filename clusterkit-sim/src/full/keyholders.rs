@@ -9,6 +9,7 @@ use clusterkit_core::state::ClusterState;
 
 use super::clock::BEGINNING;
 use crate::Violation;
+use crate::coverage::Checker;
 
 /// A key that is not in the replicated state.
 const STRANGER: KeyId = KeyId::from_bytes([7; 32]);
@@ -29,6 +30,7 @@ impl KeyOracle {
                 self.0.insert(node.raft_id, key);
             }
         }
+        Checker::KeysCountAsTheLogSays.ran();
         let broken = |detail| Err(Violation::new("keys-count-as-the-log-says", detail, now));
         if let Some(node) = state.member_with(&STRANGER) {
             return broken(format!("an unknown key passes as {}", node.id));

@@ -15,6 +15,7 @@ use clusterkit_core::time::UnixMillis;
 
 use super::keyholders::KeyOracle;
 use crate::Violation;
+use crate::coverage::Checker;
 
 /// Number of states that are kept for comparison.
 const STATES_KEPT: usize = 256;
@@ -74,6 +75,7 @@ impl Oracle {
         else {
             return Ok(());
         };
+        Checker::DecisionsBelongToTheirTerm.ran();
         // A leader applies the entries that it finds in its log before it shows itself as the
         // leader.
         let mut leaderships = self.leaderships.iter().rev();
@@ -113,6 +115,7 @@ impl Oracle {
     ) -> Result<(), Violation> {
         let leads = view.leadership.is_leader.then_some(view.leadership.term);
         if let Some(term) = leads {
+            Checker::OneLeaderATerm.ran();
             let first = *self.leaders.entry(term).or_insert(node);
             if first != node {
                 let detail = format!("nodes {first} and {node} were both leader in term {term}");
@@ -128,6 +131,8 @@ impl Oracle {
         let is_shown = self.leaders.contains_key(&view.leadership.term);
         if self.unseen.is_some() || !is_shown || leader_waits {
             self.committed = self.committed.max(view.applied);
+        } else {
+            Checker::AppliedIsCommitted.ran();
         }
         // A follower learns of a commit from the leader, so the leader has shown it before.
         if view.applied > self.committed {
@@ -139,6 +144,7 @@ impl Oracle {
         let state = &view.state;
         self.keep_newest(state);
         if let Some(cluster) = state.cluster() {
+            Checker::OneCluster.ran();
             let first = *self.cluster.get_or_insert(cluster);
             if first != cluster {
                 let detail =
@@ -146,6 +152,7 @@ impl Oracle {
                 return Err(Violation::new("two-clusters", detail, at));
             }
         }
+        Checker::StateInvariants.ran();
         if let Err(broken) = state.check_invariants() {
             let detail = format!("node {node} at index {}: {broken}", state.applied());
             return Err(Violation::new("invariant", detail, at));
@@ -161,6 +168,7 @@ impl Oracle {
         at: Duration,
     ) -> Result<(), Violation> {
         let index = state.applied();
+        Checker::FeatureLevelsNeverFall.ran();
         if let Some((before, (_, earlier))) = self.states.range(..index).next_back()
             && earlier.feature_level() > state.feature_level()
         {
@@ -174,7 +182,7 @@ impl Oracle {
                     format!("nodes {first} and {node} have different states at index {index}");
                 return Err(Violation::new("states-differ", detail, at));
             }
-            Some(_) => {}
+            Some(_) => Checker::ReplicasAgree.ran(),
             None => {
                 self.states.insert(index, (node, Arc::clone(state)));
                 if self.states.len() > STATES_KEPT {
@@ -186,6 +194,7 @@ impl Oracle {
     }
 
     fn own(&mut self, node: RaftId, view: &View, at: Duration) -> Result<(), Violation> {
+        Checker::OnePrimaryAnEpoch.ran();
         for (partition, record) in view.state.partitions_by_id() {
             let Some(primary) = record.primary else {
                 continue;

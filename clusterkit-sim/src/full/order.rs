@@ -2,8 +2,9 @@
 
 use super::program::SimClient;
 use crate::Violation;
-use crate::check::History;
 use crate::check::linear::{self, Linear};
+use crate::check::{Ending, History};
+use crate::coverage::Checker;
 
 /// Maximum number of situations that the search for an order examines per key.
 const LINEAR_STEPS: u64 = 100_000;
@@ -15,6 +16,13 @@ pub(super) fn check_order(client: &SimClient, history: &History) -> Result<(), V
             let check = format_args!("linearizability of `{key}`");
             client.observer().undecided(check);
         }
+    } else {
+        Checker::Linearizable.ran_if(
+            history
+                .operations()
+                .iter()
+                .any(|operation| matches!(operation.outcome, Ending::Done(_))),
+        );
     }
     Ok(())
 }

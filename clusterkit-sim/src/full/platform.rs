@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use super::program::{Platform, Probe};
 use super::world::World;
+use crate::coverage::Checker;
 use crate::{Unsynced, Violation};
 
 /// The time between the deletion of a pod and its SIGKILL.
@@ -31,6 +32,7 @@ impl World {
         };
         let mut rng = self.rng.split("platform");
         self.await_ready()?;
+        Checker::PlatformProceeds.ran();
         let mut is_calm = true;
         for _ in 0..STEPS {
             let pause = self.now + rng.duration(Duration::ZERO..=Duration::from_millis(800));

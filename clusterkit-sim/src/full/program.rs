@@ -200,12 +200,6 @@ impl Shared {
         self.verdicts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Counts a check that does not run.
-    pub(super) fn skip(&self, check: fmt::Arguments<'_>) {
-        self.note(format_args!("skipped: {check}"));
-        self.verdicts().open_checks.skipped += 1;
-    }
-
     fn note(&self, text: fmt::Arguments<'_>) {
         let mut notes = self.notes.lock().unwrap_or_else(PoisonError::into_inner);
         notes.push(text.to_string());
@@ -444,7 +438,8 @@ impl Observer {
 
     /// Counts a check that the application does not run, as [`OpenChecks::skipped`].
     pub fn skipped(&self, check: fmt::Arguments<'_>) {
-        self.shared.skip(check);
+        self.shared.note(format_args!("skipped: {check}"));
+        self.shared.verdicts().open_checks.skipped += 1;
     }
 
     /// Counts a check that reached no verdict, as [`OpenChecks::undecided`].

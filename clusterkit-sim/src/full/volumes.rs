@@ -8,6 +8,7 @@ use clusterkit_core::state::ClusterState;
 
 use super::durability::number;
 use super::world::World;
+use crate::coverage::{Cause, Checker};
 use crate::disk::SimDisk;
 use crate::{Fault, Unsynced, Violation};
 
@@ -50,13 +51,14 @@ impl World {
     /// Checks that no node has given up the last copy of a write, unless a fault has destroyed data or an operator has
     /// forced it.
     pub(super) fn check_last_copies(&self) -> Result<(), Violation> {
-        let Some(state) = self
-            .oracle
-            .newest()
-            .filter(|state| self.has_store && state.generation() == 0)
-        else {
+        let Some(state) = self.oracle.newest().filter(|_| self.has_store) else {
             return Ok(());
         };
+        if state.generation() > 0 {
+            Checker::LastCopyStays.skip(Cause::Fork);
+            return Ok(());
+        }
+        Checker::LastCopyStays.ran();
         let is_unfounded = |kind| match kind {
             AlarmKind::DataLoss => !self.durability.was_harmed,
             AlarmKind::Divergence => self.durability.excuses(None).partitions() == 0,

@@ -29,6 +29,7 @@ use super::owners::Tokens;
 use super::program::{Cast, End, HTTP_PORT, Platform, Probe, Shared, SimClient};
 use super::scenes::{FAULTS_BEGIN, draw_faults};
 use super::{accidents, builds};
+use crate::coverage::{self, Cause, Checker, HINDERS};
 use crate::disk::SimDisk;
 use crate::schedule::STORES;
 use crate::seed_lists::SeedLists;
@@ -43,17 +44,6 @@ const RESTART_PAUSE: Duration = Duration::from_millis(300);
 const CLOSING: Duration = Duration::from_millis(300);
 /// The interval in which the operator looks for lost disks and alarms, in turns.
 const TEND_EVERY: usize = 350;
-/// Faults that slow a process down, so that its timeouts are not checked.
-const HINDERS: &[FaultKind] = &[
-    FaultKind::SlowDisk,
-    FaultKind::FullDisk,
-    FaultKind::HungDisk,
-    FaultKind::Pause,
-    FaultKind::Suspend,
-    FaultKind::Late,
-    FaultKind::Depose,
-    FaultKind::Drift,
-];
 /// Time after the last fault within which the cluster must recover.
 pub(super) const QUIET_MAX: Duration = Duration::from_secs(40);
 
@@ -363,6 +353,7 @@ impl World {
 
     /// Runs the simulation to its end.
     pub(super) fn run(mut self) -> SeedReport {
+        coverage::begin();
         let violation = self.play().err();
         if let Some(violation) = &violation {
             self.trace
@@ -379,6 +370,7 @@ impl World {
             self.trace.hash(),
         );
         outcome.open_checks = self.shared.verdicts().open_checks;
+        outcome.collect_checks(&self.faults);
         // Everything in a runtime must be dropped before another runtime ends and wakes it.
         for node in &mut self.nodes {
             node.probe.clear();
@@ -531,7 +523,12 @@ impl World {
             HINDERS.contains(&kind) && scheduled.at <= self.now
         };
         let took = self.now - since;
-        if took <= STOP_LIMIT + CLOSING || self.faults.faults().iter().any(hinders) {
+        if self.faults.faults().iter().any(hinders) {
+            Checker::StopsEndInTime.skip(Cause::SlowProcess);
+            return Ok(());
+        }
+        Checker::StopsEndInTime.ran();
+        if took <= STOP_LIMIT + CLOSING {
             return Ok(());
         }
         let detail = format!("node-{} took {took:?} to stop", node.number);

@@ -1,11 +1,11 @@
 //! Runs whole clusters on the model of etcd. These tests need no real one.
 
-use clusterkit_sim::{RunOptions, full};
+use clusterkit_sim::{Checker, RunOptions, full};
 
 use crate::verdict::{assert_lost_only_memory, assert_passed};
 
 /// Runs three nodes with exactly `faults`, and returns the trace. Only the checks in `skipped` may be skipped.
-fn survives(seed: u64, faults: &str, skipped: &[&str]) -> String {
+fn survives(seed: u64, faults: &str, skipped: &[Checker]) -> String {
     let options = RunOptions {
         nodes: Some(3),
         faults: Some(faults.parse().unwrap()),
@@ -14,6 +14,9 @@ fn survives(seed: u64, faults: &str, skipped: &[&str]) -> String {
     };
     let report = full::run_on_etcd(seed, &options);
     assert_passed(&report, skipped);
+    for checker in skipped {
+        assert!(report.outcome.checks.skipped.contains_key(checker));
+    }
     report.trace.lines().join("\n")
 }
 
@@ -30,8 +33,7 @@ fn a_restore_and_a_fork_of_etcd_end_with_a_recovery() {
         "2s weight node=2 weight=2\n3s restore-directory node=0 age=1.5s lasts=0.5s",
         "2s copy-directory node=0 down=false lasts=2s",
     ] {
-        let recovered = "hooks: a recovery has skipped events";
-        assert!(survives(1, faults, &[recovered]).contains(recovered));
+        survives(1, faults, &[Checker::HookDelivery, Checker::LastCopyStays]);
     }
 }
 

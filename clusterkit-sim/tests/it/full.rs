@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use clusterkit::FEATURE_LEVEL;
-use clusterkit_sim::{RunOptions, SeedReport, full};
+use clusterkit_sim::{Checker, RunOptions, SeedReport, full};
 
 use crate::seeds::seeds;
 use crate::verdict::{assert_lost_only_memory, assert_passed};
@@ -151,7 +151,9 @@ fn a_copied_directory_is_refused_and_the_original_continues_after_it() {
 #[test]
 fn a_copied_directory_is_refused_when_the_original_returns_beside_it() {
     for seed in seeds(3) {
-        survives(seed, 3, "5s copy-directory node=2 down=true lasts=4s");
+        let report = run(seed, 3, "5s copy-directory node=2 down=true lasts=4s");
+        // The copy makes the original directory stale.
+        assert_passed(&report, &[Checker::MembersKeepTheirLog]);
     }
 }
 
@@ -264,7 +266,7 @@ fn a_reset_of_the_time_after_a_jump_of_all_clocks_costs_no_write() {
         ..RunOptions::default()
     };
     let report = full::run(1, &options);
-    assert_passed(&report, &[]);
+    assert_passed(&report, &[Checker::DecisionsBelongToTheirTerm]);
     assert!(report.trace.lines().concat().contains("resets the time"));
 }
 

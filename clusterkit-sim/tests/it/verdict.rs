@@ -1,30 +1,43 @@
 //! What the tests of whole clusters expect of a run.
 
-use clusterkit_sim::SeedReport;
+use clusterkit_sim::{Checker, SeedReport};
 
-/// Fails unless every check of the run has passed, apart from those in `skipped`. Only a run with a trace can skip any.
-pub(crate) fn assert_passed(report: &SeedReport, skipped: &[&str]) {
-    let (outcome, faults) = (&report.outcome, &report.faults);
-    let (seed, open) = (outcome.seed, outcome.open_checks);
-    assert_eq!(outcome.violation, None, "seed {seed}: {faults}");
-    let lines = report.trace.lines().iter();
-    let found: Vec<&str> = lines
-        .filter_map(|line| Some(line.split_once("skipped: ")?.1))
-        .collect();
-    let expected = found.iter().filter(|check| skipped.contains(check)).count();
-    assert!(
-        open.excused == 0 && open.undecided == 0 && open.skipped == expected as u64,
-        "seed {seed} has open checks ({open}) {found:?}: {faults}"
-    );
+/// Fails unless every check of the run has passed, apart from those in `skipped`.
+pub(crate) fn assert_passed(report: &SeedReport, skipped: &[Checker]) {
+    assert_skips_only(report, skipped);
+    assert_eq!(report.outcome.open_checks.excused, 0, "{}", report.faults);
 }
 
-/// Fails unless a run that has stopped all replicas in memory skips only the one check that needs their data.
+/// Fails unless a run that has stopped all replicas in memory skips only the checks that need their data.
 pub(crate) fn assert_lost_only_memory(report: &SeedReport) {
-    let open = report.outcome.open_checks;
-    assert_eq!(report.outcome.violation, None, "{}", report.faults);
+    assert_skips_only(
+        report,
+        &[
+            Checker::NoWriteIsLost,
+            Checker::Linearizable,
+            Checker::Restores,
+            Checker::RequestIds,
+            Checker::FinalCounters,
+            Checker::FeedOrder,
+            Checker::FeedCatchesUp,
+            Checker::CursorsLast,
+            Checker::TimersAreExact,
+            Checker::TimersFire,
+        ],
+    );
+    assert!(report.outcome.open_checks.excused > 0, "{}", report.faults);
+}
+
+fn assert_skips_only(report: &SeedReport, allowed: &[Checker]) {
+    let (outcome, faults) = (&report.outcome, &report.faults);
+    let (seed, open, skipped) = (outcome.seed, outcome.open_checks, &outcome.checks.skipped);
+    assert_eq!(outcome.violation, None, "seed {seed}: {faults}");
+    // The seed decides whether the operator restores a backup, whatever the faults are.
+    let expected = skipped.iter().filter(|(checker, fault)| {
+        allowed.contains(checker) || (*fault == "restore" && **checker != Checker::Availability)
+    });
     assert!(
-        open.excused > 0 && open.skipped == 1 && open.undecided == 0,
-        "{open}: {}",
-        report.faults
+        open.undecided == 0 && open.skipped == expected.count() as u64,
+        "seed {seed} has open checks ({open}) {skipped:?}: {faults}"
     );
 }

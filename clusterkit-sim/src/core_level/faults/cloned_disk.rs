@@ -14,6 +14,7 @@ use crate::core_level::node::process::Phase;
 use crate::core_level::oracles::violation::{Check, ensure};
 use crate::core_level::world::World;
 use crate::core_level::world::agenda::{Asker, Event, Slot, Talk};
+use crate::coverage::Checker;
 
 /// Pause before a refused process is started again.
 pub(crate) const RESTART_PAUSE: Duration = Duration::from_millis(300);
@@ -124,6 +125,7 @@ impl World {
         match next {
             Next::Wait(_) => self.plan_round(who),
             Next::Copy(_) | Next::Outdated => {
+                Checker::CopiesAreRefused.ran();
                 // The twin exits, and its supervisor finds the record of the process on the other directory.
                 let twin = self.process(slot).twin.as_ref();
                 if let Some(disk) = twin.map(|twin| twin.disk.clone()) {
@@ -132,7 +134,7 @@ impl World {
                 self.plan_twin(slot, RESTART_PAUSE);
             }
             next => {
-                return ensure(false, "copies-are-refused", || {
+                return ensure(false, Checker::CopiesAreRefused, || {
                     format!("a process on a copied directory of n{slot} is not refused: {next:?}")
                 });
             }

@@ -26,6 +26,7 @@ use crate::core_level::oracles::violation::{Broken, Check, ensure};
 use crate::core_level::world::World;
 use crate::core_level::world::agenda::{Answer, Asker, Event, Purpose, Question, Slot, What};
 use crate::core_level::world::join_tokens::Keys;
+use crate::coverage::Checker;
 
 /// Time for computing a placement.
 const PLACING: RangeInclusive<Duration> = Duration::from_micros(50)..=Duration::from_millis(5);
@@ -584,11 +585,12 @@ impl World {
 /// Computes the placement for `request`, and checks that its certificate holds.
 pub(crate) fn certified(request: &PlanRequest) -> Result<Placement, Broken> {
     let computed = request.compute(&MinimalMove::default());
+    Checker::APlanIsMade.ran();
     let (placement, refuted) = computed.map_err(|error| Broken {
-        rule: "a-plan-is-made",
+        rule: Checker::APlanIsMade.name(),
         detail: error.to_string(),
     })?;
-    ensure(refuted.is_none(), "certificates-hold", || {
+    ensure(refuted.is_none(), Checker::CertificatesHold, || {
         format!("{refuted:?} for {:?}", request.input)
     })?;
     Ok(placement)

@@ -15,6 +15,7 @@ use super::process::Phase;
 use crate::core_level::oracles::violation::{Check, ensure};
 use crate::core_level::world::World;
 use crate::core_level::world::agenda::{HookCall, Purpose, Slot, What};
+use crate::coverage::Checker;
 
 /// Time for which answers are collected before they are sent.
 const ANSWER_COLLECT: Duration = Duration::from_millis(10);
@@ -138,7 +139,7 @@ impl World {
             for stage in copies.into_iter().chain(deletes).chain(ends) {
                 ensure(
                     hooks.works_on((id, stage)),
-                    "open-stages-have-hooks",
+                    Checker::OpenStagesHaveHooks,
                     || format!("n{slot} works on no hook for stage {stage} of {id}: {partition:?}"),
                 )?;
             }

@@ -14,6 +14,7 @@ use super::parts::Job;
 use crate::core_level::oracles::violation::{Check, ensure};
 use crate::core_level::world::World;
 use crate::core_level::world::agenda::{Slot, What};
+use crate::coverage::{Cause, Checker};
 
 /// Longest time from the loss of an ownership until a job under it has ended: usually the time to drop a future,
 /// sometimes a step that cannot be interrupted.
@@ -33,11 +34,13 @@ impl World {
         };
         let mut others = self.processes.iter().map(|process| process.slot);
         let other = others.find(|&other| self.runs_job(other, id));
-        ensure(
-            other.is_none() || !self.trusts_clocks,
-            "one-job-a-partition",
-            || format!("n{slot} starts a job on {id} while {other:?} still runs one"),
-        )?;
+        if self.trusts_clocks {
+            ensure(other.is_none(), Checker::OneJobAPartition, || {
+                format!("n{slot} starts a job on {id} while {other:?} still runs one")
+            })?;
+        } else {
+            Checker::OneJobAPartition.skip(Cause::Drift);
+        }
         let longest = match self.jobs_rng.below(20) {
             0 => Duration::from_secs(15),
             1..=10 => Duration::from_secs(2),
@@ -65,7 +68,7 @@ impl World {
             let next = later.find(|&&epoch| epoch > job.epoch);
             ensure(
                 next.is_none_or(|&next| released < next) || !self.runs_job(slot, id),
-                "released-means-ended",
+                Checker::ReleasedMeansEnded,
                 || {
                     let epoch = job.epoch;
                     format!("n{slot} reports {released}, but a job of epoch {epoch} runs on {id}")

@@ -15,6 +15,7 @@ use crate::core_level::faults::cloned_disk::RESTART_PAUSE;
 use crate::core_level::oracles::violation::{Check, ensure};
 use crate::core_level::world::World;
 use crate::core_level::world::agenda::{Asker, Event, Slot, Talk};
+use crate::coverage::Checker;
 
 impl World {
     /// Starts a process on the disk of `slot`, if none runs there.
@@ -149,6 +150,7 @@ impl World {
                 self.seek_admission(slot, through);
             }
             Next::Return => {
+                Checker::MembersReturn.ran();
                 let disk = &self.process(slot).disk;
                 let (cluster, raft_id) = disk
                     .cluster
@@ -180,7 +182,7 @@ impl World {
                 self.bounce(slot, RESTART_PAUSE);
             }
             Next::GivenUp(member) => {
-                return ensure(false, "members-return", || {
+                return ensure(false, Checker::MembersReturn, || {
                     format!("{member:?} refuses n{slot}, although no operator has given it up")
                 });
             }
@@ -203,7 +205,7 @@ impl World {
     /// Checks that a process is only refused if its data directory was copied.
     fn check_copied(&self, slot: Slot, other: &dyn std::fmt::Debug) -> Check {
         let was_copied = self.process(slot).was_copied;
-        ensure(was_copied, "only-copies-are-refused", || {
+        ensure(was_copied, Checker::OnlyCopiesAreRefused, || {
             format!("n{slot} is refused as a copy because of {other:?}")
         })
     }

@@ -13,6 +13,7 @@ use super::process::Phase;
 use crate::core_level::oracles::violation::{Check, ensure};
 use crate::core_level::world::World;
 use crate::core_level::world::agenda::{Event, Purpose, Slot};
+use crate::coverage::Checker;
 
 /// Time after which a primary reports an unreachable replica.
 const LAG_TIMEOUT: Duration = Duration::from_millis(500);
@@ -91,7 +92,7 @@ impl World {
             };
             ensure(
                 self.app.holds(home, id) & bit != 0,
-                "no-write-is-lost",
+                Checker::NoWriteIsLost,
                 || {
                     format!(
                         "n{slot} acknowledged a write to {id}, but the in-sync copy on n{home} lacks it: {partition:?}"

@@ -25,6 +25,7 @@ use super::decisions::needs_no_delay;
 use super::facts::{Step, about};
 use super::violation::{Broken, Check, ensure};
 use crate::core_level::world::World;
+use crate::coverage::{Cause, Checker};
 
 /// From this number of nodes or partitions on, most steps check only a part of the state.
 const LARGE: usize = 100;
@@ -43,9 +44,10 @@ impl World {
         } else {
             step.after.check_invariants_since(step.before)
         };
+        Checker::StateInvariants.ran();
         if let Err(broken) = checked {
             let command = step.command;
-            return ensure(false, "state-invariants", || {
+            return ensure(false, Checker::StateInvariants, || {
                 format!("{command:?} broke: {broken}")
             });
         }
@@ -69,7 +71,7 @@ impl World {
                 }
                 self.forget_dead_nodes(step);
                 let plan = step.after.plan_id();
-                ensure(plan == self.oracle.plan, "plans-are-told", || {
+                ensure(plan == self.oracle.plan, Checker::PlansAreTold, || {
                     format!(
                         "the state has the plan {plan:?}, the events announced {:?}",
                         self.oracle.plan
@@ -94,7 +96,7 @@ impl World {
                     self.oracle.stopped.insert(*node, self.now);
                 }
                 let outages = (step.before.outages(*node), step.after.outages(*node));
-                ensure(outages.0 == outages.1, "a-stop-is-no-outage", || {
+                ensure(outages.0 == outages.1, Checker::AStopIsNoOutage, || {
                     format!("{node} said goodbye, and its outages changed: {outages:?}")
                 })
             }
@@ -110,9 +112,13 @@ impl World {
                     stopped.is_some_and(|&at| self.now < at + delay)
                         && !needs_no_delay(step.before, **node)
                 });
-                ensure(early.is_none(), "stopped-nodes-are-waited-for", || {
+                ensure(early.is_none(), Checker::StoppedNodesAreWaitedFor, || {
                     format!("{early:?} is evicted within {delay:?} after its goodbye")
                 })
+            }
+            Command::Evict { .. } => {
+                Checker::StoppedNodesAreWaitedFor.skip(Cause::Drift);
+                Ok(())
             }
             _ => Ok(()),
         }
@@ -163,7 +169,7 @@ impl World {
             ChangeStage::Releasing => {
                 let after = step.after.partition(change.partition);
                 let serves = after.is_some_and(|after| after.primary == Some(change.target));
-                ensure(serves, "the-concerned-are-told", || {
+                ensure(serves, Checker::TheConcernedAreTold, || {
                     format!("a node lets its work end although it is not the primary: {change:?}")
                 })?;
             }
@@ -171,14 +177,14 @@ impl World {
                 self.oracle.asked.remove(&key);
                 let after = step.after.partition(change.partition);
                 let member = after.is_some_and(|after| after.is_member(change.target));
-                ensure(!member, "members-keep-their-copy", || {
+                ensure(!member, Checker::MembersKeepTheirCopy, || {
                     format!("a member is asked to delete its copy: {change:?}")
                 })?;
             }
         }
         ensure(
             !change.sources.contains(&change.target),
-            "sources-are-others",
+            Checker::SourcesAreOthers,
             || format!("{change:?}"),
         )
     }
@@ -198,7 +204,7 @@ impl World {
             }
             EventKind::NodeJoined(NodeJoined { node, .. }) => {
                 let known = self.oracle.up.insert(*node, true);
-                ensure(known.is_none(), "nodes-join-once", || {
+                ensure(known.is_none(), Checker::NodesJoinOnce, || {
                     format!("{node} joined twice")
                 })?;
             }
@@ -208,30 +214,30 @@ impl World {
                 } else {
                     self.oracle.up.remove(node)
                 };
-                ensure(was.is_some(), "nodes-leave-after-joining", || {
+                ensure(was.is_some(), Checker::NodesLeaveAfterJoining, || {
                     format!("{node} left")
                 })?;
             }
             EventKind::NodeRejoined(NodeRejoined { node, verdicts, .. }) => {
                 let known = self.oracle.up.insert(*node, true);
-                ensure(known.is_some(), "nodes-leave-after-joining", || {
+                ensure(known.is_some(), Checker::NodesLeaveAfterJoining, || {
                     format!("{node} rejoined")
                 })?;
                 let early = told.iter().find(|change| change.target == *node);
-                ensure(early.is_none(), "rejoined-comes-first", || {
+                ensure(early.is_none(), Checker::RejoinedComesFirst, || {
                     format!("{early:?}")
                 })?;
                 self.check_verdicts(*node, verdicts, step.after)?;
             }
             EventKind::RebalanceStarted(RebalanceStarted { plan, .. }) => {
                 let running = self.oracle.plan.replace(*plan);
-                ensure(running.is_none(), "plans-are-told", || {
+                ensure(running.is_none(), Checker::PlansAreTold, || {
                     format!("{plan} started while {running:?} was running")
                 })?;
             }
             EventKind::RebalanceCompleted(RebalanceCompleted { plan, .. }) => {
                 let running = self.oracle.plan.take();
-                ensure(running == Some(*plan), "plans-are-told", || {
+                ensure(running == Some(*plan), Checker::PlansAreTold, || {
                     format!("{plan} completed, but {running:?} was running")
                 })?;
             }
@@ -259,7 +265,7 @@ impl World {
                 step.after.node(node).is_some() && !lost && !gives_up(step.command, node, id)
             };
             let left: Vec<RaftId> = before.in_sync().filter(is_left).collect();
-            ensure(left.is_empty(), "losses-are-explained", || {
+            ensure(left.is_empty(), Checker::LossesAreExplained, || {
                 format!(
                     "{id} is declared lost although {left:?} have in-sync replicas: {:?}",
                     step.command
@@ -276,6 +282,7 @@ impl World {
         let truth = &mut self.app.truth[id.index()];
         if truth.acknowledged & !rest != 0 {
             self.oracle.excused.insert(id);
+            Checker::NoWriteIsLost.skip(Cause::DataLoss);
         }
         // If the new primary has lost its disk, too, a later event can name a copy with more data.
         truth.lost = (truth.lost | truth.acknowledged) & !rest;
@@ -304,7 +311,7 @@ impl World {
             let kept = had
                 .zip(has)
                 .map_or(0, |(had, home)| had & self.app.holds(home, id));
-            ensure(kept & dropped == 0, "newest-replica-survives", || {
+            ensure(kept & dropped == 0, Checker::NewestReplicaSurvives, || {
                 format!(
                     "{id} goes on without the writes {:b}, which {node} has: {after:?}",
                     kept & dropped
@@ -322,7 +329,7 @@ impl World {
     ) -> Check {
         ensure(
             verdicts.is_sorted_by(|a, b| a.partition < b.partition),
-            "verdicts-are-true",
+            Checker::VerdictsAreTrue,
             || format!("{verdicts:?}"),
         )?;
         // A store may be lost after its process has reported that it is complete.
@@ -336,7 +343,7 @@ impl World {
             match decided.verdict {
                 CopyState::Current => {
                     let missing = truth.acknowledged & !held;
-                    ensure(missing == 0, "verdicts-are-true", || {
+                    ensure(missing == 0, Checker::VerdictsAreTrue, || {
                         format!(
                             "{node} is called current in {id}, but lacks the writes {missing:b}"
                         )
@@ -346,11 +353,15 @@ impl World {
                     let older = truth.before(since);
                     let missing = truth.acknowledged & older & !held;
                     let beyond = held & truth.lost & older;
-                    ensure(missing == 0 && beyond == 0, "verdicts-are-true", || {
-                        format!(
-                            "{node} is called behind since {since} in {id}, but lacks older writes {missing:b}, or has lost writes {beyond:b}"
-                        )
-                    })?;
+                    ensure(
+                        missing == 0 && beyond == 0,
+                        Checker::VerdictsAreTrue,
+                        || {
+                            format!(
+                                "{node} is called behind since {since} in {id}, but lacks older writes {missing:b}, or has lost writes {beyond:b}"
+                            )
+                        },
+                    )?;
                 }
                 CopyState::Diverged | CopyState::Foreign => {}
             }
@@ -366,7 +377,7 @@ impl World {
             home.map_or(0, |home| truth.acknowledged & !self.app.holds(home, id))
         };
         for node in partition.in_sync() {
-            ensure(missing(node) == 0, "no-write-is-lost", || {
+            ensure(missing(node) == 0, Checker::NoWriteIsLost, || {
                 format!(
                     "{id}: the in-sync copy on {node} lacks the writes {:b}: {partition:?}",
                     missing(node)
@@ -377,7 +388,7 @@ impl World {
             let node = joining.node;
             ensure(
                 missing(node) == 0 && state.is_live(node),
-                "no-write-is-lost",
+                Checker::NoWriteIsLost,
                 || {
                     format!(
                         "{id}: {node} is synced, but lacks the writes {:b} or is down: {partition:?}",
@@ -389,7 +400,7 @@ impl World {
         for behind in partition.behind.iter().filter(|behind| !behind.diverged) {
             let older = truth.before(behind.since);
             let lacks = missing(behind.node) & older;
-            ensure(lacks == 0, "behind-is-no-further-behind", || {
+            ensure(lacks == 0, Checker::BehindIsNoFurtherBehind, || {
                 format!(
                     "{id}: {} lacks the writes {lacks:b} from before epoch {}",
                     behind.node, behind.since
@@ -419,12 +430,16 @@ fn check_untouched(step: &Step<'_>, rejected: &Rejected) -> Check {
     let at = clusterkit_core::time::UnixMillis(0);
     // This command is always rejected, so it changes only the applied index.
     let _ = untouched.apply(step.after.applied(), &Command::Activate { node, at });
-    ensure(untouched == *step.after, "rejected-changes-nothing", || {
-        format!(
-            "{:?} was rejected ({rejected}), but changed the state",
-            step.command
-        )
-    })
+    ensure(
+        untouched == *step.after,
+        Checker::RejectedChangesNothing,
+        || {
+            format!(
+                "{:?} was rejected ({rejected}), but changed the state",
+                step.command
+            )
+        },
+    )
 }
 
 fn check_events(step: &Step<'_>, applied: &Applied) -> Check {
@@ -435,7 +450,7 @@ fn check_events(step: &Step<'_>, applied: &Applied) -> Check {
     });
     ensure(
         good && step.after.last_event().0 == seq,
-        "events-without-gaps",
+        Checker::EventsWithoutGaps,
         || {
             format!(
                 "after event {}: {:?}",
@@ -449,7 +464,7 @@ fn check_events(step: &Step<'_>, applied: &Applied) -> Check {
 /// Checks that the feature level never falls, and that nodes with an older level are refused.
 fn check_level(step: &Step<'_>) -> Check {
     let (had, has) = (step.before.feature_level(), step.after.feature_level());
-    ensure(has >= had, "feature-levels-never-fall", || {
+    ensure(has >= had, Checker::FeatureLevelsNeverFall, || {
         format!("from {had} to {has}: {:?}", step.command)
     })?;
     let (Command::Join { node, .. } | Command::Announce { spec: node, .. }) = step.command else {
@@ -459,7 +474,7 @@ fn check_level(step: &Step<'_>) -> Check {
     let (older, taken) = (node.feature_level < had, step.outcome.is_ok());
     ensure(
         !(older && taken) && (older || !refused),
-        "older-builds-are-refused",
+        Checker::OlderBuildsAreRefused,
         || format!("at level {had}: {:?}: {:?}", step.command, step.outcome),
     )
 }
@@ -471,7 +486,7 @@ fn check_plan_base(step: &Step<'_>) -> Check {
     };
     ensure(
         *base == step.before.epoch(),
-        "plans-are-compare-and-set",
+        Checker::PlansAreCompareAndSet,
         || {
             format!(
                 "a plan made for epoch {base} is accepted at epoch {}",
@@ -488,7 +503,7 @@ fn check_paused(step: &Step<'_>) -> Check {
     }
     for (id, work) in step.before.paused_partitions() {
         let (old, new) = (step.before.partition(id), step.after.partition(id));
-        ensure(old == new, "paused-work-rests", || {
+        ensure(old == new, Checker::PausedWorkRests, || {
             format!("{work} is paused, but {id} changes from {old:?} to {new:?}")
         })?;
     }
@@ -506,7 +521,7 @@ fn check_epoch(step: &Step<'_>, partitions: bool) -> Check {
     let raised = after.epoch().0.checked_sub(before.epoch().0);
     ensure(
         raised == Some(u64::from(published)),
-        "epochs-follow-the-topology",
+        Checker::EpochsFollowTheTopology,
         || {
             format!(
                 "the epoch goes from {} to {}, the published topology changed: {published}: {:?}",
@@ -539,11 +554,11 @@ fn is_published_change(old: &Partition, new: &Partition) -> bool {
 /// Checks that an epoch of a partition never has two primaries and never returns, and that a
 /// move which keeps the primary raises it only below feature level 9.
 fn check_fence(step: &Step<'_>, id: PartitionId, old: &Partition, new: &Partition) -> Check {
-    ensure(new.epoch >= old.epoch, "epochs-never-return", || {
+    ensure(new.epoch >= old.epoch, Checker::EpochsNeverReturn, || {
         format!("{id}: the epoch falls from {} to {}", old.epoch, new.epoch)
     })?;
     let is_fenced = old.primary == new.primary || new.epoch > old.epoch;
-    ensure(is_fenced, "one-primary-an-epoch", || {
+    ensure(is_fenced, Checker::OnePrimaryAnEpoch, || {
         format!(
             "{id}: the primaries {:?} and {:?} have the same epoch {}",
             old.primary, new.primary, new.epoch
@@ -560,7 +575,7 @@ fn check_fence(step: &Step<'_>, id: PartitionId, old: &Partition, new: &Partitio
         let is_interrupted = old.primary == new.primary && old.epoch != new.epoch;
         return ensure(
             !(is_move && is_interrupted),
-            "only-moved-keys-notice",
+            Checker::OnlyMovedKeysNotice,
             || {
                 format!(
                     "{id}: a move keeps the primary, but ends its ownership of epoch {}",
@@ -578,7 +593,7 @@ fn check_fence(step: &Step<'_>, id: PartitionId, old: &Partition, new: &Partitio
     let goes_on = matches!(new.stage, Stage::Syncing(_)) && copying.all(is_kept);
     ensure(
         goes_on || new.epoch > old.epoch,
-        "reverting-raises-the-epoch",
+        Checker::RevertingRaisesTheEpoch,
         || {
             format!(
                 "{id}: move {} ended and the epoch stayed {}",
@@ -628,7 +643,7 @@ fn check_count(id: PartitionId, old: &Partition, new: &Partition, step: &Step<'_
     };
     let (had, has) = (live(old, step.before), live(new, step.after));
     let wanted = new.members().collect::<BTreeSet<_>>().len();
-    ensure(has >= had.min(wanted), "copies-do-not-drop", || {
+    ensure(has >= had.min(wanted), Checker::CopiesDoNotDrop, || {
         format!(
             "{id}: the number of live in-sync replicas fell from {had} to {has}: {:?}",
             step.command

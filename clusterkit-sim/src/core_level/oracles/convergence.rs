@@ -14,6 +14,7 @@ use crate::core_level::node::driver::certified;
 use crate::core_level::node::process::Phase;
 use crate::core_level::world::World;
 use crate::core_level::world::agenda::Event;
+use crate::coverage::Checker;
 
 /// Time without a commit before the first check of the final state.
 const SILENCE: Duration = Duration::from_secs(5);
@@ -27,7 +28,7 @@ impl World {
     pub(crate) fn look_at_quiet(&mut self) -> Check {
         let length = self.log.index.0;
         if let Some((since, then)) = self.quiet.settled {
-            ensure(length == then, "quiet-is-quiet", || {
+            ensure(length == then, Checker::QuietIsQuiet, || {
                 let more = length - then;
                 format!("{more} more log entries although the cluster had settled at {since:?}")
             })?;
@@ -61,7 +62,7 @@ impl World {
 
     fn still_busy(&self) -> Check {
         let (index, at) = (self.log.index, self.log.last_entry_at);
-        ensure(false, "every-operation-ends", || {
+        ensure(false, Checker::EveryOperationEnds, || {
             format!("the log still grows: entry {index} was made at {at:?}")
         })
     }
@@ -72,20 +73,20 @@ impl World {
             .log
             .leader
             .filter(|&leader| self.process(leader).leads.is_some());
-        ensure(leader.is_some(), "quiet-has-a-leader", String::new)?;
+        ensure(leader.is_some(), Checker::QuietHasALeader, String::new)?;
         for process in self.processes.iter().filter(|process| process.running) {
             let (slot, phase) = (process.slot, process.phase);
-            ensure(phase == Phase::Member, "every-node-is-up", || {
+            ensure(phase == Phase::Member, Checker::EveryNodeIsUp, || {
                 format!("n{slot} is {phase:?}")
             })?;
             let (level, used) = (process.feature_level, state.feature_level());
-            ensure(level >= used, "older-builds-are-refused", || {
+            ensure(level >= used, Checker::OlderBuildsAreRefused, || {
                 format!("n{slot} supports feature level {level}, the cluster uses {used}")
             })?;
         }
         for node in state.nodes() {
             let up = node.status.takes_part();
-            ensure(up, "every-node-is-up", || {
+            ensure(up, Checker::EveryNodeIsUp, || {
                 format!("{} is {}", node.id, node.status)
             })?;
         }
@@ -93,19 +94,21 @@ impl World {
         let (known, used) = (known.min().unwrap_or(0), state.feature_level());
         ensure(
             known == used,
-            "features-are-used-once-all-know-them",
+            Checker::FeaturesAreUsedOnceAllKnowThem,
             || format!("every member supports feature level {known}, the cluster uses {used}"),
         )?;
         let intended = state.intents().next();
-        ensure(intended.is_none(), "intents-end", || {
+        ensure(intended.is_none(), Checker::IntentsEnd, || {
             format!("{intended:?}")
         })?;
         let stopping = state.nodes().find(|node| state.is_stopping(node.raft_id));
-        ensure(stopping.is_none(), "stops-end", || format!("{stopping:?}"))?;
+        ensure(stopping.is_none(), Checker::StopsEnd, || {
+            format!("{stopping:?}")
+        })?;
         let reports = state
             .nodes()
             .find_map(|node| state.unhealthy_report(node.raft_id));
-        ensure(reports.is_none(), "unhealthy-reports-end", || {
+        ensure(reports.is_none(), Checker::UnhealthyReportsEnd, || {
             format!("{reports:?}")
         })?;
         let came = state.nodes().count() + state.departed().len();
@@ -121,29 +124,33 @@ impl World {
         for (id, partition) in state.partitions_by_id() {
             ensure(
                 partition.stage == Stage::Stable,
-                "every-operation-ends",
+                Checker::EveryOperationEnds,
                 || format!("{id}: {partition:?}"),
             )?;
-            ensure(partition.behind.is_empty(), "every-copy-catches-up", || {
-                format!("{id}: {partition:?}")
-            })?;
+            ensure(
+                partition.behind.is_empty(),
+                Checker::EveryCopyCatchesUp,
+                || format!("{id}: {partition:?}"),
+            )?;
             // An empty partition is placed when a node takes data.
             let placed =
                 partition.primary.is_some() || (partition.is_unplaced() && no_node_takes_data);
-            ensure(placed, "everything-is-placed", || {
+            ensure(placed, Checker::EverythingIsPlaced, || {
                 format!("{id}: {partition:?}")
             })?;
         }
-        ensure(state.handovers().len() == 0, "every-operation-ends", || {
-            format!("{:?}", state.handovers().next())
-        })?;
-        ensure(state.plan().is_none(), "every-operation-ends", || {
+        ensure(
+            state.handovers().len() == 0,
+            Checker::EveryOperationEnds,
+            || format!("{:?}", state.handovers().next()),
+        )?;
+        ensure(state.plan().is_none(), Checker::EveryOperationEnds, || {
             format!("{:?}", state.plan())
         })?;
         let leaving = state
             .nodes()
             .find(|node| node.drain == Drain::Leave && !state.holds_anything(node.raft_id));
-        ensure(leaving.is_none(), "every-operation-ends", || {
+        ensure(leaving.is_none(), Checker::EveryOperationEnds, || {
             format!("{leaving:?} is still leaving")
         })?;
         self.check_owners()?;
@@ -160,7 +167,7 @@ fn check_balanced(state: &ClusterState) -> Check {
     let placement = certified(&request)?;
     ensure(
         placement.moves == 0 && placement.primary_changes == 0,
-        "quiet-is-balanced",
+        Checker::QuietIsBalanced,
         || {
             let loads: Vec<(RaftId, usize, usize)> = state
                 .nodes()

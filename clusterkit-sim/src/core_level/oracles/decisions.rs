@@ -15,6 +15,7 @@ use super::violation::{Broken, Check, ensure};
 use crate::core_level::node::parts::Seen;
 use crate::core_level::world::World;
 use crate::core_level::world::agenda::Slot;
+use crate::coverage::{Cause, Checker};
 
 /// Number of heartbeats whose times are kept for each node. A few can arrive between a decision and its proposal.
 const TIMES_KEPT: usize = 8;
@@ -96,7 +97,7 @@ impl World {
         let state = &process.view;
         let is_named = process.leads.is_none_or(|term| state.term() >= term);
         let names = matches!(command, Command::Lead { .. }) || state.feature_level() == 0;
-        ensure(is_named || names, "leader-is-named-first", || {
+        ensure(is_named || names, Checker::LeaderIsNamedFirst, || {
             format!("n{slot} proposes {command:?} before the log names it as leader")
         })
     }
@@ -131,7 +132,7 @@ impl World {
             leader_history.marked_down.entry(node).or_default();
             ensure(
                 silent || again || dead.contains(&node),
-                "heard-is-not-marked-down",
+                Checker::HeardIsNotMarkedDown,
                 || {
                     format!(
                         "n{slot} marks {node} down at {decided_at:?}, although it reported at {heard:?}"
@@ -171,7 +172,11 @@ impl World {
         };
         // A leader that never heard the node counts from its own start, which is later.
         let is_gone = process.leader_history.gone.get(&node) == Some(&decided_at);
-        if !self.trusts_clocks || is_gone || !heard_within(node, config.seen_by_others_limit) {
+        if !self.trusts_clocks {
+            Checker::SeenIsNotMarkedDown.skip(Cause::Drift);
+            return Ok(());
+        }
+        if is_gone || !heard_within(node, config.seen_by_others_limit) {
             return Ok(());
         }
         let speaks = |&(&(by, of), seen): &(&(RaftId, RaftId), &Seen)| {
@@ -183,7 +188,7 @@ impl World {
                 && self.runs_as(of) == Some(seen.process)
         };
         let speaks = process.leader_history.seen.iter().find(speaks);
-        ensure(speaks.is_none(), "seen-is-not-marked-down", || {
+        ensure(speaks.is_none(), Checker::SeenIsNotMarkedDown, || {
             format!("n{slot} marks {node} down in spite of the sighting {speaks:?}")
         })
     }
@@ -217,7 +222,7 @@ impl World {
             .filter(|node| node.status == NodeStatus::Down && stays(node));
         let (down, total) = (down.count(), view.nodes().len());
         let is_fine = down * 1_000 <= view.config().max_down_permille as usize * total;
-        ensure(is_fine, "protected-copies-nothing", || {
+        ensure(is_fine, Checker::ProtectedCopiesNothing, || {
             format!("{down} of {total} nodes are down, and n{slot} decides {what}")
         })
     }
@@ -247,7 +252,7 @@ impl World {
                     .leader_history
                     .reverted
                     .contains(&(id, migration.id));
-            ensure(is_fine, "moves-to-dead-nodes-are-cancelled", || {
+            ensure(is_fine, Checker::MovesToDeadNodesAreCancelled, || {
                 format!("{id}: {migration:?}")
             })?;
         }

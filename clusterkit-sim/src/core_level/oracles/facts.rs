@@ -10,6 +10,7 @@ use clusterkit_core::partition::Partition;
 use clusterkit_core::state::ClusterState;
 
 use super::violation::{Check, ensure};
+use crate::coverage::Checker;
 
 /// One command with its result and the state before and after it.
 #[derive(Debug)]
@@ -68,14 +69,14 @@ impl Oracle {
     /// Checks that the id of a new member was never used before.
     pub(crate) fn admitted(&mut self, node: RaftId, disk: DiskId, at: LogIndex) -> Check {
         if let Some(known) = self.admitted.get(&node) {
-            return ensure(*known == disk, "raft-ids-are-never-reused", || {
+            return ensure(*known == disk, Checker::RaftIdsAreNeverReused, || {
                 format!("id {node} is given to another disk at log index {at}")
             });
         }
         let newest = self.admitted.last_key_value().map(|(newest, _)| *newest);
         ensure(
             newest.is_none_or(|newest| newest < node),
-            "raft-ids-are-never-reused",
+            Checker::RaftIdsAreNeverReused,
             || format!("id {node} is given out after {newest:?} at log index {at}"),
         )?;
         self.admitted.insert(node, disk);
@@ -101,12 +102,12 @@ impl Oracle {
             // twice.
             ensure(
                 asked.is_none_or(|asked| asked == *stage),
-                "late-answers-are-refused",
+                Checker::LateAnswersAreRefused,
                 || format!("{node} reported stage {stage} of {id}, but was asked for {asked:?}"),
             )?;
             ensure(
                 asked.is_some() || self.reported.get(&(*node, *id)) == Some(stage),
-                "late-answers-are-refused",
+                Checker::LateAnswersAreRefused,
                 || format!("{node} reported stage {stage} of {id}, but was not asked for it"),
             )?;
             self.reported.insert((*node, *id), *stage);

@@ -10,6 +10,7 @@ use clusterkit_core::id::PartitionId;
 use super::violation::{Check, ensure};
 use crate::core_level::world::World;
 use crate::core_level::world::agenda::Slot;
+use crate::coverage::{Cause, Checker};
 use crate::{Fault, FaultSchedule};
 
 impl World {
@@ -37,8 +38,10 @@ impl World {
     /// can hold a wrong one.
     pub(crate) fn check_tokens(&self) -> Check {
         if !self.trusts_clocks {
+            Checker::OneTokenAPartition.skip(Cause::Drift);
             return Ok(());
         }
+        Checker::OneTokenAPartition.ran();
         let state = &self.log.state;
         for process in self.processes.iter().filter(|process| process.running) {
             let (Some(me), Some(member)) = (process.disk.raft_id, &process.member) else {
@@ -64,7 +67,7 @@ impl World {
                     .processes
                     .iter()
                     .find(|other| other.slot != process.slot && self.holds_token(other.slot, id));
-                ensure(other.is_none(), "one-token-a-partition", || {
+                ensure(other.is_none(), Checker::OneTokenAPartition, || {
                     let (slot, other) = (process.slot, other.map(|other| other.slot));
                     format!("n{slot} and n{other:?} both hold a token of {id}")
                 })?;
@@ -82,7 +85,7 @@ impl World {
             let holds = self
                 .home_of(primary)
                 .is_some_and(|home| self.holds_token(home, id));
-            ensure(holds, "owners-hold-tokens", || {
+            ensure(holds, Checker::OwnersHoldTokens, || {
                 let member = self.home_of(primary).and_then(|home| {
                     let process = self.process(home);
                     let local = process.clock.monotonic(self.now);

@@ -1,5 +1,7 @@
 //! [`Broken`]: a violated invariant, as the oracles of this level return it.
 
+use crate::coverage::Checker;
+
 /// A violated invariant, before the time is added.
 #[derive(Clone, Debug)]
 pub(crate) struct Broken {
@@ -9,11 +11,12 @@ pub(crate) struct Broken {
 
 pub(crate) type Check = Result<(), Broken>;
 
-/// Returns an error with `rule` and `detail` unless `holds`.
-pub(crate) fn ensure(holds: bool, rule: &'static str, detail: impl FnOnce() -> String) -> Check {
+/// Counts a run of `checker`, and returns an error with `detail` unless `holds`.
+pub(crate) fn ensure(holds: bool, checker: Checker, detail: impl FnOnce() -> String) -> Check {
+    checker.ran();
     if holds {
         return Ok(());
     }
-    let detail = detail();
+    let (rule, detail) = (checker.name(), detail());
     Err(Broken { rule, detail })
 }

@@ -21,6 +21,7 @@ use super::log::Founded;
 use crate::core_level::node::discovery::is_founder;
 use crate::core_level::node::process::Phase;
 use crate::core_level::oracles::violation::{Broken, Check, ensure};
+use crate::coverage::Checker;
 
 /// Time until the operator removes an unwanted second cluster.
 const NOTICED_AFTER: Duration = Duration::from_secs(1);
@@ -70,7 +71,7 @@ impl World {
         let process = self.process(slot);
         ensure(
             process.disk.cluster.is_none(),
-            "a-cluster-never-forgets",
+            Checker::AClusterNeverForgets,
             || {
                 format!(
                     "n{slot} forms a cluster although it was in {:?}",
@@ -89,7 +90,7 @@ impl World {
         );
         ensure(
             (1 + backers) * 2 > expected || expected < 2,
-            "founders-are-backed",
+            Checker::FoundersAreBacked,
             || {
                 format!(
                     "n{slot} forms a cluster with only {backers} backers, {expected} nodes are expected"
@@ -189,6 +190,7 @@ impl World {
         let Some(cluster) = self.process(slot).disk.cluster else {
             return Ok(false);
         };
+        Checker::OneSetOfSeedsMakesOneCluster.ran();
         match self.log.state.cluster() {
             Some(known) if known == cluster => return Ok(true),
             Some(known) => {
@@ -204,7 +206,7 @@ impl World {
                 let knew_cluster = founded.is_some_and(|founded| founded.knew_cluster);
                 let has_shrunk = left == 0 || (left * 2 <= expected && !knew_cluster);
                 let documented = (expected < 2 && missed_seeds) || has_shrunk;
-                ensure(documented, "one-set-of-seeds-makes-one-cluster", || {
+                ensure(documented, Checker::OneSetOfSeedsMakesOneCluster, || {
                     format!(
                         "n{slot} settles in cluster {cluster}, but other nodes settled in {known}"
                     )

@@ -20,6 +20,7 @@ use crate::FaultSchedule;
 use crate::core_level::node::process::Phase;
 use crate::core_level::oracles::facts::Step;
 use crate::core_level::oracles::violation::{Broken, Check, ensure};
+use crate::coverage::Checker;
 use crate::schedule::{LOG, UNCONFIRMED};
 
 /// Time for which a leader that cannot reach a quorum stays the leader.
@@ -258,10 +259,10 @@ impl World {
             let lease_ago = now.saturating_sub(timing.lease);
             let is_alone = self.faults.is_alone(from, &others, lease_ago, now);
             let broken = self.faults.false_removal(from, to, &others, timing, now);
+            Checker::ReachedIsNotMarkedDown.ran();
             if let Some(rule) = broken.or_else(|| is_alone.then_some(UNCONFIRMED)) {
-                ensure(false, rule, || {
-                    format!("leader n{leader} marks n{home} down, which is up")
-                })?;
+                let detail = format!("leader n{leader} marks n{home} down, which is up");
+                return Err(Broken { rule, detail });
             }
         }
         Ok(())
@@ -375,7 +376,7 @@ impl World {
             outcome: &outcome,
             after: &after,
         })?;
-        ensure(index.0 < ENTRIES_MAX, "every-operation-ends", || {
+        ensure(index.0 < ENTRIES_MAX, Checker::EveryOperationEnds, || {
             format!("the log has {index} entries and still grows: {command:?}")
         })?;
         self.spread();

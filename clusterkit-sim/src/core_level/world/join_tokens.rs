@@ -15,6 +15,7 @@ use clusterkit_core::time::UnixMillis;
 use super::World;
 use super::agenda::Purpose;
 use crate::core_level::oracles::violation::{Check, ensure};
+use crate::coverage::Checker;
 
 /// The most nodes that may join with one token.
 const USES_MAX: u32 = 4;
@@ -90,7 +91,7 @@ impl Keys {
         *joined += 1;
         let [a, b, c, d, ..] = *token.as_bytes();
         let uses = Self::uses(u32::from_be_bytes([a, b, c, d]));
-        ensure(*joined <= uses, "tokens-are-used-up", || {
+        ensure(*joined <= uses, Checker::TokensAreUsedUp, || {
             format!("{joined} nodes have joined with a token for {uses}")
         })
     }

@@ -14,6 +14,7 @@ use clusterkit_core::time::UnixMillis;
 use super::agenda::{Purpose, Slot};
 use crate::Rng;
 use crate::core_level::oracles::violation::{Check, ensure};
+use crate::coverage::Checker;
 
 /// A command on its way to the log.
 #[derive(Debug)]
@@ -113,7 +114,7 @@ impl Log {
     pub(crate) fn agree(&mut self, whole: bool) -> Check {
         while let Some((index, command, expected)) = self.ahead.pop_front() {
             let outcome = self.second.apply(index, &command);
-            ensure(outcome == expected, "replicas-agree", || {
+            ensure(outcome == expected, Checker::ReplicasAgree, || {
                 format!(
                     "entry {index} {command:?} gave {expected:?} on one replica and {outcome:?} on the other"
                 )
@@ -121,7 +122,7 @@ impl Log {
         }
         self.catch_ups += 1;
         if whole || self.catch_ups.is_multiple_of(64) {
-            ensure(self.second == *self.state, "replicas-agree", || {
+            ensure(self.second == *self.state, Checker::ReplicasAgree, || {
                 format!(
                     "the states of two replicas differ at log index {}",
                     self.index

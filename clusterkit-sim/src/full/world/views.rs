@@ -9,6 +9,7 @@ use clusterkit_core::id::{EventSeq, RaftId};
 use clusterkit_core::lease::LeaseTiming;
 
 use super::{Node, World};
+use crate::coverage::{Cause, Checker};
 use crate::full::owners::Asked;
 use crate::{FaultKind, FaultSchedule, Violation};
 
@@ -79,6 +80,8 @@ impl World {
             return Ok(());
         }
         node.seen = view.version;
+        Checker::DisksStayReadable.ran_if(node.starts > 1);
+        Checker::MembersKeepTheirLog.ran_if(node.starts > 1);
         let former = node.member.replace(me).filter(|former| *former != me);
         let known = view.state.node(me).is_some_and(|known| {
             let up = known.status.takes_part();
@@ -119,6 +122,8 @@ impl World {
                 }
                 if clocks_agree {
                     self.oracle.check_decision(event, self.now)?;
+                } else {
+                    Checker::DecisionsBelongToTheirTerm.skip(Cause::ClockSkew);
                 }
                 self.committed.push(Event::clone(event));
             }
@@ -140,6 +145,7 @@ impl World {
         if !self.nodes.iter().any(|node| node.is_copy) {
             return Ok(());
         }
+        Checker::CopiesAreRefused.ran();
         let runs_too = |node: &Node| {
             let view = node.probe.cluster().map(|cluster| cluster.log_view());
             let member = view.and_then(|view| Some(view.topology.this_node()?.raft_id));
@@ -186,6 +192,7 @@ impl World {
                 continue;
             };
             let (from, to) = (leader.place(), removed.place());
+            Checker::ReachedIsNotMarkedDown.ran();
             let broken = self
                 .faults
                 .false_removal(from, to, &others, timing, self.now);

@@ -7,6 +7,7 @@ use clusterkit_core::id::{PartitionId, RaftId};
 
 use crate::core_level::oracles::facts::{Step, about};
 use crate::core_level::oracles::violation::{Check, ensure};
+use crate::coverage::Checker;
 
 /// The level from which on planned changes wait.
 const WAITS_FROM: u32 = 2;
@@ -24,13 +25,13 @@ pub(super) fn check(step: &Step<'_>, told: &[PartitionChanged]) -> Check {
         }
         ensure(
             is_told(id, open.primary, ChangeStage::Releasing),
-            "the-concerned-are-told",
+            Checker::TheConcernedAreTold,
             || format!("{id}: the primary does not learn of {open:?}: {told:?}"),
         )?;
         let known = known.filter(|known| known.primary == open.primary);
         ensure(
             known.is_none_or(|known| open.asked_at <= known.asked_at),
-            "handovers-keep-their-limit",
+            Checker::HandoversKeepTheirLimit,
             || format!("{id}: {open:?} follows {known:?}"),
         )?;
     }
@@ -42,7 +43,7 @@ pub(super) fn check(step: &Step<'_>, told: &[PartitionChanged]) -> Check {
         let goes_on = about(told, id).iter().any(|change| {
             (change.partition, change.target, change.role) == (id, open.primary, Role::Primary)
         });
-        ensure(goes_on, "the-concerned-are-told", || {
+        ensure(goes_on, Checker::TheConcernedAreTold, || {
             format!("{id}: the primary does not learn that {open:?} has ended: {told:?}")
         })?;
     }
@@ -69,7 +70,7 @@ pub(super) fn check(step: &Step<'_>, told: &[PartitionChanged]) -> Check {
         let old = old.primary;
         ensure(
             old.is_none() || old == new.primary,
-            "work-ends-before-a-handover",
+            Checker::WorkEndsBeforeAHandover,
             || {
                 let command = step.command;
                 format!(

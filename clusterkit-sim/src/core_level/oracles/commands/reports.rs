@@ -6,6 +6,7 @@ use clusterkit_core::level::ALARMS;
 
 use crate::core_level::oracles::facts::Step;
 use crate::core_level::oracles::violation::{Check, ensure};
+use crate::coverage::Checker;
 
 pub(super) fn check(step: &Step<'_>) -> Check {
     check_repeated_admission(step)?;
@@ -32,7 +33,7 @@ fn check_repeated_admission(step: &Step<'_>) -> Check {
             let result = state.apply(LogIndex(state.applied().0 + 1), &repeated);
             ensure(
                 result.is_ok() && state.partition(id) == Some(new),
-                "admissions-are-idempotent",
+                Checker::AdmissionsAreIdempotent,
                 || {
                     format!(
                         "{id}: a repeated report of {} is rejected or changes {new:?}: {result:?}",
@@ -65,13 +66,13 @@ fn check_unreachable(step: &Step<'_>) -> Check {
         }
         ensure(
             (old.primary, old.epoch) == (Some(*reporter), epoch),
-            "only-the-primary-reports",
+            Checker::OnlyThePrimaryReports,
             || format!("{id}: {reporter} in {epoch} makes {node} behind: {old:?}"),
         )?;
         let left = new.in_sync().filter(|&node| after.is_live(node)).count();
         ensure(
             left >= after.config().min_in_sync as usize,
-            "reports-keep-the-minimum",
+            Checker::ReportsKeepTheMinimum,
             || format!("{id}: {left} replicas stay in sync after a report: {new:?}"),
         )?;
     }

@@ -6,6 +6,7 @@ use clusterkit_core::partition::{Partition, Stage};
 use clusterkit_core::state::ClusterState;
 
 use crate::core_level::oracles::violation::{Check, ensure};
+use crate::coverage::Checker;
 
 /// Checks that the events `told` contain every request and role that follows from the change of
 /// `old` to `new`.
@@ -24,7 +25,7 @@ pub(super) fn check(
         })
     };
     let ensure_told = |is_told: bool, node: RaftId, what: &str| {
-        ensure(is_told, "the-concerned-are-told", || {
+        ensure(is_told, Checker::TheConcernedAreTold, || {
             format!("{id}: no event tells {node} {what}: {told:?}")
         })
     };

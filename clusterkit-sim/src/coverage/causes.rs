@@ -1,0 +1,108 @@
+//! [`Cause`]: the reasons for which a check may be skipped, each with the injected faults that can bring it about.
+
+use crate::{FaultKind, FaultSchedule};
+
+/// The faults that cost a node its Raft log and its store.
+const LOSE_NODES: &[FaultKind] = &[
+    FaultKind::Wipe,
+    FaultKind::RestoreDirectory,
+    FaultKind::Damage,
+    FaultKind::LoseWalEnd,
+    FaultKind::CopyDirectory,
+    FaultKind::Remove,
+    FaultKind::Platform,
+];
+/// The faults that cost a node only its store, or one replica.
+const LOSE_STORES: &[FaultKind] = &[
+    FaultKind::LoseStore,
+    FaultKind::OldStore,
+    FaultKind::ForeignStore,
+    FaultKind::LoseCopy,
+];
+/// The other faults that end a process.
+const END_PROCESSES: &[FaultKind] = &[
+    FaultKind::CrashMany,
+    FaultKind::StopMany,
+    FaultKind::Readdress,
+    FaultKind::Crash,
+    FaultKind::Restart,
+    FaultKind::RestartIntent,
+    FaultKind::FullDisk,
+];
+/// The faults that slow a process down.
+pub(crate) const HINDERS: &[FaultKind] = &[
+    FaultKind::SlowDisk,
+    FaultKind::FullDisk,
+    FaultKind::HungDisk,
+    FaultKind::Pause,
+    FaultKind::Suspend,
+    FaultKind::Late,
+    FaultKind::Depose,
+    FaultKind::Drift,
+];
+
+/// Why the assumptions of a check do not hold in a run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Cause {
+    /// Every disk with an acknowledged write is lost.
+    DataLoss,
+    /// Every process that had an acknowledged write in memory has ended.
+    MemoryLoss,
+    /// The Raft quorum is lost for good.
+    QuorumLoss,
+    /// A clock drifts by more than the margin of a lease.
+    Drift,
+    /// The wall clocks disagree.
+    ClockSkew,
+    /// A process is too slow for its timeouts.
+    SlowProcess,
+    /// The log of the cluster has had two histories.
+    Fork,
+    /// The directory of a member lacks entries that the member has acknowledged.
+    StaleDirectory,
+    /// A member runs a build without the feature.
+    OlderBuild,
+    /// The operator has left too few nodes that take data.
+    TooFewNodes,
+    /// The faults are more than the cluster must tolerate.
+    TooManyFaults,
+    /// The operator has restored a backup.
+    #[cfg_attr(
+        not(feature = "kv"),
+        allow(dead_code, reason = "only `kv` has backups")
+    )]
+    Restore,
+}
+
+impl Cause {
+    /// Returns the name of a fault in `faults` that justifies this cause.
+    pub(super) fn fault(self, faults: &FaultSchedule) -> Option<&'static str> {
+        let kinds: &[&[FaultKind]] = match self {
+            Self::DataLoss => &[LOSE_STORES, LOSE_NODES],
+            Self::MemoryLoss => &[END_PROCESSES, LOSE_STORES, LOSE_NODES],
+            Self::QuorumLoss => &[LOSE_NODES, &[FaultKind::Drain]],
+            Self::Drift => &[&[FaultKind::Drift]],
+            Self::ClockSkew => &[&[FaultKind::WrongClock, FaultKind::Drift]],
+            Self::SlowProcess => &[HINDERS],
+            Self::Fork => &[&[
+                FaultKind::RestoreMajority,
+                FaultKind::RestoreDirectory,
+                FaultKind::CopyDirectory,
+            ]],
+            Self::StaleDirectory => &[&[
+                FaultKind::CopyDirectory,
+                FaultKind::Damage,
+                FaultKind::LoseWalEnd,
+            ]],
+            Self::OlderBuild => &[&[FaultKind::Restart]],
+            Self::TooFewNodes => &[&[FaultKind::Drain, FaultKind::Weight, FaultKind::Remove]],
+            Self::TooManyFaults => &[FaultKind::ALL],
+            // A client injects it, so no schedule has it.
+            Self::Restore => return Some("restore"),
+        };
+        let mut kinds = kinds.iter().copied().flatten();
+        kinds
+            .find(|kind| faults.has(**kind))
+            .map(|kind| kind.verb())
+    }
+}
