@@ -150,6 +150,7 @@ checkers! {
     EntityTags = "entity-tags" [0, 0, 0] "etag-lies";
     PortsAreSecured = "ports-are-secured" [0, 0, 0] "plain-port";
     Restores = "restores" [0, 0, 0] "restore-never-ends" "not-restored";
+    LossIsShown = "loss-is-shown" [0, 0, 0];
     BuildsAgree = "builds-agree" [0, 0, 0];
     RequestIds = "request-ids" [0, 0, 0] "applied-twice" "increment-lost";
     FinalCounters = "final-counters" [0, 0, 0] "counter-differs";
@@ -160,6 +161,7 @@ checkers! {
     TimersAreExact = "timers-are-exact" [0, 0, 0] "timer-fires-twice" "timer-fires-early" "alarm-rings-early";
     TimersFire = "timers-fire" [0, 0, 0] "timer-never-fires" "alarm-never-rings";
     OneLockHolder = "one-lock-holder" [0, 0, 0] "holders-overlap" "token-does-not-rise";
+    LocksSurviveLoss = "locks-survive-loss" [0, 0, 0];
     LockWaiters = "lock-waiters" [0, 0, 0] "lock-never-ends" "waiter-overtakes" "waiters-stampede";
     WritesResume = "writes-resume" [0, 0, 0] "object-unserved";
 }

@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use super::equality::await_equal;
 use super::program::{Cast, Process, Program, ProgramError, SimClient};
+use crate::coverage::{Cause, Checker};
 use crate::{Rng, Violation};
 
 const PARTITIONS: u32 = 4;
@@ -208,7 +209,8 @@ struct Builds {
 #[derive(Default)]
 struct Books {
     accounts: u64,
-    acknowledged: BTreeMap<u64, u64>,
+    /// The partition and the balance of each account.
+    acknowledged: BTreeMap<u64, (PartitionId, u64)>,
     /// The partitions whose final balances are still to be read into `found`.
     unread: BTreeSet<PartitionId>,
     found: BTreeMap<u64, u64>,
@@ -281,10 +283,12 @@ impl Program for Builds {
     }
 
     async fn verify(&self, client: SimClient) -> Result<(), Violation> {
-        if client.may_have_lost_data() {
-            client
-                .observer()
-                .skipped(format_args!("balances: the faults have destroyed data"));
+        if client.verdicts().is_cluster_lost {
+            Cause::QuorumLoss.skips(&[
+                Checker::BuildsAgree,
+                Checker::ReplicasEndEqual,
+                Checker::LossIsShown,
+            ]);
             return Ok(());
         }
         await_equal(&client).await?;
@@ -293,17 +297,19 @@ impl Program for Builds {
             tokio::time::sleep(PAUSE).await;
         }
         let books = self.books();
-        let wrong = books
-            .acknowledged
-            .iter()
-            .find(|(account, balance)| books.found.get(account) != Some(balance));
-        wrong.map_or(Ok(()), |(account, balance)| {
-            let detail = format!(
-                "account {account} has {:?} instead of {balance}",
-                books.found.get(account)
-            );
-            Err(Violation::new("builds-agree", detail, client.true_time()))
-        })
+        for (account, (partition, balance)) in &books.acknowledged {
+            let found = books.found.get(account);
+            let verdict = if found == Some(balance) {
+                Ok(())
+            } else {
+                let detail = format!("account {account} has {found:?} instead of {balance}");
+                Err((Checker::BuildsAgree.name(), detail))
+            };
+            client
+                .judge(Checker::BuildsAgree, *partition, verdict)
+                .map_err(|(rule, detail)| Violation::new(rule, detail, client.true_time()))?;
+        }
+        Ok(())
     }
 }
 
@@ -355,7 +361,9 @@ impl Builds {
                 if !process.is_closing()
                     && let Ok(written) = node.write(partition, S::Op::of(account)).await
                 {
-                    self.books().acknowledged.insert(account, written.answer);
+                    self.books()
+                        .acknowledged
+                        .insert(account, (partition, written.answer));
                 } else if is_unread
                     && let Ok(Some(found)) = node.read(partition, Fresh::Latest, &balances).await
                 {

@@ -18,6 +18,7 @@ use clusterkit_core::topology::Topology;
 
 use crate::FaultKind;
 use crate::check::ClientOperation;
+use crate::coverage::Cause;
 
 /// The faults that destroy the data of a node.
 pub(super) const DESTROY_DATA: &[FaultKind] = &[
@@ -78,6 +79,7 @@ struct Holders {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Excuses {
     topology: Option<Topology>,
+    is_on_disk: bool,
     lost: BTreeMap<PartitionId, Vec<Range<Duration>>>,
 }
 
@@ -185,6 +187,7 @@ impl Durability {
         let lost = lost.map(|(at, it)| (PartitionId::from_index(at), it.lost.clone()));
         Excuses {
             topology: state.map(|state| state.topology(RaftId::BOOTSTRAP)),
+            is_on_disk: self.is_known,
             lost: lost.collect(),
         }
     }
@@ -208,6 +211,33 @@ impl Excuses {
     /// Returns the number of partitions that may have lost writes.
     pub(super) fn partitions(&self) -> u64 {
         self.lost.len() as u64
+    }
+
+    /// Returns why writes may be lost, if any may be.
+    pub(super) fn cause(&self) -> Option<Cause> {
+        let cause = if self.is_on_disk {
+            Cause::DataLoss
+        } else {
+            Cause::MemoryLoss
+        };
+        (!self.lost.is_empty()).then_some(cause)
+    }
+
+    /// Returns why `partition` may have lost writes, if it may have.
+    pub(super) fn cause_in(&self, partition: PartitionId) -> Option<Cause> {
+        self.cause().filter(|_| self.lost.contains_key(&partition))
+    }
+
+    /// Returns the partition of `key`, or the first one if no cluster has formed.
+    pub(super) fn partition(&self, key: &str) -> PartitionId {
+        let topology = self.topology.as_ref();
+        topology.map_or(PartitionId(0), |topology| {
+            topology.partition(key.as_bytes())
+        })
+    }
+
+    pub(super) fn excused(&self) -> impl Iterator<Item = PartitionId> {
+        self.lost.keys().copied()
     }
 
     /// Tells whether `operation` may have made or seen a write that may be lost.

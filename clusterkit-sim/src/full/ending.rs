@@ -82,7 +82,8 @@ impl World {
         (verdicts.excuses, verdicts.is_cluster_lost) = (excuses, self.is_lost);
         drop(verdicts);
         let program = Arc::clone(&self.shared.program);
-        self.run_client(|client| async move { program.verify(client).await })?
+        self.run_client(|client| async move { program.verify(client).await })??;
+        self.check_losses_shown()
     }
 
     /// Cancels the crashes that wait for a disk operation.

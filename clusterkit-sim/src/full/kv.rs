@@ -26,7 +26,8 @@ use super::services::{LOCK_TTL, Services};
 use super::tenants;
 use super::workload::{self, NEW_KEYS, Workload};
 use crate::check::records::{self, Copies, Losses};
-use crate::check::{ClientOperation, Value};
+use crate::check::{ClientOperation, Ending, Value};
+use crate::coverage::{Cause, Checker};
 use crate::{Rng, Violation};
 
 /// Port of the key-value service.
@@ -55,6 +56,20 @@ const MODES: [BalanceMode; 4] = [
 ];
 /// Number of runs in a thousand with a backup and restores.
 const RESTORES_PERMILLE: u32 = 333;
+
+/// The checks that send requests after the last fault.
+const NEED_A_CLUSTER: &[Checker] = &[
+    Checker::NoWriteIsLost,
+    Checker::LossIsShown,
+    Checker::ReplicasEndEqual,
+    Checker::EntityTags,
+    Checker::QuietIsBalanced,
+    Checker::WritesResume,
+    Checker::FinalCounters,
+    Checker::FeedCatchesUp,
+    Checker::TimersFire,
+    Checker::LockWaiters,
+];
 
 /// The service on all nodes, and its clients.
 #[derive(Debug)]
@@ -146,6 +161,7 @@ impl Program for Kv {
         let node = KvNode::start_with(options, &address, None, self.shape.medium, limits)
             .await
             .map_err(|error| format!("{error:#}"))?;
+        Checker::PortsAreSecured.ran_if(process.is_secured());
         if process.is_secured() && node.address() == address {
             let detail = format!("{} serves records on {address} without TLS", process.id());
             self.exposed
@@ -195,39 +211,70 @@ impl Program for Kv {
             must_know_outcomes,
             ..
         } = client.verdicts().clone();
-        // A restore raises the epochs under the writes.
-        if restored_at.is_none() {
-            self.workload.check_outcomes_known(&must_know_outcomes)?;
+        // A restore refuses writes, and raises the epochs under those in flight.
+        let restore_begins = restored_at.unwrap_or(Duration::MAX);
+        for window in must_know_outcomes {
+            if restore_begins < window.end {
+                Checker::RolloutsFailNoWrite.skip(Cause::Restore);
+            }
+            let window = window.start..window.end.min(restore_begins);
+            Checker::RolloutsFailNoWrite.ran_if(!window.is_empty());
+            self.workload.check_outcomes_known(&window)?;
         }
         for window in &must_serve {
-            match restored_at {
-                Some(_) => client
-                    .observer()
-                    .skipped(format_args!("availability: a restore refuses writes")),
-                None => check_served(&history, window)?,
+            if restore_begins < window.end {
+                Checker::Availability.skip(Cause::Restore);
+            } else {
+                check_served(&history, window)?;
             }
         }
-        history.excuse(|operation| excuses.cover(operation) || meets_restore(operation));
+        for cause in excuses
+            .cause()
+            .into_iter()
+            .chain(restored_at.map(|_| Cause::Restore))
+        {
+            cause.skips(&[Checker::NoWriteIsLost, Checker::Linearizable]);
+        }
+        history.excuse(meets_restore);
+        let mut with_losses = history.clone();
+        history.excuse(|operation| excuses.cover(operation));
         let losses = Losses::new();
+        Checker::NoWriteIsLost.ran_if(
+            history
+                .operations()
+                .iter()
+                .any(|operation| matches!(operation.outcome, Ending::Done(_))),
+        );
         records::check(&history, &losses)?;
+        client.find_losses(&with_losses, |history| records::check(history, &losses));
         check_order(&client, &history)?;
+        self.services.check_history(&client, restored_at)?;
         if is_cluster_lost {
-            let check = format_args!("the final replicas: the quorum is lost");
-            client.observer().skipped(check);
+            Cause::QuorumLoss.skips(NEED_A_CLUSTER);
             return Ok(());
         }
         let router = self.router(&client).await?;
         self.check_tags(&client, &router).await?;
         check_balanced(&client, &router).await?;
-        self.services.verify(&client, restored_at).await?;
         self.restores.finish(&client).await?;
+        self.services
+            .check_end(&client, restored_at.is_some())
+            .await?;
+        with_losses.excuse(|operation| is_restored(&operation.key));
         history.excuse(|operation| is_restored(&operation.key));
         let until = client.true_time() + COPIES_MAX;
         loop {
             let checking = async {
                 let mut copies = self.copies(&client, &router).await?;
-                records::check_final(&history, &losses, &copies, client.true_time())?;
-                copies.retain(|it| is_restored(&it.key) && !client.may_have_lost_data());
+                let check = |history: &_| {
+                    records::check_final(history, &losses, &copies, client.true_time())
+                };
+                check(&history)?;
+                client.find_losses(&with_losses, check);
+                copies.retain(|copy| {
+                    is_restored(&copy.key)
+                        && client.is_intact(Checker::Restores, client.partition(&copy.key))
+                });
                 self.restores
                     .check(&unexcused, &copies, client.true_time())?;
                 check_equal(&client).await
@@ -272,6 +319,7 @@ impl Kv {
         };
         let until = client.true_time() + COPIES_MAX;
         for node in topology.nodes().iter().filter(|node| node.status.is_live()) {
+            Checker::EntityTags.ran();
             let ask = async || {
                 let request = HttpRequest::get("/v1/topology")
                     .header("if-none-match", tag.as_str())
@@ -330,8 +378,10 @@ async fn check_balanced(client: &SimClient, router: &Router) -> Result<(), Viola
     let topology = router.topology();
     let takes = |node: &&Arc<Node>| node.takes_data() && node.status.is_live();
     let Some(node) = topology.nodes().iter().find(takes) else {
+        Checker::QuietIsBalanced.skip(Cause::TooFewNodes);
         return Ok(());
     };
+    Checker::QuietIsBalanced.ran();
     let http = HttpClient::over(client.network(), ClientLimits::default());
     let request = HttpRequest::post("/v1/rebalance?dry_run=true").within(LOOK_LIMIT);
     let answer = http.json::<RebalanceDocument>(&node.address, request).await;

@@ -49,6 +49,7 @@ mod keyholders;
 mod keys;
 #[cfg(feature = "kv")]
 mod kv;
+mod losses;
 mod machine;
 mod net;
 mod objects;

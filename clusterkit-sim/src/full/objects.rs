@@ -19,10 +19,19 @@ use self::checks::Books;
 use super::equality::{COPIES_PAUSE, await_equal};
 use super::order::check_order;
 use super::program::{Cast, Process, Program, ProgramError, SimClient};
+use crate::check::records::{self, Losses};
+use crate::coverage::{Cause, Checker};
 use crate::{FaultKind, Rng, Violation};
 
 /// How long the last requests and alarms may take after the last fault. It outlasts the lock of a dead caller.
 const FINISH_MAX: Duration = Duration::from_secs(25);
+
+/// The checks that write after the last fault.
+const NEED_WRITES: &[Checker] = &[
+    Checker::WritesResume,
+    Checker::FinalCounters,
+    Checker::TimersFire,
+];
 
 struct Agents {
     partitions: u32,
@@ -96,30 +105,35 @@ impl Program for Agents {
 
     async fn verify(&self, client: SimClient) -> Result<(), Violation> {
         let violation = |(rule, detail)| Violation::new(rule, detail, client.true_time());
-        let skip = |why: &str| {
-            client
-                .observer()
-                .skipped(format_args!("the final counters and alarms: {why}"))
-        };
-        if client.may_have_lost_data() {
-            skip("data may be lost");
+        let verdicts = client.verdicts().clone();
+        if verdicts.is_cluster_lost {
+            Cause::QuorumLoss.skips(NEED_WRITES);
+            Cause::QuorumLoss.skips(&[Checker::ReplicasEndEqual, Checker::LossIsShown]);
         } else {
             self.books.open().begin_finish();
             let until = client.true_time() + FINISH_MAX;
-            while self.books.open().check_finished().is_err() && client.true_time() < until {
+            while self.books.open().check_finished(&client).is_err() && client.true_time() < until {
                 sleep(COPIES_PAUSE).await;
             }
+        }
+        self.books
+            .open()
+            .check_requests(&client)
+            .map_err(violation)?;
+        if !verdicts.is_cluster_lost {
             let seen = self.books.open();
-            seen.check_requests().map_err(violation)?;
-            match seen.check_finished() {
-                Ok(()) => seen.check_totals().map_err(violation)?,
-                Err(_) if seen.lacks_replicas => skip("a partition is below min_in_sync"),
+            match seen.check_finished(&client) {
+                Ok(()) => seen.check_totals(&client).map_err(violation)?,
+                Err(_) if seen.lacks_replicas => Cause::TooFewNodes.skips(NEED_WRITES),
                 Err(unfinished) => return Err(violation(unfinished)),
             }
         }
         self.books.open().check_rings().map_err(violation)?;
-        let (mut history, verdicts) =
-            (self.books.open().history.clone(), client.verdicts().clone());
+        let mut history = self.books.open().history.clone();
+        client.find_losses(&history, |history| records::check(history, &Losses::new()));
+        if let Some(cause) = verdicts.excuses.cause() {
+            Checker::Linearizable.skip(cause);
+        }
         history.excuse(|operation| verdicts.excuses.cover(operation));
         check_order(&client, &history)?;
         if verdicts.is_cluster_lost {

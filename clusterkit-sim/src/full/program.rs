@@ -2,6 +2,7 @@
 //!
 //! Users implement it. `cargo xtask sim` runs the implementation in `kv`.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;
 use std::ops::Range;
@@ -12,6 +13,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use clusterkit::disk::Directory;
 use clusterkit::{ClusterKit, Entropy, Environment, Execution, Options, Profile, Subscriber};
+use clusterkit_core::id::PartitionId;
 use clusterkit_core::node::Node;
 use clusterkit_http::net::Network;
 use tokio::sync::watch;
@@ -180,6 +182,8 @@ pub(super) struct Verdicts {
     /// Whether the Raft quorum is lost for good.
     pub(super) is_cluster_lost: bool,
     pub(super) excuses: Excuses,
+    /// The excused partitions that have really lost writes, each with the evidence.
+    pub(super) losses: BTreeMap<PartitionId, String>,
     /// The times at which every partition had to take writes, although a fault was in force.
     pub(super) must_serve: Vec<Range<Duration>>,
     /// The times of rollouts and changes of the size, in which no node may respond to a write with 504.

@@ -1,14 +1,13 @@
 //! The clients of `kv`'s request ids, timers, change feed and locks. `services::checks` verifies what they have seen.
 
 mod checks;
+mod ending;
 mod waiters;
 
-use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use clusterkit_client::{Client, HttpSource, HttpSourceLimits};
-use clusterkit_core::level::REPLICA_STATES;
 use clusterkit_http::client::{ClientLimits, HttpClient, HttpError, HttpRequest, ServerEvent};
 use clusterkit_http::headers::IDEMPOTENCY_KEY;
 use futures_util::future::join_all;
@@ -17,9 +16,11 @@ use tokio::time::{sleep, timeout};
 
 use self::checks::{Event, Hold, Increment, Seen};
 use super::program::SimClient;
+use crate::coverage::{Cause, Checker};
 use crate::{Rng, Violation};
 
 const COUNTERS: [&str; 2] = ["s-count0", "s-count1"];
+const LOCK: &str = "lock";
 const TIMERS: [&str; 2] = ["s-timer0", "s-timer1"];
 
 /// How many keys of one partition expire together.
@@ -104,31 +105,47 @@ impl Services {
         }
     }
 
-    /// Checks what the clients have seen before `restored_at`. Without a restore, also checks the final state.
-    pub(super) async fn verify(
+    /// Checks what the clients have seen. Only locks have guarantees that reach beyond `restored_at`.
+    pub(super) fn check_history(
         &self,
         me: &SimClient,
         restored_at: Option<Duration>,
     ) -> Result<(), Violation> {
-        let skip = |why: &str| me.observer().skipped(format_args!("{why}"));
-        if me.may_have_lost_data() {
-            skip("request ids, timers, feed and locks: data may be lost");
-            return Ok(());
-        }
         let violation = |(rule, detail)| Violation::new(rule, detail, me.true_time());
-        let end = match restored_at {
-            Some(_) => Ok(()),
-            None => Box::pin(self.connect(me).await.finish()).await,
-        };
         let mut seen = self.seen();
-        seen.forget_from(restored_at.unwrap_or(Duration::MAX));
-        match me.clocks_are_kept() {
-            true => seen.check_locks().map_err(violation)?,
-            false => skip("locks: a clock drifts too far"),
+        if let Some(restored_at) = restored_at {
+            seen.forget_from(restored_at);
+            Cause::Restore.skips(&[
+                Checker::RequestIds,
+                Checker::FeedOrder,
+                Checker::CursorsLast,
+                Checker::Timestamps,
+                Checker::TimersAreExact,
+            ]);
         }
-        seen.check_increments().map_err(violation)?;
-        seen.check_feeds(self.keeps_all).map_err(violation)?;
-        end.map_err(violation)
+        seen.check_locks(me, LOCK).map_err(violation)?;
+        for key in COUNTERS {
+            seen.check_increments(me, key).map_err(violation)?;
+        }
+        seen.check_feeds(me).map_err(violation)?;
+        if self.keeps_all {
+            seen.check_cursors(me).map_err(violation)?;
+        }
+        Ok(())
+    }
+
+    /// Checks the services of the recovered cluster.
+    pub(super) async fn check_end(
+        &self,
+        me: &SimClient,
+        is_restored: bool,
+    ) -> Result<(), Violation> {
+        let end = Box::pin(self.connect(me).await.finish(is_restored)).await;
+        if !is_restored {
+            // The last calls have added to the history, which names a cause more exactly than the final state does.
+            self.check_history(me, None)?;
+        }
+        end.map_err(|(rule, detail)| Violation::new(rule, detail, me.true_time()))
     }
 }
 
@@ -263,7 +280,7 @@ impl Caller<'_> {
     async fn contend(&self, mut rng: Rng) {
         loop {
             sleep(rng.duration(Duration::ZERO..=REST)).await;
-            let lock = self.client.lock("lock").ttl(LOCK_TTL);
+            let lock = self.client.lock(LOCK).ttl(LOCK_TTL);
             let guard = lock.acquire(&self.http).await.ok();
             let Some(guard) = guard.filter(|it| it.is_held()) else {
                 continue;
@@ -278,51 +295,5 @@ impl Caller<'_> {
             });
             guard.release().await;
         }
-    }
-
-    /// Completes every increment. Then each counter must be the number of its ids, the feed must reach these values,
-    /// every timer must fire, and a lock must serve its waiters.
-    async fn finish(&self) -> Result<(), (&'static str, String)> {
-        let skip = |why: &str| {
-            let observer = self.me.observer();
-            observer.skipped(format_args!("the final counters and timers: {why}"));
-            Ok(())
-        };
-        let topology = self.client.topology();
-        let mut nodes = topology.nodes().iter();
-        if nodes.any(|it| it.feature_level < REPLICA_STATES) {
-            return skip("a node has an older build");
-        }
-        // The answers to these show the final values.
-        for key in COUNTERS {
-            let answers = Vec::new();
-            let increment = Increment { key, answers };
-            self.services.seen().increments.push(increment);
-        }
-        let count = self.services.seen().increments.len();
-        for number in 0..count {
-            if self.services.seen().increments[number].answers.is_empty() {
-                self.increment(number).await;
-            }
-            if self.services.seen().increments[number].answers.is_empty() {
-                return skip("a partition takes no writes");
-            }
-        }
-        let mut totals = BTreeMap::new();
-        for increment in &self.services.seen().increments {
-            *totals.entry(increment.key).or_insert(0) += 1;
-        }
-        self.services.seen().check_totals(&totals)?;
-        let until = self.me.true_time() + CATCH_UP_MAX;
-        for node in 0.. {
-            let _ = timeout(ATTEMPT_LIMIT, self.follow(0, node)).await;
-            let unfinished = self.services.seen().subscription(0).unfinished(&totals);
-            match unfinished {
-                Some(trouble) if self.me.true_time() >= until => return Err(trouble),
-                Some(_) => sleep(REST).await,
-                None => break,
-            }
-        }
-        Box::pin(self.check_waiters()).await
     }
 }

@@ -89,14 +89,11 @@ impl Workload {
         )
     }
 
-    /// Checks that no node has responded in `windows` that the outcome of a write is unknown.
-    pub(super) fn check_outcomes_known(
-        &self,
-        windows: &[Range<Duration>],
-    ) -> Result<(), Violation> {
+    /// Checks that no node has responded in `window` that the outcome of a write is unknown.
+    pub(super) fn check_outcomes_known(&self, window: &Range<Duration>) -> Result<(), Violation> {
         let state = self.lock();
         let mut unknown = state.unknown_outcomes.iter();
-        match unknown.find(|(at, _)| windows.iter().any(|window| window.contains(at))) {
+        match unknown.find(|(at, _)| window.contains(at)) {
             Some((at, error)) => Err(Violation::new("write-fails", error.clone(), *at)),
             None => Ok(()),
         }

@@ -12,7 +12,7 @@ use clusterkit_objects::{DueAlarm, Objects};
 use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
 
-use super::checks::{Books, COUNTERS, DISTANT};
+use super::checks::{Books, DISTANT, counter_key};
 use crate::Rng;
 use crate::check::{Answer, ClientCall, Ending, Precondition, Seen, Value, WriteVersion};
 use crate::full::program::Process;
@@ -179,10 +179,7 @@ impl Callers<'_> {
 
     /// The handler of a request. It does not know whether it is repeated.
     async fn increment(&self, number: usize, lock: Option<String>) -> Result<(), ObjectError> {
-        let (key, request_id) = (
-            format!("counter{}", number % COUNTERS),
-            Some(number.to_string()),
-        );
+        let (key, request_id) = (counter_key(number), Some(number.to_string()));
         let found = self
             .objects
             .read(id(&key), request_id.clone(), lock.clone())

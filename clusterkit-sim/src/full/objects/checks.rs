@@ -8,6 +8,9 @@ use clusterkit_objects::DueAlarm;
 use clusterkit_objects::model::{ObjectId, Position};
 
 use crate::check::History;
+use crate::coverage::Checker;
+use crate::full::losses::Verdict;
+use crate::full::program::SimClient;
 
 /// Request number `n` increments counter `n % COUNTERS`.
 pub(super) const COUNTERS: usize = 2;
@@ -15,8 +18,10 @@ pub(super) const COUNTERS: usize = 2;
 /// The key of an alarm that no run lasts long enough to reach. Only a wrong clock could ring it.
 pub(super) const DISTANT: &str = "distant";
 
-/// The rule that is broken, and how.
-type Verdict = Result<(), (&'static str, String)>;
+/// Returns the key of the counter that request `number` increments.
+pub(super) fn counter_key(number: usize) -> String {
+    format!("counter{}", number % COUNTERS)
+}
 
 #[derive(Default)]
 pub(super) struct Books(Mutex<Seen>);
@@ -57,9 +62,21 @@ impl Seen {
     }
 
     /// Checks that each request has one response, which no other request for its counter has.
-    pub(super) fn check_requests(&self) -> Verdict {
+    pub(super) fn check_requests(&self, me: &SimClient) -> Verdict {
+        (0..COUNTERS.min(self.requests.len())).try_for_each(|counter| {
+            let partition = me.partition(&counter_key(counter));
+            me.judge(
+                Checker::RequestIds,
+                partition,
+                self.compare_responses(counter),
+            )
+        })
+    }
+
+    fn compare_responses(&self, counter: usize) -> Verdict {
         let mut owners = BTreeMap::new();
-        for (number, responses) in self.requests.iter().enumerate() {
+        let all = self.requests.iter().enumerate();
+        for (number, responses) in all.skip(counter).step_by(COUNTERS) {
             if responses.len() > 1 {
                 return Err((
                     "applied-twice",
@@ -67,7 +84,7 @@ impl Seen {
                 ));
             }
             if let Some(value) = responses.first()
-                && let Some(other) = owners.insert((number % COUNTERS, value), number)
+                && let Some(other) = owners.insert(value, number)
             {
                 return Err((
                     "increment-lost",
@@ -78,35 +95,45 @@ impl Seen {
         Ok(())
     }
 
-    pub(super) fn check_finished(&self) -> Verdict {
+    pub(super) fn check_finished(&self, me: &SimClient) -> Verdict {
         if self.unanswered().is_some() || !self.has_read_last {
             return Err((
                 "object-unserved",
                 format!("request {:?}, or a last read", self.unanswered()),
             ));
         }
-        let silent = self.must_ring.difference(&self.has_rung).next();
+        Checker::WritesResume.ran();
+        let silent = self.must_ring.iter().find(|alarm| {
+            me.is_intact(Checker::TimersFire, me.partition(alarm.0.key()))
+                && !self.has_rung.contains(alarm)
+        });
         silent.map_or(Ok(()), |alarm| {
             Err(("alarm-never-rings", format!("{alarm:?}")))
         })
     }
 
     /// Checks that each counter has ended at the number of its requests, all of which have a response.
-    pub(super) fn check_totals(&self) -> Verdict {
+    pub(super) fn check_totals(&self, me: &SimClient) -> Verdict {
         for counter in 0..COUNTERS {
             let requests = self.requests.iter().skip(counter).step_by(COUNTERS);
             let (count, value) = (requests.len() as u64, requests.flatten().max());
-            if value != Some(&count) {
-                return Err((
-                    "counter-differs",
-                    format!("counter {counter} is {value:?} after {count} requests"),
-                ));
-            }
+            let verdict = if value == Some(&count) {
+                Ok(())
+            } else {
+                let detail = format!("counter {counter} is {value:?} after {count} requests");
+                Err(("counter-differs", detail))
+            };
+            me.judge(
+                Checker::FinalCounters,
+                me.partition(&counter_key(counter)),
+                verdict,
+            )?;
         }
         Ok(())
     }
 
     pub(super) fn check_rings(&self) -> Verdict {
+        Checker::TimersAreExact.ran_if(!self.rings.is_empty());
         let early = self
             .rings
             .iter()

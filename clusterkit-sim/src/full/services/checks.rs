@@ -3,17 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use clusterkit_core::id::PartitionId;
 use serde_json::Value;
 
+use crate::coverage::{Cause, Checker};
 use crate::full::clock::BEGINNING;
+use crate::full::losses::Verdict;
+use crate::full::program::SimClient;
 
 const HOUR_MS: u64 = 3_600_000;
 
-/// The rule that is broken, and how.
-pub(super) type Verdict = Result<(), (&'static str, String)>;
-
 /// A partition, an epoch and a sequence number.
-pub(super) type Position = (u64, u64, u64);
+pub(super) type Position = (PartitionId, u64, u64);
 
 #[derive(Debug, Default)]
 pub(super) struct Seen {
@@ -57,7 +58,7 @@ pub(super) struct Hold {
 /// Returns the position in an event, or in the response to a write.
 pub(super) fn position(document: &Value) -> Option<Position> {
     let (epoch, seq) = document["version"].as_str()?.split_once('.')?;
-    let partition = document["partition"].as_u64()?;
+    let partition = PartitionId(document["partition"].as_u64()?.try_into().ok()?);
     Some((partition, epoch.parse().ok()?, seq.parse().ok()?))
 }
 
@@ -89,10 +90,18 @@ impl Subscription {
     /// Returns what is still missing, if the counters have ended at `totals`.
     pub(super) fn unfinished(
         &self,
+        me: &SimClient,
         totals: &BTreeMap<&str, u64>,
     ) -> Option<(&'static str, String)> {
         let last: BTreeMap<_, _> = self.events.iter().map(|it| (it.text("key"), it)).collect();
         last.into_iter().find_map(|(key, event)| {
+            let checker = match event.text("op") {
+                "incr" => Checker::FeedCatchesUp,
+                _ => Checker::TimersFire,
+            };
+            if !me.is_intact(checker, event.position.0) {
+                return None;
+            }
             let rule = match event.text("op") {
                 "incr" if totals.get(key) != Some(&event.number()) => "feed-stalls",
                 "set" => "timer-never-fires",
@@ -105,10 +114,16 @@ impl Subscription {
         })
     }
 
+    fn events_in(&self, partition: PartitionId) -> impl Iterator<Item = &Event> {
+        self.events
+            .iter()
+            .filter(move |event| event.position.0 == partition)
+    }
+
     /// Checks that the events of each key follow each other, as the state machine of `kv` allows it.
-    fn check_keys(&self) -> Verdict {
+    fn check_keys(&self, partition: PartitionId) -> Verdict {
         let mut last = BTreeMap::new();
-        for event in &self.events {
+        for event in self.events_in(partition) {
             let Some(before) = last.insert(event.text("key"), event) else {
                 continue;
             };
@@ -128,11 +143,11 @@ impl Subscription {
         Ok(())
     }
 
-    /// Checks that the events of each partition are a contiguous part of `committed`.
-    fn check_order(&self, committed: &BTreeSet<Position>) -> Verdict {
-        let mut last = BTreeMap::new();
-        for Event { position, .. } in &self.events {
-            let Some(before) = last.insert(position.0, position) else {
+    /// Checks that the events of `partition` are a contiguous part of `committed`.
+    fn check_order(&self, partition: PartitionId, committed: &BTreeSet<Position>) -> Verdict {
+        let mut last = None;
+        for Event { position, .. } in self.events_in(partition) {
+            let Some(before) = last.replace(position) else {
                 continue;
             };
             let next = committed.range(before..).nth(1);
@@ -155,7 +170,7 @@ impl Seen {
         all.last_mut().expect("invariant: one was just added")
     }
 
-    /// Forgets all that has ended at `time` or later.
+    /// Forgets the responses and events that have arrived at `time` or later.
     pub(super) fn forget_from(&mut self, time: Duration) {
         for increment in &mut self.increments {
             increment.answers.retain(|it| it.0 < time);
@@ -165,19 +180,34 @@ impl Seen {
             subscription.expired_at.take_if(|it| *it >= time);
         }
         self.acknowledged.retain(|it| it.0 < time);
-        self.holds.retain(|it| it.until < time);
     }
 
-    /// Checks that each id has one answer, which no other id of its counter has.
-    pub(super) fn check_increments(&self) -> Verdict {
+    /// Checks that each id of the counter `key` has one answer, which no other id has.
+    pub(super) fn check_increments(&self, me: &SimClient, key: &str) -> Verdict {
+        if !self
+            .increments
+            .iter()
+            .any(|increment| increment.key == key && !increment.answers.is_empty())
+        {
+            return Ok(());
+        }
+        me.judge(
+            Checker::RequestIds,
+            me.partition(key),
+            self.compare_answers(key),
+        )
+    }
+
+    fn compare_answers(&self, key: &str) -> Verdict {
         let mut owners = BTreeMap::new();
-        for (id, Increment { key, answers }) in self.increments.iter().enumerate() {
+        let all = self.increments.iter().enumerate();
+        for (id, Increment { answers, .. }) in all.filter(|(_, increment)| increment.key == key) {
             for (_, value) in answers {
                 if *value != answers[0].1 {
                     let detail = format!("increment {id} of `{key}` was answered with {answers:?}");
                     return Err(("applied-twice", detail));
                 }
-                if let Some(other) = owners.insert((key, value), id).filter(|it| *it != id) {
+                if let Some(other) = owners.insert(value, id).filter(|it| *it != id) {
                     let detail = format!("increments {other} and {id} both made `{key}` {value}");
                     return Err(("increment-lost", detail));
                 }
@@ -187,55 +217,103 @@ impl Seen {
     }
 
     /// Checks that each counter has ended at the number of its ids, all of which have an answer.
-    pub(super) fn check_totals(&self, totals: &BTreeMap<&str, u64>) -> Verdict {
+    pub(super) fn check_totals(&self, me: &SimClient, totals: &BTreeMap<&str, u64>) -> Verdict {
         for (key, ids) in totals {
             let own = self.increments.iter().filter(|it| it.key == *key);
             let value = own.flat_map(|it| &it.answers).map(|it| it.1).max();
-            if value != Some(*ids) {
+            let verdict = if value == Some(*ids) {
+                Ok(())
+            } else {
                 let detail = format!("`{key}` is {value:?} after increments with {ids} ids");
-                return Err(("counter-differs", detail));
+                Err(("counter-differs", detail))
+            };
+            me.judge(Checker::FinalCounters, me.partition(key), verdict)?;
+        }
+        Ok(())
+    }
+
+    fn subscriptions(&self) -> impl Iterator<Item = &Subscription> {
+        self.subscribers.iter().flatten()
+    }
+
+    /// Checks all feeds against the history that they and the writers have seen together.
+    pub(super) fn check_feeds(&self, me: &SimClient) -> Verdict {
+        let mut has_timers = BTreeMap::new();
+        for event in self.subscriptions().flat_map(|feed| &feed.events) {
+            Checker::Timestamps.ran();
+            // No run is that long, and no clock drifts that far.
+            if event.time().abs_diff(BEGINNING.0) > HOUR_MS {
+                return Err(("wrong-clock-stamps", event.document.to_string()));
+            }
+            *has_timers.entry(event.position.0).or_insert(false) |= event.text("op") == "expire";
+        }
+        for (partition, has_timers) in has_timers {
+            me.judge(Checker::FeedOrder, partition, self.compare_feeds(partition))?;
+            let checker = if has_timers {
+                Checker::TimersAreExact
+            } else {
+                Checker::FeedOrder
+            };
+            for feed in self.subscriptions() {
+                me.judge(checker, partition, feed.check_keys(partition))?;
             }
         }
         Ok(())
     }
 
-    /// Checks all feeds against the history that they and the writers have seen together. If the nodes have kept all of
-    /// it, no cursor may expire.
-    pub(super) fn check_feeds(&self, keeps_all: bool) -> Verdict {
-        let subscriptions = || self.subscribers.iter().flatten();
+    fn compare_feeds(&self, partition: PartitionId) -> Verdict {
         let mut documents = BTreeMap::new();
-        for event in subscriptions().flat_map(|it| &it.events) {
-            // No run is that long, and no clock drifts that far.
-            if event.time().abs_diff(BEGINNING.0) > HOUR_MS {
-                return Err(("wrong-clock-stamps", event.document.to_string()));
-            }
+        for event in self
+            .subscriptions()
+            .flat_map(|feed| feed.events_in(partition))
+        {
             let first = *documents.entry(event.position).or_insert(&event.document);
             if *first != event.document {
                 return Err(("feeds-differ", format!("{first} and {}", event.document)));
             }
         }
-        let acknowledged = self.acknowledged.iter().map(|it| it.1);
+        let acknowledged = self.acknowledged.iter().map(|(_, position)| *position);
         let committed = documents.into_keys().chain(acknowledged).collect();
-        for subscription in subscriptions() {
-            subscription.check_order(&committed)?;
-            subscription.check_keys()?;
-            if let Some(at) = subscription.expired_at.filter(|_| keeps_all) {
-                return Err(("cursor-expires-early", format!("at {at:?}")));
-            }
-        }
-        Ok(())
+        self.subscriptions()
+            .try_for_each(|feed| feed.check_order(partition, &committed))
     }
 
-    /// Checks that no two holders overlap, and that their tokens rise.
-    pub(super) fn check_locks(&mut self) -> Verdict {
-        self.holds.sort_by_key(|it| (it.since, it.until));
+    /// Checks that no cursor has expired. A cursor covers all partitions, so a loss in any of them may end it.
+    pub(super) fn check_cursors(&self, me: &SimClient) -> Verdict {
+        if let Some(cause) = me.verdicts().excuses.cause() {
+            Checker::CursorsLast.skip(cause);
+            return Ok(());
+        }
+        Checker::CursorsLast.ran_if(self.subscriptions().any(|feed| feed.last_id.is_some()));
+        match self.subscriptions().find_map(|feed| feed.expired_at) {
+            Some(at) => Err(("cursor-expires-early", format!("at {at:?}"))),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks that no two holders of the lock `name` overlap, and that their tokens rise. No loss excuses either.
+    pub(super) fn check_locks(&mut self, me: &SimClient, name: &str) -> Verdict {
+        if !me.clocks_are_kept() {
+            Checker::OneLockHolder.skip(Cause::Drift);
+            return Ok(());
+        }
+        let partition = me.partition(name);
+        let may_be_lost = me.verdicts().excuses.cause_in(partition).is_some();
+        self.holds.sort_by_key(|hold| (hold.since, hold.until));
         for [first, second] in self.holds.array_windows() {
+            Checker::OneLockHolder.ran();
+            Checker::LocksSurviveLoss.ran_if(may_be_lost);
             let rule = if second.since < first.until {
                 "holders-overlap"
             } else if second.token <= first.token {
                 "token-does-not-rise"
             } else {
                 continue;
+            };
+            let rule = if may_be_lost {
+                Checker::LocksSurviveLoss.name()
+            } else {
+                rule
             };
             return Err((rule, format!("{first:?} and {second:?}")));
         }

@@ -6,8 +6,10 @@ use clusterkit_http::client::HttpRequest;
 use futures_util::future::join_all;
 use tokio::time::sleep;
 
-use super::checks::{Verdict, position};
+use super::checks::{Position, position};
 use super::{CATCH_UP_MAX, COUNTERS, Caller, LOCK_TTL};
+use crate::coverage::Checker;
+use crate::full::losses::Verdict;
 
 const WAITERS: u32 = 6;
 
@@ -17,68 +19,78 @@ const SPACING: Duration = Duration::from_millis(400);
 /// The grant, its repetition after a long wait, and the release.
 const ENTRIES_PER_GRANT: u64 = 3;
 
-/// A handover by the balancer may disturb a round.
+/// A handover by the balancer may disturb a round, which is then repeated.
 const ROUNDS: u32 = 3;
 
+struct Round {
+    verdict: Verdict,
+    /// The queue is in the memory of the primary, so a new one has another order.
+    has_new_primary: bool,
+}
+
 impl Caller<'_> {
-    pub(super) async fn check_waiters(&self) -> Verdict {
-        let mut failures = Vec::new();
+    pub(super) async fn check_waiters(&self, is_restored: bool) -> Verdict {
+        Checker::LockWaiters.ran();
+        let partition = self.me.partition(COUNTERS[0]);
+        let may_wait = is_restored || self.me.may_have_lost_data();
+        let mut verdict = Ok(());
         for round in 0..ROUNDS {
-            match self.run_waiters(round).await {
-                Some(Ok(())) => return Ok(()),
-                Some(Err(failure)) => failures.push(failure),
-                None => {}
+            let name = self.key_in(partition, &format!("s-queue{round}"));
+            let Some(round) = self.run_waiters(&name, may_wait).await else {
+                let detail = format!("a write to `{name}` fails after the recovery");
+                return Err((Checker::WritesResume.name(), detail));
+            };
+            verdict = round.verdict;
+            if verdict.is_ok() || !round.has_new_primary {
+                break;
             }
         }
-        if failures.len() == ROUNDS as usize {
-            return Err(failures.swap_remove(0));
-        }
-        let check = format_args!("the waiters of a lock: its partition takes no writes");
-        self.me.observer().skipped(check);
-        Ok(())
+        verdict
     }
 
     /// Returns `None` if a write has failed.
-    async fn run_waiters(&self, round: u32) -> Option<Verdict> {
-        // Each round has a lock of its own, in a partition that is known to take writes.
-        let topology = self.client.topology();
-        let partition = |key: &str| topology.partition(key.as_bytes());
-        let mut names = (0..u32::MAX).map(|number| format!("s-queue{round}-{number}"));
-        let name = names.find(|name| partition(name) == partition(COUNTERS[0]))?;
+    async fn run_waiters(&self, name: &str, may_wait: bool) -> Option<Round> {
         let ttl_ms = (SPACING * WAITERS).as_millis();
         let abandon = format!("/locks/acquire?name={name}&holder=dead&ttl_ms={ttl_ms}");
-        self.write(&name, HttpRequest::post(abandon)).await?;
-        let before = self.last_seq(&name).await?;
+        let abandon = || self.write(name, HttpRequest::post(abandon.as_str()));
+        if abandon().await.is_none() {
+            // After a restore or a loss, grants wait for the lock grace.
+            may_wait.then(|| sleep(LOCK_TTL))?.await;
+            abandon().await?;
+        }
+        let (_, first_epoch, before) = self.append(name).await?;
         let tokens = join_all((0..WAITERS).map(async |number| {
             sleep(SPACING * number).await;
             // So long that no renewal is due before the release.
-            let lock = self.client.lock(&name).ttl(LOCK_TTL * 5).wait(CATCH_UP_MAX);
+            let lock = self.client.lock(name).ttl(LOCK_TTL * 5).wait(CATCH_UP_MAX);
             let guard = lock.acquire(&self.http).await.ok()?;
             let token = guard.token();
             guard.release().await;
             Some(token)
         }))
         .await;
+        let (_, last_epoch, after) = self.append(name).await?;
         // Without the expiry and this write.
-        let entries = self.last_seq(&name).await?.saturating_sub(before + 2);
-        let rule = if tokens.contains(&None) {
-            "lock-never-ends"
+        let entries = after.saturating_sub(before + 2);
+        let verdict = if tokens.contains(&None) {
+            Err("lock-never-ends")
         } else if !tokens.is_sorted() {
-            "waiter-overtakes"
+            Err("waiter-overtakes")
         } else if entries > ENTRIES_PER_GRANT * u64::from(WAITERS) {
-            "waiters-stampede"
+            Err("waiters-stampede")
         } else {
-            return Some(Ok(()));
+            Ok(())
         };
-        Some(Err((
-            rule,
-            format!("the waiters got {tokens:?} in {entries} entries"),
-        )))
+        let detail = format!("the waiters got {tokens:?} in {entries} entries");
+        Some(Round {
+            verdict: verdict.map_err(|rule| (rule, detail)),
+            has_new_primary: first_epoch != last_epoch,
+        })
     }
 
-    /// Appends an entry to the partition of `key`, and returns its sequence number.
-    async fn last_seq(&self, key: &str) -> Option<u64> {
+    /// Appends an entry to the partition of `key`, and returns its position.
+    async fn append(&self, key: &str) -> Option<Position> {
         let request = HttpRequest::post(format!("/kv/set?key={key}")).body("0");
-        Some(position(&self.write(key, request).await?)?.2)
+        position(&self.write(key, request).await?)
     }
 }
