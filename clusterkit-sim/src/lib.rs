@@ -64,6 +64,7 @@
 #[doc(hidden)]
 pub mod balancing;
 pub mod check;
+mod check_table;
 pub mod core_level;
 mod coverage;
 mod deprecated;
@@ -78,6 +79,9 @@ mod standing;
 mod trace;
 mod violation;
 
+/// Unstable: only for the crates of ClusterKit.
+#[doc(hidden)]
+pub use check_table::CheckTable;
 /// Unstable: only for the crates of ClusterKit.
 #[doc(hidden)]
 pub use coverage::{CheckRecord, Checker};

@@ -12,7 +12,7 @@ use std::sync::Mutex;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::Duration;
 
-use clusterkit_sim::{FaultSchedule, Level, OpenChecks, SeedOutcome, Violation};
+use clusterkit_sim::{CheckTable, FaultSchedule, Level, OpenChecks, SeedOutcome, Violation};
 use console::style;
 use indicatif::{ProgressBar, ProgressStyle};
 
@@ -39,9 +39,11 @@ struct Tally {
     seeds: u64,
     violations: usize,
     virtual_time: Duration,
+    /// The checks of the current level.
+    table: CheckTable,
 }
 
-/// Runs the regression seeds and the requested seeds. Returns true if every invariant held.
+/// Runs the regression seeds and the requested seeds. Returns true if every invariant held and no check ran too rarely.
 pub(crate) fn run(cli: &Cli) -> Result<bool, String> {
     let watch = Stopwatch::start();
     let mut tally = Tally::default();
@@ -52,7 +54,15 @@ pub(crate) fn run(cli: &Cli) -> Result<bool, String> {
             (Level::Full, cli.seeds.div_ceil(CORE_SEEDS_PER_FULL)),
         ],
     };
+    let mut reaches_floors = true;
     for (level, seeds) in levels {
+        // These options put some checks out of reach.
+        let is_narrowed = cli.nodes.is_some() || cli.hours.is_some() || cli.external_log;
+        tally.table = if is_narrowed {
+            CheckTable::default()
+        } else {
+            CheckTable::with_floors(level, cli.objects)
+        };
         let on_etcd = match level == Level::Full && !cli.external_log {
             true => seeds / 3,
             false => 0,
@@ -69,18 +79,27 @@ pub(crate) fn run(cli: &Cli) -> Result<bool, String> {
             println!("on etcd, from seed {}:", cli.from);
             run_level(&cli, level, &mut tally)?;
         }
+        println!("\n{}", tally.table);
+        for checker in tally.table.too_rare() {
+            println!(
+                "{} `{checker}` is below its floor",
+                style("too rare:").red().bold()
+            );
+            reaches_floors = false;
+        }
     }
     let Tally {
         seeds,
         violations,
         virtual_time,
+        ..
     } = tally;
     let hours = virtual_time.as_secs_f64() / 3_600.0;
     let wall = watch.elapsed().as_secs_f64();
     println!(
         "{seeds} seeds, {violations} violations, {hours:.1} virtual hours, {wall:.1} wall seconds"
     );
-    Ok(violations == 0)
+    Ok(violations == 0 && reaches_floors)
 }
 
 fn run_level(cli: &Cli, level: Level, tally: &mut Tally) -> Result<(), String> {
@@ -109,6 +128,9 @@ fn run_level(cli: &Cli, level: Level, tally: &mut Tally) -> Result<(), String> {
         excused_runs += u32::from(outcome.open_checks.excused > 0);
         tally.virtual_time += outcome.virtual_time;
         let (seed, hash) = (outcome.seed, outcome.trace_hash);
+        if !hashes.contains_key(&seed) {
+            tally.table.add(&outcome);
+        }
         let before = hashes.insert(seed, hash).filter(|before| *before != hash);
         if let Some(before) = before.filter(|_| outcome.violation.is_none()) {
             let detail = format!("trace hash {hash:016x}, but {before:016x} in the first run");

@@ -1,6 +1,6 @@
 //! [`CheckRecord`]: which checks of a run have passed, and which were skipped because of which fault.
 //!
-//! A run has one thread, so its checkers report to a record of that thread. The binary's `table` sums up a batch.
+//! A run has one thread, so its checkers report to a record of that thread. `check_table` sums up a batch.
 
 mod causes;
 mod checkers;
