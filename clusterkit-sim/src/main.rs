@@ -12,6 +12,7 @@
 mod cli;
 mod clock;
 mod planted;
+mod regressions;
 mod runner;
 mod scale;
 mod worker;

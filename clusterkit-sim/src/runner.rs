@@ -1,5 +1,4 @@
-//! Runs many seeds in several worker processes: first the regression seeds, then the requested
-//! ones.
+//! Runs many seeds in several worker processes: first the regressions, then the requested seeds.
 //!
 //! A worker is another process of this binary that prints one line per seed. If a worker dies or
 //! prints nothing for too long, the seed that it was running gets a violation, and another worker
@@ -18,9 +17,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::cli::Cli;
 use crate::clock::Stopwatch;
-
-/// The regression seeds, which failed in the past: level, seed and what was found.
-const REGRESSIONS: &str = include_str!("../regressions.txt");
+use crate::regressions;
 
 /// Timeout for one seed, which finds loops without an end. A cluster of 1,100 nodes takes over four minutes on a slow
 /// machine. Each hour of `--hours` adds the same time again.
@@ -43,7 +40,7 @@ struct Tally {
     table: CheckTable,
 }
 
-/// Runs the regression seeds and the requested seeds. Returns true if every invariant held and no check ran too rarely.
+/// Runs the regressions and the requested seeds. Returns true if every invariant held and no check ran too rarely.
 pub(crate) fn run(cli: &Cli) -> Result<bool, String> {
     let watch = Stopwatch::start();
     let mut tally = Tally::default();
@@ -63,6 +60,9 @@ pub(crate) fn run(cli: &Cli) -> Result<bool, String> {
         } else {
             CheckTable::with_floors(level, cli.objects)
         };
+        if !is_narrowed && !cli.objects {
+            run_regressions(cli, level, &mut tally)?;
+        }
         let on_etcd = match level == Level::Full && !cli.external_log {
             true => seeds / 3,
             false => 0,
@@ -102,21 +102,48 @@ pub(crate) fn run(cli: &Cli) -> Result<bool, String> {
     Ok(violations == 0 && reaches_floors)
 }
 
+fn run_regressions(cli: &Cli, level: Level, tally: &mut Tally) -> Result<(), String> {
+    let mut all = regressions::read()?;
+    all.retain(|regression| regression.level == level);
+    let run = |regression: &regressions::Regression| {
+        let cli = Cli {
+            level: Some(level),
+            nodes: Some(regression.nodes),
+            ..cli.clone()
+        };
+        Pool::new(&cli).once(regression.seed, Some(&regression.faults))
+    };
+    for group in all.chunks(cli.jobs.max(1)) {
+        let outcomes = std::thread::scope(|scope| {
+            let threads = Vec::from_iter(
+                group
+                    .iter()
+                    .map(|regression| scope.spawn(|| run(regression))),
+            );
+            Vec::from_iter(threads.into_iter().map(|thread| thread.join()))
+        });
+        for (regression, outcome) in group.iter().zip(outcomes) {
+            let outcome = outcome.expect("invariant: only workers panic")?;
+            tally.virtual_time += outcome.virtual_time;
+            if let Some(violation) = outcome.violation {
+                tally.violations += 1;
+                println!("violation: {violation}\n{regression}");
+            }
+        }
+    }
+    println!("{level}: ran {} regressions", all.len());
+    Ok(())
+}
+
 fn run_level(cli: &Cli, level: Level, tally: &mut Tally) -> Result<(), String> {
     let mut found = Vec::new();
     let (mut open_checks, mut runs, mut excused_runs) = (OpenChecks::default(), 0_u32, 0_u32);
     let mut hashes: BTreeMap<u64, u64> = BTreeMap::new();
-    // With another log, or another number of nodes or hours, the regression seeds would run other scenarios.
-    let as_drawn = cli.nodes.is_none() && cli.hours.is_none() && !cli.external_log && !cli.objects;
-    let regressions = if as_drawn {
-        regressions(level)?
-    } else {
-        Vec::new()
-    };
+
     let pool = Pool::new(cli);
     let times = if cli.twice { 2 } else { 1 };
-    let bar = progress(regressions.len() as u64 + cli.seeds * times);
-    let mut ranges: Vec<(u64, u64)> = regressions.iter().map(|&seed| (seed, 1)).collect();
+    let bar = progress(cli.seeds * times);
+    let mut ranges = Vec::new();
     for _ in 0..times {
         ranges.extend(chunks(cli));
     }
@@ -183,29 +210,6 @@ fn progress(seeds: u64) -> ProgressBar {
         bar.set_style(style);
     }
     bar
-}
-
-/// Reads the regression seeds of `level`.
-fn regressions(level: Level) -> Result<Vec<u64>, String> {
-    let lines = REGRESSIONS.lines().map(str::trim);
-    let mut seeds = Vec::new();
-    for line in lines.filter(|line| !line.is_empty() && !line.starts_with('#')) {
-        let malformed = || format!("regressions.txt: `{line}` is not `level seed note`");
-        let mut words = line.split_whitespace();
-        let of: Level = words
-            .next()
-            .unwrap_or_default()
-            .parse()
-            .map_err(|_| malformed())?;
-        let seed = words
-            .next()
-            .and_then(|seed| seed.parse().ok())
-            .ok_or_else(malformed)?;
-        if of == level {
-            seeds.push(seed);
-        }
-    }
-    Ok(seeds)
 }
 
 /// Splits the requested seeds into ranges for the workers.

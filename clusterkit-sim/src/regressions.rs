@@ -1,0 +1,57 @@
+//! Reads `regressions.txt`: the runs that have found a bug, each with its own fault schedule. `runner` runs them first.
+
+use std::fmt;
+
+use clusterkit_sim::{FaultSchedule, Level};
+
+const REGRESSIONS: &str = include_str!("../regressions.txt");
+
+pub(crate) struct Regression {
+    pub(crate) level: Level,
+    pub(crate) seed: u64,
+    pub(crate) nodes: u32,
+    pub(crate) faults: FaultSchedule,
+    /// What the run has found.
+    note: &'static str,
+}
+
+pub(crate) fn read() -> Result<Vec<Regression>, String> {
+    let entries = REGRESSIONS
+        .split("\n\n")
+        .filter(|entry| !entry.lines().all(|line| line.starts_with('#')));
+    entries
+        .map(|entry| {
+            parse(entry).ok_or_else(|| format!("regressions.txt has a malformed entry:\n{entry}"))
+        })
+        .collect()
+}
+
+fn parse(entry: &'static str) -> Option<Regression> {
+    let (head, faults) = entry.split_once('\n').unwrap_or((entry, ""));
+    let mut words = head.splitn(4, ' ');
+    Some(Regression {
+        level: words.next()?.parse().ok()?,
+        seed: words.next()?.strip_prefix("seed=")?.parse().ok()?,
+        nodes: words.next()?.strip_prefix("nodes=")?.parse().ok()?,
+        note: words.next()?,
+        faults: faults.parse().ok()?,
+    })
+}
+
+impl fmt::Display for Regression {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self {
+            level,
+            seed,
+            nodes,
+            faults,
+            note,
+        } = self;
+        writeln!(f, "  in the regression: {note}")?;
+        writeln!(
+            f,
+            "  repeat with: cargo xtask sim --level {level} --nodes {nodes} --seed {seed} --trace --faults"
+        )?;
+        write!(f, "  and on standard input:\n{faults}")
+    }
+}
