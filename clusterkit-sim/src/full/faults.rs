@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use clusterkit::{ClusterKit, Health, NodeId};
 use clusterkit_core::id::PartitionId;
-use clusterkit_core::lease::LeaseTiming;
 use clusterkit_http::api::backup::RESTORE_KEY;
 
 use super::durability::COMMAND_SETTLES;
 use super::etcd;
 use super::fabric::Weather;
 use super::machine::TURN;
+use super::profiles;
 use super::scenes::LONG;
 use super::world::{Node, World};
 use crate::standing::{Standing, deadlines};
@@ -340,6 +340,7 @@ impl World {
                 }
             }
             Fault::MixedProfiles {}
+            | Fault::DefaultProfile {}
             | Fault::MixedBuilds {}
             | Fault::RestoreMajority {}
             | Fault::Platform { .. } => {}
@@ -415,7 +416,7 @@ impl World {
                 }
             }
             Fault::Starve { node, late, .. } => {
-                let most = LeaseTiming::FAST.lease * *late / 100;
+                let most = profiles::timing(&self.faults).lease * *late / 100;
                 for index in 0..self.nodes.len() {
                     if *node == 0 || self.nodes[index].number == *node {
                         self.keep_busy(index, most, until);

@@ -57,6 +57,7 @@ mod oracle;
 mod order;
 mod owners;
 mod platform;
+mod profiles;
 mod program;
 #[cfg(feature = "kv")]
 mod restores;

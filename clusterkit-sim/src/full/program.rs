@@ -302,7 +302,7 @@ impl Process {
     }
 
     /// Returns the options for its embedded node: id, address, zone, seeds, disk and the simulated
-    /// environment, with the profile `fast`. The application adds its own options.
+    /// environment, with the profile `fast` unless a fault chooses another. The application adds its own options.
     pub fn options(&self) -> Options {
         let mut options = Options::new(self.id(), self.address(HTTP_PORT))
             .environment(self.environment.clone())

@@ -28,7 +28,7 @@ use super::oracle::Oracle;
 use super::owners::Tokens;
 use super::program::{Cast, End, HTTP_PORT, Platform, Probe, Shared, SimClient};
 use super::scenes::{FAULTS_BEGIN, draw_faults};
-use super::{accidents, builds};
+use super::{accidents, builds, profiles};
 use crate::coverage::{self, Cause, Checker, HINDERS};
 use crate::disk::SimDisk;
 use crate::schedule::STORES;
@@ -196,12 +196,15 @@ impl World {
                     drawn = accidents;
                 }
             }
-            match cast.is_on_etcd {
-                true => {
-                    etcd::draw_faults(&mut root.split("etcd faults"), count, cast.has_store, drawn)
-                }
-                false => drawn,
+            if cast.is_on_etcd {
+                drawn =
+                    etcd::draw_faults(&mut root.split("etcd faults"), count, cast.has_store, drawn);
             }
+            // A recovery of etcd needs an outage that is longer than a lease.
+            if cast.has_accidents && !etcd::needs_recovery(&drawn) {
+                drawn = profiles::draw(&mut root.split("lan profile"), drawn);
+            }
+            drawn
         });
         let has_builds = cast.has_accidents && faults.has(FaultKind::MixedBuilds);
         let cast = if has_builds {
@@ -215,7 +218,7 @@ impl World {
             let timing = if faults.has(FaultKind::MixedProfiles) {
                 LeaseTiming::WAN
             } else {
-                LeaseTiming::FAST
+                profiles::timing(&faults)
             };
             let margin = timing.tolerated_drift_ppm();
             !matches!(scheduled.fault, Fault::Drift { ppm, .. } if ppm.unsigned_abs() > margin)

@@ -566,6 +566,8 @@ faults! {
         /// Whether each process has a new name and an empty disk, as in a Deployment. Otherwise it is a StatefulSet.
         ephemeral: bool,
     }
+    /// The nodes have the default profile, `lan`, in place of `fast`, from the start of the run. Only at the level `full`.
+    DefaultProfile = "default-profile" {}
 }
 
 impl Fault {

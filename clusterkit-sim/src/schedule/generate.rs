@@ -81,7 +81,8 @@ const RESTORES_PERMILLE: u32 = 40;
 /// Damaged files and reset connections, each with their own source of randomness.
 const DAMAGES: &[FaultKind] = &[FaultKind::Damage];
 /// The kinds that only the scenes of the full level draw.
-const STAGED: [FaultKind; 8] = [
+const STAGED: [FaultKind; 9] = [
+    FaultKind::DefaultProfile,
     FaultKind::Platform,
     FaultKind::Latency,
     FaultKind::MixedBuilds,
@@ -412,6 +413,7 @@ impl Drawing<'_> {
             | FaultKind::LoseWalEnd
             | FaultKind::WrongClock
             | FaultKind::MixedProfiles
+            | FaultKind::DefaultProfile
             | FaultKind::MixedBuilds
             | FaultKind::Latency
             | FaultKind::Platform

@@ -2,15 +2,10 @@
 
 use std::sync::Arc;
 
-use clusterkit::Profile;
-
 use super::{Node, World};
 use crate::full::hooks::{CURSOR_FILE, Cursor, Notes, Recorder};
+use crate::full::profiles;
 use crate::full::program::{self, HTTP_PORT, Start};
-use crate::{FaultKind, ScheduledFault};
-
-/// The profile of every node, and the others that [`FaultKind::MixedProfiles`] adds.
-const PROFILES: &[Profile] = &[Profile::Fast, Profile::Lan, Profile::Wan];
 
 /// Number of first nodes that always stay in the lists of seeds.
 const FIRST_SEEDS: u32 = 3;
@@ -61,14 +56,7 @@ impl World {
             cursor: found.as_deref().and_then(Cursor::parse),
             member: None,
         });
-        let mixes = |scheduled: &ScheduledFault| {
-            scheduled.fault.kind() == FaultKind::MixedProfiles && scheduled.at <= self.now
-        };
-        let profiles = if self.faults.faults().iter().any(mixes) {
-            PROFILES
-        } else {
-            &PROFILES[..1]
-        };
+        let profiles = profiles::at(&self.faults, self.now);
         let start = Start {
             profile: profiles[rng.split("profile").index(profiles.len())],
             number,

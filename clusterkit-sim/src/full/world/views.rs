@@ -11,6 +11,7 @@ use clusterkit_core::lease::LeaseTiming;
 use super::{Node, World};
 use crate::coverage::{Cause, Checker};
 use crate::full::owners::Asked;
+use crate::full::profiles;
 use crate::{FaultKind, FaultSchedule, Violation};
 
 /// A process that shows no new view is asked for its tokens once in this number of turns.
@@ -163,7 +164,7 @@ impl World {
     /// Checks that the events after the first `known` mark no node down that other members reach,
     /// and no node because the leader itself was cut off.
     fn check_removals(&self, known: usize) -> Result<(), Violation> {
-        let timing = LeaseTiming::FAST;
+        let timing = profiles::timing(&self.faults);
         let since = self.now.saturating_sub(FaultSchedule::stable_for(timing));
         // A previous leader may not know its successor yet, and one that is still starting shows no view.
         let leader = self.nodes.iter().max_by_key(|node| node.led);
