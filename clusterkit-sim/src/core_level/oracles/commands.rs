@@ -9,7 +9,6 @@ mod reports;
 mod told;
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use clusterkit_core::command::{Applied, Command, Rejected};
 use clusterkit_core::event::{
@@ -21,7 +20,6 @@ use clusterkit_core::level::{ALARMS, ELIGIBLE_REPLICAS};
 use clusterkit_core::partition::{Partition, Stage};
 use clusterkit_core::state::ClusterState;
 
-use super::decisions::needs_no_delay;
 use super::facts::{Step, about};
 use super::violation::{Broken, Check, ensure};
 use crate::core_level::world::World;
@@ -104,21 +102,9 @@ impl World {
                 self.oracle.stopped.remove(node);
                 Ok(())
             }
-            Command::Evict { nodes, .. } if self.trusts_clocks => {
-                // The clock of the leader may be fast.
-                let delay = Duration::from_millis(step.before.config().repair_delay_ms) * 4 / 5;
-                let early = nodes.iter().find(|node| {
-                    let stopped = self.oracle.stopped.get(node);
-                    stopped.is_some_and(|&at| self.now < at + delay)
-                        && !needs_no_delay(step.before, **node)
-                });
-                ensure(early.is_none(), Checker::StoppedNodesAreWaitedFor, || {
-                    format!("{early:?} is evicted within {delay:?} after its goodbye")
-                })
-            }
-            Command::Evict { .. } => {
-                Checker::StoppedNodesAreWaitedFor.skip(Cause::Drift);
-                Ok(())
+            // A successor may have stopped since the leader decided.
+            Command::Evict { nodes, .. } => {
+                self.check_waited_for(step.before, nodes, |node| !node.evicted)
             }
             _ => Ok(()),
         }

@@ -71,7 +71,12 @@ impl World {
                     .member
                     .as_ref()
                     .map(|member| member.decided_on());
-                if !view.is_some_and(|view| nodes.iter().all(|node| needs_no_delay(view, *node))) {
+                let Some(view) = view else {
+                    return Ok(Vec::new());
+                };
+                let is_new = |node: &Node| is_new(view, node);
+                self.check_waited_for(view, nodes, is_new)?;
+                if !need_no_delay(view, nodes, is_new) {
                     let all = self.log.state.partitions_by_id().map(|(id, _)| id);
                     self.check_protected(slot, "an eviction", all)?;
                 }
@@ -89,6 +94,33 @@ impl World {
             _ => {}
         }
         Ok(Vec::new())
+    }
+
+    /// Checks that those of the `evicted` nodes that shut down gracefully have had their repair delay, or need none.
+    pub(super) fn check_waited_for(
+        &self,
+        state: &ClusterState,
+        evicted: &[RaftId],
+        is_new: impl Fn(&Node) -> bool,
+    ) -> Check {
+        if !self.trusts_clocks {
+            Checker::StoppedNodesAreWaitedFor.skip(Cause::Drift);
+            return Ok(());
+        }
+        // The clock of the leader may be fast.
+        let delay = Duration::from_millis(state.config().repair_delay_ms) * 4 / 5;
+        let is_early = |node: &RaftId| {
+            self.oracle
+                .stopped
+                .get(node)
+                .is_some_and(|&at| self.now < at + delay)
+        };
+        let early = Vec::from_iter(evicted.iter().copied().filter(is_early));
+        ensure(
+            need_no_delay(state, &early, is_new),
+            Checker::StoppedNodesAreWaitedFor,
+            || format!("{early:?} are evicted within {delay:?} after their goodbye"),
+        )
     }
 
     /// Checks that the log names a leader before this leader proposes anything else.
@@ -260,18 +292,33 @@ impl World {
     }
 }
 
-/// Returns whether the down `node` may be evicted at once: it was told to leave, or an empty node can take its place.
-pub(super) fn needs_no_delay(state: &ClusterState, node: RaftId) -> bool {
-    let is_empty = |other: &Arc<Node>| {
+/// Returns whether the down `nodes` may be evicted at once: each was told to leave, or has a new, empty node of its own
+/// to take its place.
+fn need_no_delay(state: &ClusterState, nodes: &[RaftId], is_new: impl Fn(&Node) -> bool) -> bool {
+    let is_successor = |other: &&Arc<Node>| {
         let mut served = state
             .partitions()
             .iter()
             .filter(|partition| partition.primary.is_some());
-        // It may have stopped since the leader decided.
-        !other.evicted && !served.any(|partition| partition.is_member(other.raft_id))
+        is_new(other)
+            && !nodes.contains(&other.raft_id)
+            && !served.any(|partition| partition.is_member(other.raft_id))
     };
-    state
-        .node(node)
-        .is_some_and(|node| node.drain == Drain::Leave)
-        || state.nodes().any(is_empty)
+    let stays = |node: &&RaftId| {
+        state
+            .node(**node)
+            .is_none_or(|node| node.drain != Drain::Leave)
+    };
+    let needed = nodes.iter().filter(stays).count();
+    state.nodes().filter(is_successor).take(needed).count() == needed
+}
+
+/// Returns whether `node` can take replicas, and has joined during an outage or is receiving its first ones.
+fn is_new(state: &ClusterState, node: &Node) -> bool {
+    let was_down = |other: &Arc<Node>| {
+        other.status == NodeStatus::Down && other.status_since <= node.joined_at
+    };
+    node.takes_data()
+        && node.status.is_live()
+        && (state.nodes().any(was_down) || state.holds_anything(node.raft_id))
 }
