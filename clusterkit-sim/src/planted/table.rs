@@ -1,0 +1,717 @@
+//! The bugs that the simulator must find, each with its check and a limit of seeds.
+//!
+//! `clusterkit_core::planted` documents where each bug is planted. A limit is about ten times the
+//! number of seeds that were needed when the row was written. A bug that is found later than that
+//! shows that the simulator has become worse at finding it.
+
+use clusterkit_sim::{Checker, Level};
+
+/// One bug of the table.
+pub(super) struct Row {
+    pub(super) name: &'static str,
+    /// The check that must find it.
+    pub(super) check: Checker,
+    pub(super) level: Level,
+    /// Number of seeds within which the simulator must find the bug.
+    pub(super) limit: u64,
+    /// A seed within the limit that has found the bug. It runs first, and saves a long search for as long as it still does.
+    pub(super) known_seed: Option<u64>,
+    /// Effect of the bug, for humans.
+    pub(super) breaks: &'static str,
+    /// Number of nodes and a fixed fault schedule, for bugs that random faults trigger too rarely.
+    pub(super) scene: Option<(u32, &'static str)>,
+    pub(super) is_on_etcd: bool,
+    pub(super) has_objects: bool,
+}
+
+impl Row {
+    const fn with_known_seed(mut self, seed: u64) -> Self {
+        assert!(seed <= self.limit);
+        self.known_seed = Some(seed);
+        self
+    }
+}
+
+/// The leader decides to mark a crashed node down and is cut off before the decision is committed.
+/// The cut ends when another leader is elected that has not marked any node down yet.
+const CUT_OFF_WHILE_DECIDING: &str = "\
+    3s crash node=5 unsynced=kept operation=0 lasts=4s\n\
+    3.13s cut from=n1 to=n2 both=true lasts=0.3s\n\
+    3.13s cut from=n1 to=n3 both=true lasts=0.3s\n\
+    3.13s cut from=n1 to=n4 both=true lasts=0.3s\n\
+    3.13s cut from=n1 to=n5 both=true lasts=0.3s\n";
+
+/// A disk is lost during a rollout.
+const WIPE_DURING_ROLLOUT: &str = "\
+    2s mixed-builds\n\
+    2s restart node=1 older=false lasts=0.1s\n\
+    3s restart node=2 older=false lasts=0.1s\n\
+    4s crash node=3 unsynced=kept operation=0 lasts=0.5s\n\
+    5.5s wipe node=2 lasts=0.1s\n\
+    5.5s delay extra=0.001s lasts=1s\n";
+
+/// Two nodes are down for longer than any repair delay.
+const TWO_STAY_DOWN: &str = "\
+    2s crash node=4 unsynced=kept operation=0 lasts=20s\n\
+    2s crash node=5 unsynced=kept operation=0 lasts=20s\n";
+
+/// Two replicas crash with writes in flight, and the third loses its data. Raft would have no quorum.
+const LAST_REPLICA_IS_LOST: &str = "\
+    2s crash node=2 unsynced=lost operation=0 lasts=3s\n\
+    2s crash node=3 unsynced=lost operation=0 lasts=3s\n\
+    4.5s lose-store node=1 all=false lasts=0.5s\n";
+
+const FLIPPED_BITS: &str = "2.5s damage node=2 pages=false lasts=0.2s";
+
+/// Both followers are unreachable when the primary offers them a restored snapshot.
+const RESET_DURING_RESTORE: &str = "2.17s reset nodes=2,3 waits=true lasts=0.4s";
+
+const fn core(name: &'static str, check: Checker, limit: u64, breaks: &'static str) -> Row {
+    let level = Level::Core;
+    Row {
+        name,
+        check,
+        level,
+        limit,
+        known_seed: None,
+        breaks,
+        scene: None,
+        is_on_etcd: false,
+        has_objects: false,
+    }
+}
+
+const fn full(name: &'static str, check: Checker, limit: u64, breaks: &'static str) -> Row {
+    Row {
+        level: Level::Full,
+        ..core(name, check, limit, breaks)
+    }
+}
+
+const fn objects(name: &'static str, check: Checker, limit: u64, breaks: &'static str) -> Row {
+    Row {
+        has_objects: true,
+        ..full(name, check, limit, breaks)
+    }
+}
+
+const fn etcd(name: &'static str, check: Checker, limit: u64, breaks: &'static str) -> Row {
+    Row {
+        is_on_etcd: true,
+        ..full(name, check, limit, breaks)
+    }
+}
+
+pub(super) const TABLE: &[Row] = &[
+    core(
+        "promote-out-of-sync",
+        Checker::StateInvariants,
+        100,
+        "a primary lacks acknowledged writes",
+    ),
+    core(
+        "switch-before-synced",
+        Checker::NoWriteIsLost,
+        20,
+        "a member lacks acknowledged writes",
+    ),
+    core(
+        "forget-plan",
+        Checker::PlansAreTold,
+        500,
+        "a new leader does not continue the current plan",
+    ),
+    core(
+        "reuse-raft-id",
+        Checker::RaftIdsAreNeverReused,
+        50,
+        "two disks share one internal id",
+    ),
+    core(
+        "accept-late-answer",
+        Checker::LateAnswersAreRefused,
+        500,
+        "a response to an earlier stage is accepted",
+    )
+    .with_known_seed(136),
+    core(
+        "never-revert",
+        Checker::MovesToDeadNodesAreCancelled,
+        200,
+        "a move to a dead target is never cancelled",
+    ),
+    core(
+        "revert-raises-epoch",
+        Checker::OnlyMovedKeysNotice,
+        100,
+        "a cancelled move ends the work of the primary",
+    ),
+    core(
+        "release-before-switch",
+        Checker::MembersKeepTheirCopy,
+        20,
+        "a member is told too early to delete its replica",
+    ),
+    core(
+        "skip-event-on-resume",
+        Checker::EveryOperationEnds,
+        20,
+        "a node misses an event",
+    ),
+    core(
+        "forget-dropped-stages",
+        Checker::OpenStagesHaveHooks,
+        100,
+        "a stage waits for a node that never heard of it",
+    ),
+    core(
+        "plan-on-any-epoch",
+        Checker::PlansAreCompareAndSet,
+        50,
+        "a plan made for another topology is accepted",
+    ),
+    Row {
+        scene: Some((5, TWO_STAY_DOWN)),
+        ..core(
+            "copy-while-protected",
+            Checker::ProtectedCopiesNothing,
+            50,
+            "transfers start while too many nodes are down",
+        )
+    },
+    Row {
+        scene: Some((5, TWO_STAY_DOWN)),
+        ..core(
+            "max-down-off-by-one",
+            Checker::ProtectedCopiesNothing,
+            50,
+            "transfers start while one node too many is down",
+        )
+    },
+    core(
+        "ignore-pause",
+        Checker::PausedWorkRests,
+        500,
+        "work starts that the operator has paused",
+    )
+    .with_known_seed(132),
+    core(
+        "epoch-stands-still",
+        Checker::EpochsFollowTheTopology,
+        20,
+        "the topology changes without a new epoch",
+    ),
+    core(
+        "apply-depends-on-process",
+        Checker::ReplicasAgree,
+        100,
+        "nodes compute different states from the same log",
+    ),
+    core(
+        "rejoin-is-current",
+        Checker::VerdictsAreTrue,
+        50,
+        "a replica that lacks writes is treated as in sync",
+    ),
+    core(
+        "failover-keeps-epoch",
+        Checker::OnePrimaryAnEpoch,
+        20,
+        "a partition has two primaries in one epoch",
+    ),
+    core(
+        "mark-down-the-heard",
+        Checker::HeardIsNotMarkedDown,
+        20,
+        "a node that sent a heartbeat within its lease is marked down",
+    ),
+    core(
+        "mark-down-despite-sighting",
+        Checker::SeenIsNotMarkedDown,
+        200,
+        "a node is marked down that other members still reach",
+    ),
+    core(
+        "count-unconfirmed-silence",
+        Checker::ReachedIsNotMarkedDown,
+        500,
+        "a leader that was cut off marks healthy nodes down",
+    ),
+    core(
+        "skip-lease-wait",
+        Checker::OneTokenAPartition,
+        500,
+        "two processes hold a token of one partition",
+    ),
+    core(
+        "renew-after-expiry",
+        Checker::OneTokenAPartition,
+        200,
+        "two processes hold a token of one partition",
+    ),
+    core(
+        "forget-margin",
+        Checker::OneTokenAPartition,
+        500,
+        "two processes hold a token of one partition",
+    ),
+    core(
+        "grant-on-deposed-leader",
+        Checker::OneJobAPartition,
+        200,
+        "two processes hold a token of one partition",
+    ),
+    core(
+        "ignore-fence",
+        Checker::OneJobAPartition,
+        50,
+        "two processes hold a token of one partition",
+    ),
+    core(
+        "release-before-work-ends",
+        Checker::ReleasedMeansEnded,
+        20,
+        "two jobs of one partition run at the same time",
+    ),
+    core(
+        "release-by-present-epoch",
+        Checker::ReleasedMeansEnded,
+        500,
+        "two jobs of one partition run at the same time",
+    ),
+    core(
+        "admission-outlives-primary",
+        Checker::NoWriteIsLost,
+        500,
+        "a member lacks acknowledged writes",
+    ),
+    core(
+        "former-primary-reports",
+        Checker::OnlyThePrimaryReports,
+        1_500,
+        "a replica that has every write stops counting",
+    )
+    .with_known_seed(197),
+    core(
+        "report-ignores-minimum",
+        Checker::ReportsKeepTheMinimum,
+        500,
+        "a partition takes no writes although its replicas are complete",
+    ),
+    core(
+        "handover-forgets-limit",
+        Checker::HandoversKeepTheirLimit,
+        200,
+        "a primary keeps its role for longer than allowed",
+    ),
+    core(
+        "run-copies",
+        Checker::CopiesAreRefused,
+        500,
+        "two processes run as the same member",
+    ),
+    core(
+        "proof-from-copy",
+        Checker::HeardIsNotMarkedDown,
+        1_000,
+        "a running process loses its lease to a copy of its directory",
+    ),
+    core(
+        "proof-from-other-boot",
+        Checker::HeardIsNotMarkedDown,
+        1_000,
+        "a running process loses its lease to another machine",
+    ),
+    core(
+        "forget-backers",
+        Checker::FoundersAreBacked,
+        500,
+        "a node bootstraps a second cluster on its own",
+    ),
+    Row {
+        scene: Some((5, CUT_OFF_WHILE_DECIDING)),
+        ..full(
+            "decision-outlives-term",
+            Checker::DecisionsBelongToTheirTerm,
+            20,
+            "a decision of the previous leader is committed",
+        )
+    },
+    core(
+        "believe-late-goodbye",
+        Checker::EveryNodeIsUp,
+        500,
+        "a process that has just started is marked down",
+    ),
+    core(
+        "missing-store-is-current",
+        Checker::VerdictsAreTrue,
+        300,
+        "a node with a lost store counts as an in-sync replica",
+    ),
+    full(
+        "skip-fsync",
+        Checker::DisksStayReadable,
+        100,
+        "a power failure loses the Raft log",
+    )
+    .with_known_seed(6),
+    full(
+        "ack-before-fsync",
+        Checker::MembersKeepTheirLog,
+        100,
+        "the node acknowledges log entries that are not durable",
+    )
+    .with_known_seed(5),
+    full(
+        "apply-uncommitted",
+        Checker::AppliedIsCommitted,
+        20,
+        "a node applies entries that are not committed",
+    ),
+    full(
+        "stale-read",
+        Checker::Linearizable,
+        100,
+        "a read after the barrier misses acknowledged writes",
+    )
+    .with_known_seed(4),
+    etcd(
+        "replace-last-holder",
+        Checker::LastCopyStays,
+        300,
+        "empty nodes expel those with the data",
+    )
+    .with_known_seed(33),
+    etcd(
+        "ignore-etcd-id",
+        Checker::ReplicasAgree,
+        200,
+        "a fork of etcd gets a leader of its own",
+    ),
+    full(
+        "replace-last-holder",
+        Checker::LastCopyStays,
+        300,
+        "empty nodes expel those with the data",
+    )
+    .with_known_seed(34),
+    full(
+        "lease-length-is-local",
+        Checker::OneTokenAPartition,
+        500,
+        "two processes hold a token of one partition",
+    )
+    .with_known_seed(19),
+    full(
+        "trust-raft-wal-end",
+        Checker::ReplicasAgree,
+        500,
+        "a leader lacks committed entries",
+    )
+    .with_known_seed(10),
+    full(
+        "trust-replica-wal-end",
+        Checker::RequestIds,
+        500,
+        "intact replicas drop acknowledged writes",
+    )
+    .with_known_seed(7),
+    full(
+        "trust-own-clock",
+        Checker::Timestamps,
+        300,
+        "timers fire a day early or late",
+    ),
+    full(
+        "ignore-fork",
+        Checker::LostHistoryIsSetAside,
+        500,
+        "writes that a restored majority lacks are deleted",
+    )
+    .with_known_seed(75),
+    full(
+        "skip-unreadable-entry",
+        Checker::ReplicasEndEqual,
+        200,
+        "a rolling upgrade of the application loses writes",
+    )
+    .with_known_seed(46),
+    full(
+        "no-time-to-connect",
+        Checker::Availability,
+        500,
+        "after one lost connection, no quorum confirms the leader",
+    )
+    .with_known_seed(106),
+    Row {
+        scene: Some((3, "1.2s platform ephemeral=true")),
+        ..full(
+            "move-fails-guard",
+            Checker::RolloutsFailNoWrite,
+            20,
+            "a write fails in a rollout",
+        )
+        .with_known_seed(6)
+    },
+    Row {
+        scene: Some((5, "1.2s platform ephemeral=true")),
+        ..full(
+            "stop-while-leaving",
+            Checker::PlatformProceeds,
+            10,
+            "a scale-in loses partitions",
+        )
+    },
+    Row {
+        scene: Some((3, WIPE_DURING_ROLLOUT)),
+        ..full(
+            "halt-blocks-copy",
+            Checker::CallsEnd,
+            50,
+            "a rollout cannot end after a disk was lost",
+        )
+    },
+    full(
+        "two-bootstraps",
+        Checker::OneCluster,
+        20,
+        "one cluster becomes two",
+    ),
+    full(
+        "reuse-raft-id",
+        Checker::PlatformProceeds,
+        100,
+        "two disks share one internal id",
+    )
+    .with_known_seed(26),
+    full(
+        "skip-event-on-resume",
+        Checker::HookDelivery,
+        20,
+        "a hook never receives an event",
+    ),
+    full(
+        "quorum-off-by-one",
+        Checker::MembersKeepTheirLog,
+        100,
+        "two quorums need not share a voter",
+    )
+    .with_known_seed(12),
+    full(
+        "etag-never-changes",
+        Checker::EntityTags,
+        10,
+        "clients never receive a new topology",
+    ),
+    full(
+        "ack-before-copies",
+        Checker::LastCopyStays,
+        20,
+        "acknowledged records are lost",
+    ),
+    full(
+        "check-token-before-read",
+        Checker::OneTokenAPartition,
+        50,
+        "a deposed primary still proves its ownership",
+    )
+    .with_known_seed(4),
+    full(
+        "accept-removed-key",
+        Checker::KeysCountAsTheLogSays,
+        100,
+        "a removed member gets into a secured cluster",
+    )
+    .with_known_seed(26),
+    full(
+        "refuse-newer-member",
+        Checker::ClusterRecovers,
+        100,
+        "a node that is behind refuses a leader that joined meanwhile",
+    ),
+    core(
+        "prefer-live-replica",
+        Checker::NewestReplicaSurvives,
+        10_000,
+        "a stale replica overwrites one with acknowledged writes",
+    )
+    .with_known_seed(625),
+    full(
+        "prefer-live-replica",
+        Checker::RequestIds,
+        1_000,
+        "a stale replica overwrites one with acknowledged writes",
+    )
+    .with_known_seed(132),
+    Row {
+        scene: Some((3, LAST_REPLICA_IS_LOST)),
+        ..etcd(
+            "commit-below-minimum",
+            Checker::CursorsLast,
+            20,
+            "one lost disk undoes a write that was read",
+        )
+    },
+    Row {
+        scene: Some((3, FLIPPED_BITS)),
+        ..full(
+            "trust-stored-records",
+            Checker::ReplicasEndEqual,
+            500,
+            "a damaged record is served",
+        )
+        .with_known_seed(50)
+    },
+    Row {
+        scene: Some((3, FLIPPED_BITS)),
+        ..full(
+            "store-panic-is-skipped",
+            Checker::ReplicasEndEqual,
+            500,
+            "a damaged replica skips writes and stays in sync",
+        )
+        .with_known_seed(50)
+    },
+    Row {
+        scene: Some((3, RESET_DURING_RESTORE)),
+        ..full(
+            "stranded-replica-stays",
+            Checker::ClusterRecovers,
+            1_000,
+            "a restore never ends",
+        )
+        .with_known_seed(36)
+    },
+    full(
+        "ignore-ids-in-flight",
+        Checker::RequestIds,
+        20,
+        "a write with a request id is applied twice",
+    ),
+    objects(
+        "object-ignores-condition",
+        Checker::Linearizable,
+        10,
+        "a stale writer overwrites an object",
+    ),
+    objects(
+        "object-forgets-id",
+        Checker::RequestIds,
+        10,
+        "a repeated request counts twice",
+    ),
+    objects(
+        "alarm-rings-early",
+        Checker::TimersAreExact,
+        10,
+        "an alarm rings before its time",
+    ),
+    objects(
+        "alarm-clears-newer",
+        Checker::TimersFire,
+        10,
+        "an alarm that is set during its hook is lost",
+    ),
+    full(
+        "feed-skips-evicted",
+        Checker::FeedOrder,
+        100,
+        "a change feed has a gap",
+    ),
+    full(
+        "timer-fires-early",
+        Checker::TimersAreExact,
+        20,
+        "a timer fires before its time",
+    ),
+    full(
+        "timer-ignores-log",
+        Checker::TimersAreExact,
+        100,
+        "a timer fires twice, or after it was moved",
+    ),
+    full(
+        "lock-token-repeats",
+        Checker::OneLockHolder,
+        20,
+        "two grants have the same fencing token",
+    ),
+    full(
+        "lock-ignores-renewal",
+        Checker::OneLockHolder,
+        20,
+        "two clients hold a lock",
+    )
+    .with_known_seed(7),
+    full(
+        "split-keeps-wrong-keys",
+        Checker::Restores,
+        100,
+        "a restore into more partitions loses keys",
+    )
+    .with_known_seed(22),
+    core(
+        "balancer-overshoots",
+        Checker::BalancerSettles,
+        50,
+        "primaries move for ever under constant load",
+    ),
+    core(
+        "balancer-ignores-budget",
+        Checker::BalancerKeepsBudget,
+        500,
+        "one round interrupts too many partitions of a node",
+    ),
+    core(
+        "plan-undoes-balancer",
+        Checker::FailoverKeepsBalance,
+        50,
+        "a plan hands the balancer's primaries back",
+    ),
+    core(
+        "swap-is-one-way",
+        Checker::PlanKeepsSteps,
+        100,
+        "a plan moves a swapped replica back",
+    ),
+    core(
+        "swap-ignores-disks",
+        Checker::SwapHasRoom,
+        200,
+        "a swap fills a disk",
+    ),
+    core(
+        "plan-fills-full-node",
+        Checker::FullNodeIsSpared,
+        200,
+        "a repair fills a disk while another has room",
+    ),
+    full(
+        "certify-strangers",
+        Checker::KeysCountAsTheLogSays,
+        50,
+        "an unknown key is accepted as a member",
+    ),
+    core(
+        "forget-token-uses",
+        Checker::TokensAreUsedUp,
+        500,
+        "more nodes join with a token than it allows",
+    ),
+];
+
+#[cfg(test)]
+mod tests {
+    use clusterkit_core::planted::Bug;
+
+    use super::TABLE;
+
+    #[test]
+    fn every_bug_that_can_be_planted_is_in_the_table() {
+        for bug in Bug::SIMULATED {
+            let row = TABLE.iter().find(|row| row.name == bug.name());
+            assert!(row.is_some(), "{}", bug.name());
+        }
+    }
+}
