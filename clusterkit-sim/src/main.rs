@@ -69,6 +69,9 @@ fn main() -> ExitCode {
 #[cfg(clusterkit_planted)]
 fn plant(name: Option<&str>) -> Result<(), String> {
     let Some(name) = name else { return Ok(()) };
+    if clusterkit_sim::full::plant_in_kv(name) {
+        return Ok(());
+    }
     let bug = clusterkit_core::planted::Bug::from_name(name);
     let bug = bug.ok_or_else(|| format!("unknown bug `{name}`"))?;
     clusterkit_core::planted::plant(Some(bug));

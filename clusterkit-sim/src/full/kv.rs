@@ -3,6 +3,9 @@
 //! `workload` and `services` have the calls of its clients, and `restores` those of an operator. [`crate::check`] verifies their history
 //! at the end.
 
+#[cfg(clusterkit_planted)]
+pub(super) mod bugs;
+
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -158,6 +161,8 @@ impl Program for Kv {
         if self.shape.has_short_ids {
             limits.event_id_max_len = 0;
         }
+        #[cfg(clusterkit_planted)]
+        let (options, limits) = bugs::misconfigure(options, limits);
         let node = KvNode::start_with(options, &address, None, self.shape.medium, limits)
             .await
             .map_err(|error| format!("{error:#}"))?;
@@ -169,9 +174,12 @@ impl Program for Kv {
         }
         let cluster = node.cluster().clone();
         process.started(&cluster);
+        let stopped = process.stopped();
+        #[cfg(clusterkit_planted)]
+        let stopped = bugs::hide_alarms(&cluster, stopped);
         tokio::select! {
             biased;
-            () = process.stopped() => {}
+            () = stopped => {}
             () = cluster.left() => {}
             () = tenants::run(&process, &cluster), if self.shape.balance != BalanceMode::Off => {}
         }

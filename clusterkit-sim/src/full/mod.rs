@@ -72,6 +72,8 @@ mod volumes;
 mod workload;
 mod world;
 
+#[cfg(all(clusterkit_planted, feature = "kv"))]
+pub use kv::bugs::plant_in_kv;
 pub use machine::TURN;
 use program::Cast;
 pub use program::{Observer, Process, Program, ProgramError, SimClient};

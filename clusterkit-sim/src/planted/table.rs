@@ -61,6 +61,9 @@ const LAST_REPLICA_IS_LOST: &str = "\
     2s crash node=3 unsynced=lost operation=0 lasts=3s\n\
     4.5s lose-store node=1 all=false lasts=0.5s\n";
 
+/// The only node loses its data, and is back before a lock has expired.
+const ONLY_STORE_IS_LOST: &str = "1s lose-store node=1 all=false lasts=0.01s";
+
 const FLIPPED_BITS: &str = "2.5s damage node=2 pages=false lasts=0.2s";
 
 /// Both followers are unreachable when the primary offers them a restored snapshot.
@@ -698,6 +701,30 @@ pub(super) const TABLE: &[Row] = &[
         Checker::TokensAreUsedUp,
         500,
         "more nodes join with a token than it allows",
+    ),
+    Row {
+        scene: Some((1, ONLY_STORE_IS_LOST)),
+        ..full(
+            "hide-alarms",
+            Checker::LossIsShown,
+            20,
+            "writes are lost without an alarm",
+        )
+    },
+    Row {
+        scene: Some((1, ONLY_STORE_IS_LOST)),
+        ..full(
+            "no-lock-grace",
+            Checker::LocksSurviveLoss,
+            100,
+            "a lock that was lost with its partition has two holders",
+        )
+    },
+    full(
+        "refuse-values",
+        Checker::WritesResume,
+        10,
+        "a healthy cluster takes no writes",
     ),
 ];
 
