@@ -162,6 +162,9 @@ impl Program for Queues {
 
     async fn verify(&self, client: SimClient) -> Result<(), Violation> {
         if client.may_have_lost_data() {
+            client
+                .observer()
+                .skipped(format_args!("messages: the faults have destroyed data"));
             return Ok(());
         }
         await_progress(&client, "messages-are-handled", || lock(&self.0).missing()).await?;

@@ -331,6 +331,9 @@ impl Program for Service {
 
     async fn verify(&self, client: SimClient) -> Result<(), Violation> {
         if client.may_have_lost_data() {
+            client
+                .observer()
+                .skipped(format_args!("registers: the faults have destroyed data"));
             return Ok(());
         }
         if let Some((id, position)) = self.seen().uneven {

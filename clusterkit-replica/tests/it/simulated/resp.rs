@@ -152,6 +152,9 @@ impl Program for Counters {
 
     async fn verify(&self, mut client: SimClient) -> Result<(), Violation> {
         if client.may_have_lost_data() {
+            client
+                .observer()
+                .skipped(format_args!("counters: the faults have destroyed data"));
             return Ok(());
         }
         let keys = Vec::from_iter(self.bounds.lock().unwrap().keys().cloned());

@@ -98,7 +98,11 @@ impl Program for Scheduler {
     }
 
     async fn verify(&self, client: SimClient) -> Result<(), Violation> {
-        if !client.may_have_lost_data() {
+        if client.may_have_lost_data() {
+            client
+                .observer()
+                .skipped(format_args!("jobs: the faults have destroyed data"));
+        } else {
             let asked = client.true_time();
             await_progress(&client, "jobs-go-on", || {
                 let seen = lock(&self.0);
