@@ -11,14 +11,20 @@ use crate::verdict::{assert_lost_only_memory, assert_passed};
 /// Runs `seed` and returns its trace hash.
 fn hash(seed: u64) -> u64 {
     let report = full::run(seed, &RunOptions::default());
-    assert_eq!(report.outcome.violation, None, "{}", report.faults);
+    assert_eq!(
+        report.outcome.violation, None,
+        "seed {seed}: {}",
+        report.faults
+    );
     assert!(report.trace.steps() > 100, "nothing happened");
     report.outcome.trace_hash
 }
 
+/// `SEED_OFFSET` chooses other seeds, so that CI can draw new faults for each commit.
 #[test]
 fn clusters_form_and_recover_from_faults() {
-    let hashes: BTreeSet<u64> = seeds(3).map(hash).collect();
+    let offset: u64 = std::env::var("SEED_OFFSET").map_or(0, |offset| offset.parse().unwrap());
+    let hashes: BTreeSet<u64> = seeds(3).map(|seed| hash(seed + offset)).collect();
     assert_eq!(hashes.len(), seeds(3).count());
 }
 
