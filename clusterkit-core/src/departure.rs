@@ -1,4 +1,4 @@
-//! [`Departure`]: whether a node is going away, and what the cluster may still ask of it.
+//! `Departure`: whether a node is going away, and what the cluster may still ask of it.
 //!
 //! Commands store the reasons in the node's record, its intent, its stop and the report of its application.
 //! `ClusterState::departure` collects them, and `Reason::allows` has the table of their effects.
