@@ -210,14 +210,16 @@ pub(super) fn check_primaries(
         let turns = [0, floor, ceil, rules.input.partition_count];
         bound += turns.map(value).into_iter().min().unwrap_or(0);
     }
-    cost += i128::from(PRIMARY_VIOLATION_COST) * i128::from(violation);
-    // Giving a restarted node its own primaries back may take more changes than giving it any.
+    let imbalance = i128::from(PRIMARY_VIOLATION_COST) * i128::from(violation);
+    cost += imbalance;
+    // Giving a restarted node its own primaries back may take more changes than giving it any. All changes together
+    // cost less than one violation, so the bound still proves the balance.
     let input = rules.input;
     let is_home = !input.home.is_empty()
         && (0..rows.len()).all(|partition| {
             input.is_frozen(partition) || rows.primary(partition) == input.home.primary(partition)
         });
-    match bound == cost || is_home {
+    match bound == cost || (is_home && imbalance <= bound) {
         true => Ok((changes, violation)),
         false => Err(VerifyError::NotMinimal {
             what: "primaries",

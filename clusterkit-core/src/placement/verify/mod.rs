@@ -46,8 +46,8 @@ pub struct Verified {
 
 /// Checks that `placement` is valid and balanced for `input`, and that its certificate proves the
 /// fewest moves and, on its rows, the fewest primary changes. With [`PlacementInput::preferred`], primaries are not
-/// balanced by their number, and nothing is proven about them. Neither is it about primaries that are all those of
-/// [`PlacementInput::home`].
+/// balanced by their number, and nothing is proven about them. Primaries that are all those of
+/// [`PlacementInput::home`] must be balanced, but may take more changes.
 ///
 /// # Errors
 /// [`VerifyError`] naming the first rule that does not hold.

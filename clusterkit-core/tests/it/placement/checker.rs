@@ -123,6 +123,20 @@ fn more_primary_changes_than_needed_are_refused() {
 }
 
 #[test]
+fn unbalanced_home_primaries_are_refused() {
+    let mut input = even_cluster(60, 6, 1);
+    input.current = place(&input).rows;
+    let mut placement = place(&input);
+    placement.rows = with_row(&placement.rows, 0, |row| row.swap(0, 1));
+    input.home = placement.rows.clone();
+    let refused = verify(&input, &placement).unwrap_err();
+    assert!(
+        matches!(refused, VerifyError::NotMinimal { what, .. } if what == "primaries"),
+        "{refused}"
+    );
+}
+
+#[test]
 fn a_forged_certificate_proves_nothing() {
     let (input, placement) = joined();
     let forged = |change: &dyn Fn(&mut Certificate)| {
