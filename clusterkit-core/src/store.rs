@@ -87,6 +87,16 @@ impl Label {
         }
     }
 
+    /// Returns the label for this store after it has lost writes. The cluster treats it as an old backup.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn after_lost_writes(mut self) -> Self {
+        self.since = self.until.saturating_add(1);
+        self
+    }
+
     /// Returns the description that the process announces.
     #[must_use]
     pub const fn spec(&self) -> StoreSpec {

@@ -183,6 +183,27 @@ impl Site {
     async fn healthy(&self) {
         self.status(|status| status.state == "healthy").await;
     }
+
+    /// Takes the WAL back to `earlier`, as a power failure does that also costs the file which would reveal it.
+    fn lose_wal_end_unnoticed(&self, index: usize, earlier: &[u8]) {
+        fs::write(self.file(index, "replica.log"), earlier).unwrap();
+        fs::remove_file(self.file(index, "replica.log.end")).unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_only_replica_raises_an_alarm_when_its_wal_has_lost_its_end() {
+    let mut site = Site::form(1, Medium::Disk, |options| options).await;
+    assert_eq!(site.post("/kv/set?key=a").await, 200);
+    let earlier = fs::read(site.file(0, "replica.log")).unwrap();
+    assert_eq!(site.post("/kv/set?key=b").await, 200);
+    site.stop(&[0]).await;
+    fs::write(site.file(0, "replica.log"), earlier).unwrap();
+    site.start(&[0]).await;
+    site.status(|status| status.text.contains("may have lost acknowledged writes"))
+        .await;
+    assert!(site.has("a").await);
+    site.stop(&[0]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -192,7 +213,7 @@ async fn a_replica_whose_wal_has_lost_its_end_waits_for_the_intact_one() {
     let earlier = fs::read(site.file(0, "replica.log")).unwrap();
     assert_eq!(site.post("/kv/set?key=a").await, 200);
     site.stop(&[1, 0]).await;
-    fs::write(site.file(0, "replica.log"), earlier).unwrap();
+    site.lose_wal_end_unnoticed(0, &earlier);
     // A clean shutdown in between vouches for nothing.
     for _ in 0..2 {
         site.start(&[0, 2]).await;
@@ -260,7 +281,7 @@ async fn writes_that_two_bad_disks_have_lost_are_set_aside_and_can_be_restored()
     }
     site.stop(&[2, 1, 0]).await;
     for (index, content) in earlier.iter().enumerate() {
-        fs::write(site.file(index, "replica.log"), content).unwrap();
+        site.lose_wal_end_unnoticed(index, content);
     }
     site.start(&[0, 1]).await;
     assert!(!site.has("a").await);

@@ -17,4 +17,5 @@ pub(crate) mod suspects;
 #[cfg(test)]
 mod tests;
 pub(crate) mod wal;
+mod wal_end;
 pub(crate) mod writer;

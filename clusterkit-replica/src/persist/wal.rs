@@ -20,9 +20,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use clusterkit::disk::Directory;
 use clusterkit::storage::StorageError;
+use clusterkit_core::planted;
 use clusterkit_raft::disk::DirectoryLock;
 use clusterkit_raft::disk::wal::{FORMAT, MAGIC, RecordWriter, Tail};
 use clusterkit_raft::storage::{RedbStorage, lock};
+
+use crate::persist::wal_end::{End, EndFile};
 
 /// The name of the file.
 pub(crate) const FILE: &str = "replica.log";
@@ -49,6 +52,8 @@ const LOCK: &str = "replica.lock";
 pub(crate) struct Wal {
     directory: Arc<dyn Directory>,
     files: Mutex<Option<Files>>,
+    /// The recorded end, if the file did not reach it when it was opened.
+    missed_end: Option<End>,
 }
 
 #[derive(Debug)]
@@ -56,6 +61,7 @@ struct Files {
     current: Tail,
     /// The compacted file that is to replace the current one.
     next: Option<Tail>,
+    end: EndFile,
     /// Whether the ballast exists, or could not be written.
     has_ballast: bool,
     is_scarce: bool,
@@ -88,6 +94,7 @@ impl Wal {
         if !has_ballast {
             directory.remove(BALLAST).map_err(failed)?;
         }
+        let mut missed_end = End::read(&**directory).map_err(failed)?;
         let current = match directory.open(FILE).map_err(failed)? {
             None if directory.open(LEGACY_FILE).map_err(failed)?.is_some() => {
                 return Err(failed(io::Error::other(format!(
@@ -124,6 +131,7 @@ impl Wal {
                 while let Some(record) = tail.read().map_err(failed)? {
                     // The checksum is valid, so this is no corruption: another build wrote the record, and can read it.
                     replay(&record).map_err(|error| failed(io::Error::other(error)))?;
+                    missed_end.take_if(|end| end.is_at(&tail));
                 }
                 if !tail.has_torn_tail().map_err(failed)? {
                     return Err(damaged(format!(
@@ -142,6 +150,7 @@ impl Wal {
         let files = Files {
             current,
             next: None,
+            end: EndFile::default(),
             has_ballast,
             is_scarce,
             is_broken: false,
@@ -150,7 +159,29 @@ impl Wal {
         Ok(Self {
             directory: Arc::clone(directory),
             files: Mutex::new(Some(files)),
+            missed_end,
         })
+    }
+
+    /// Returns whether records are missing that were durable in the process which wrote `label`.
+    pub(super) fn has_lost_end(&self, label: &str) -> bool {
+        planted!(TrustReplicaWalEnd => return false);
+        self.missed_end.is_some_and(|end| end.has_label(label))
+    }
+
+    /// Records the end after each further append. `label` is that of this process, and must be durable.
+    pub(super) fn track_end(&self, label: &str) -> Result<(), StorageError> {
+        self.with(|files| {
+            files.end.set_label(label);
+            Ok(())
+        })
+    }
+
+    fn record_end(&self, files: &mut Files) -> io::Result<()> {
+        match files.end.write(&*self.directory, &files.current) {
+            Err(error) if is_full(&error) => Ok(()),
+            written => written,
+        }
     }
 
     fn with<T>(&self, work: impl FnOnce(&mut Files) -> io::Result<T>) -> Result<T, StorageError> {
@@ -189,8 +220,11 @@ impl Wal {
             }
             for preallocate in [!files.is_scarce, false] {
                 match files.current.append(record, preallocate) {
-                    // A failed fsync is final, also on a full disk.
-                    Ok(()) => return files.current.file.sync().map(|()| true),
+                    Ok(()) => {
+                        // A failed fsync is final, also on a full disk.
+                        files.current.file.sync()?;
+                        return self.record_end(files).map(|()| true);
+                    }
                     Err(error) if is_full(&error) => {
                         if files.next.is_some() {
                             self.abort_compaction(files, &error)?;
@@ -285,8 +319,10 @@ impl Wal {
             let Some(next) = files.next.take() else {
                 return Ok(None);
             };
+            files.end.remove(&*self.directory)?;
             publish(&next, &*self.directory).inspect_err(|_| files.is_broken = true)?;
-            Ok(Some(std::mem::replace(&mut files.current, next)))
+            let replaced = std::mem::replace(&mut files.current, next);
+            self.record_end(files).map(|()| Some(replaced))
         })?;
         // Closing the old file frees its blocks, which takes long. Appends do not wait for that.
         Ok(replaced.is_some())

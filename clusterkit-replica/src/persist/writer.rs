@@ -14,6 +14,7 @@ use std::time::Duration;
 use clusterkit::disk::Directory;
 use clusterkit::storage::StorageError;
 use clusterkit::{Execution, PartitionId, ProgramStore, describe};
+use clusterkit_core::store::Label;
 use tokio::sync::futures::Notified;
 use tokio::sync::{Notify, watch};
 
@@ -83,6 +84,14 @@ impl File {
             }
             Ok(())
         })?;
+        if let Some(text) = &mut index.owner.label
+            && wal.has_lost_end(text)
+            && let Ok(label) = text.parse::<Label>()
+        {
+            tracing::error!(path = %wal.path().display(), "the WAL has lost records that were durable");
+            // The next label derives from this one. It takes the replicas out of the ISR, even after a further restart.
+            *text = label.after_lost_writes().to_string();
+        }
         let owner = Mutex::new(index.owner);
         Ok((Self { wal, owner }, index.replicas))
     }
@@ -114,7 +123,8 @@ impl ProgramStore for LabelStore {
 
     fn write_label(&self, label: &str) -> io::Result<()> {
         self.0
-            .set_owner(|owner| owner.label = Some(label.to_owned()))
+            .set_owner(|owner| owner.label = Some(label.to_owned()))?;
+        self.0.wal.track_end(label).map_err(io::Error::other)
     }
 }
 

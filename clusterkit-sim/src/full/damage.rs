@@ -62,6 +62,11 @@ impl World {
         self.crash(index, Unsynced::Kept);
         self.nodes[index].disk.put(name, Some(&earlier));
         self.note(format_args!("node-{node} has lost the end of {name}"));
+        // Without this file, only the comparison with another complete log can reveal the loss.
+        if !is_raft && self.others_are_complete(index) && self.rng.split("end file").chance(500) {
+            self.nodes[index].disk.put("replica.log.end", None);
+            self.note(format_args!("node-{node} has lost replica.log.end too"));
+        }
         self.damage = Some(Damage::Done(index));
         self.durability.destroy(node);
         if is_raft {
@@ -70,6 +75,17 @@ impl World {
             self.lose_disk(index);
         }
         self.plan(until, Change::Start(index));
+    }
+
+    /// Returns whether every partition has all its writes on a node other than `index`, even if that one is down.
+    fn others_are_complete(&self, index: usize) -> bool {
+        self.oracle.newest().is_some_and(|state| {
+            state.partitions_by_id().all(|(id, partition)| {
+                let eligible = state.eligible_replicas(id).iter().copied();
+                let mut complete = partition.in_sync().chain(eligible);
+                complete.any(|node| Some(node) != self.nodes[index].member)
+            })
+        })
     }
 
     /// Stops `node`, and damages its files before it starts again at `until`.

@@ -20,7 +20,7 @@ fn hash(seed: u64) -> u64 {
     report.outcome.trace_hash
 }
 
-/// `SEED_OFFSET` chooses other seeds, so that CI can draw new faults for each commit.
+/// `SEED_OFFSET` chooses other seeds.
 #[test]
 fn clusters_form_and_recover_from_faults() {
     let offset: u64 = std::env::var("SEED_OFFSET").map_or(0, |offset| offset.parse().unwrap());
