@@ -33,8 +33,11 @@ const INTERVAL: Duration = Duration::from_secs(5);
 /// A slower response says too little about the other clock.
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(1);
 
-/// How many members are asked about a clock that is in doubt. With this node, they outvote two wrong ones.
-const VOTERS: usize = 4;
+/// How many members are asked about a clock that is in doubt. One that confirms it is enough.
+const WITNESSES: usize = 4;
+
+/// Once two clocks have disagreed, all members vote, up to so many: machines that share a time source go wrong together.
+const VOTERS_MAX: usize = 32;
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct ClockReply {
@@ -42,6 +45,8 @@ pub(crate) struct ClockReply {
     cluster: Option<UnixMillis>,
     periods: Periods,
 }
+
+type Readings = Vec<Result<Reading, NoReading>>;
 
 enum NoReading {
     OlderBuild,
@@ -71,7 +76,7 @@ impl Inner {
                 .is_some_and(|anchor| anchor.agrees(clock.reading().system));
             // A node that was alone has followed its own clock so far.
             let before = std::mem::replace(&mut members, view.state.nodes().len());
-            let has_grown = before < members && before < VOTERS;
+            let has_grown = before < members && before < WITNESSES;
             let can_compare =
                 clock.anchor().is_some() || (members > 1 && view.state.feature_level() >= ALARMS);
             let is_in_doubt = !was_checked || has_grown || (!is_right && can_compare);
@@ -80,8 +85,9 @@ impl Inner {
             {
                 turn += 1;
                 let others = self.others_in_turn(&view, turn);
-                if is_in_doubt || self.ask_for_time(others.iter().take(1)).await.is_some() {
-                    self.vote_on_time(&view, &others).await;
+                let is_disputed = !is_right && clock.anchor().is_some();
+                if let Some(results) = self.consult(&others, is_in_doubt, is_disputed).await {
+                    self.vote_on_time(&view, results);
                 }
                 due = self.clock.now() + INTERVAL;
             }
@@ -112,15 +118,44 @@ impl Inner {
         let first = others.partition_point(|node| node.raft_id < me) + turn;
         let first = first.checked_rem(others.len()).unwrap_or(0);
         others.rotate_left(first);
-        others.truncate(VOTERS);
-        others
+        // Nodes that have joined together are the most likely to share a time source.
+        let stride = others.len().div_ceil(VOTERS_MAX).max(1);
+        others.into_iter().step_by(stride).collect()
     }
 
-    /// Asks `others` at the same time. Returns `None` as soon as one of them confirms the clock of this machine.
-    async fn ask_for_time(
+    /// Asks as few of `others` as the doubt requires. Returns their readings, unless they confirm the clock of this machine.
+    async fn consult(
         &self,
-        others: impl Iterator<Item = &Arc<Node>>,
-    ) -> Option<Vec<Result<Reading, NoReading>>> {
+        others: &[Arc<Node>],
+        is_in_doubt: bool,
+        is_disputed: bool,
+    ) -> Option<Readings> {
+        let rounds: &[usize] = match (is_disputed, is_in_doubt) {
+            (true, _) => &[],
+            (false, true) => &[WITNESSES],
+            (false, false) => &[1, WITNESSES],
+        };
+        for &count in rounds {
+            let results = self
+                .ask_for_time(&others[..count.min(others.len())], 1)
+                .await?;
+            let own = self.cluster_clock.reading().system;
+            if results
+                .iter()
+                .flatten()
+                .any(|reading| !own.agrees(reading.system))
+            {
+                break;
+            }
+            if count == WITNESSES {
+                return Some(results);
+            }
+        }
+        self.ask_for_time(others, others.len().div_ceil(2)).await
+    }
+
+    /// Asks `others` at the same time. Returns `None` as soon as the `needed` number confirm the clock of this machine.
+    async fn ask_for_time(&self, others: &[Arc<Node>], mut needed: usize) -> Option<Readings> {
         let (mut requests, mut results) = (FuturesUnordered::new(), Vec::new());
         for node in others {
             requests.push(self.read_clock_of(node));
@@ -134,6 +169,9 @@ impl Inner {
                 && own.agrees(system)
                 && own.agrees(cluster)
             {
+                needed -= 1;
+            }
+            if needed == 0 {
                 self.cluster_clock.set_anchor(Some(own));
                 return None;
             }
@@ -142,11 +180,8 @@ impl Inner {
         Some(results)
     }
 
-    async fn vote_on_time(&self, view: &View, others: &[Arc<Node>]) {
-        let Some(results) = self.ask_for_time(others.iter()).await else {
-            return;
-        };
-        let clock = &self.cluster_clock;
+    fn vote_on_time(&self, view: &View, results: Readings) {
+        let (clock, is_alone) = (&self.cluster_clock, results.is_empty());
         let has_older = results
             .iter()
             .any(|result| matches!(result, Err(NoReading::OlderBuild)));
@@ -160,7 +195,7 @@ impl Inner {
             ));
         } else if has_older || view.state.nodes().len() == 1 {
             clock.set_anchor(None);
-        } else if others.is_empty() && self.ownership.has_lease() {
+        } else if is_alone && self.ownership.has_lease() {
             // The lease shows that the state is current, so the other members are down.
             clock.set_anchor(clock.anchor());
         }
