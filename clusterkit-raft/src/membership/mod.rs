@@ -294,9 +294,11 @@ fn candidates(
                 Some(ago) => ago < timeout,
                 None => voter && !settled,
             };
+            // A member that is stopping would take its new vote down with it.
+            let may_get_vote = voter || !view.state.is_stopping(id);
             VoterCandidate {
                 id,
-                alive: id == this || (node.status.is_live() && answers),
+                alive: id == this || (node.status.is_live() && answers && may_get_vote),
                 voter,
                 leader: id == this,
                 caught_up: id == this || lag(metrics, id).is_some_and(|lag| lag <= CAUGHT_UP_LAG),
