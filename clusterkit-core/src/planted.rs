@@ -170,6 +170,8 @@ bugs! {
         StopWhileLeaving = "stop-while-leaving",
         /// A replica takes the lost end of its WAL for never written.
         TrustReplicaWalEnd = "trust-replica-wal-end",
+        /// A leader hands over to a node that it has not heard in its term.
+        SuccessorIsUnheard = "successor-is-unheard",
         /// A voter takes the lost end of its WAL for never written.
         TrustRaftWalEnd = "trust-raft-wal-end",
         /// Holder and leader each use the lease of their own profile.

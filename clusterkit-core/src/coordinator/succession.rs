@@ -14,13 +14,14 @@ use super::Coordinator;
 use crate::detector::{Liveness, Verdicts};
 use crate::id::RaftId;
 use crate::node::Node;
+use crate::planted;
 use crate::state::ClusterState;
 use crate::time::Instant;
 
 /// How long a leader that hands over waits for its successor before it asks again.
 const ASKS_AGAIN: Duration = Duration::from_secs(2);
 
-/// How often the leader checks whether the new primaries can get ownership tokens.
+/// How often the leader checks whether a successor has been heard, and whether the new primaries can get ownership tokens.
 const LOOKS_AGAIN: Duration = Duration::from_millis(10);
 
 impl Coordinator {
@@ -33,7 +34,8 @@ impl Coordinator {
     /// can get their tokens, for half a lease at most.
     ///
     /// Observers cannot lead. Nodes that stop or hand their own roles over are left out too: they
-    /// would pass leadership on at once.
+    /// would pass leadership on at once. So are nodes without a heartbeat in this term: each election restarts
+    /// the failure detector, which would never find such a node dead.
     pub(super) fn handover_successors(
         &mut self,
         state: &ClusterState,
@@ -62,9 +64,17 @@ impl Coordinator {
             let heard = self.detector.liveness(node.raft_id, now) == Some(Liveness::Up);
             can_lead(node.raft_id) && heard && may_succeed(state, node.raft_id)
         };
-        let successors: Vec<RaftId> = state.nodes().filter(fit).map(|node| node.raft_id).collect();
+        let mut successors: Vec<RaftId> =
+            state.nodes().filter(fit).map(|node| node.raft_id).collect();
         if successors.is_empty() {
             return stays;
+        }
+        successors.retain(|node| {
+            planted!(SuccessorIsUnheard => return true);
+            self.has_heard(*node)
+        });
+        if successors.is_empty() {
+            return (Vec::new(), now + LOOKS_AGAIN);
         }
         let patience = self.detector.config().lease / 2;
         let tokens_due = *self.tokens_due.get_or_insert(now + patience);
