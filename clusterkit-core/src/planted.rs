@@ -172,6 +172,8 @@ bugs! {
         TrustReplicaWalEnd = "trust-replica-wal-end",
         /// A leader hands over to a node that it has not heard in its term.
         SuccessorIsUnheard = "successor-is-unheard",
+        /// A holder uses the whole lease, which a slewed clock makes too long.
+        LeaseIgnoresSlew = "lease-ignores-slew",
         /// A voter takes the lost end of its WAL for never written.
         TrustRaftWalEnd = "trust-raft-wal-end",
         /// Holder and leader each use the lease of their own profile.

@@ -22,7 +22,8 @@
 //! time the lease expires at most `L / (1 - r)` after that. The leader counts from the moment it
 //! *received* the request, which is later, and waits `W` by a clock that may run fast: at least
 //! `W / (1 + r)`. With `W = L + margin` it waits long enough if `margin >= L * 2r / (1 - r)`, that is,
-//! `r <= margin / (2L + margin)`.
+//! `r <= margin / (2L + margin)`. An NTP daemon may slew a clock by more than the profiles allow for. So a `Member` shortens
+//! its `L` to 11/13 of `W`, which makes `r` at least 1/12 and delays no failover.
 //!
 //! # Nodes with different timings
 //! The log has `L` and `W`, and each leader changes them to its own. A holder takes `L` from the state that it has

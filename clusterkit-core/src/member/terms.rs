@@ -31,7 +31,10 @@ impl Member {
         };
         LeaseTerms {
             heartbeat: LeaseTiming::LAN.heartbeat,
-            lease: own.lease.min(LeaseTiming::LAN.lease),
+            // An older leader does not use the longer wait.
+            lease: own
+                .usable()
+                .min(LeaseTerms::from(LeaseTiming::LAN).usable()),
             wait: longest.wait(),
         }
     }
@@ -39,7 +42,7 @@ impl Member {
     /// Applies the terms of a new state.
     pub(super) fn follow_terms(&mut self, now: Instant) {
         let terms = self.terms();
-        self.lease.set_length(terms.lease);
+        self.lease.set_length(terms.usable());
         self.coordinator.leases().set_agreed_wait(terms.wait);
         if !terms.heartbeat.is_zero() {
             self.reporting.pace.interval = terms.heartbeat.min(self.settings.timing.heartbeat);
