@@ -4,6 +4,7 @@
 //! ([`crate::coordinator`] or the embedding node) computes it; [`crate::state`] only checks and applies
 //! it.
 
+mod levels;
 mod rejected;
 
 use alloc::string::String;
@@ -21,10 +22,7 @@ use crate::id::{
 };
 use crate::intent::Intent;
 use crate::lease::LeaseTerms;
-use crate::level::{
-    ACTIVATIONS_BATCHED, ALARMS, ELIGIBLE_REPLICAS, EVENTS_CONDENSED, LINKS_RECORDED, LOAD,
-    OPERATORS_NAMED, STOPS_RESERVED,
-};
+use crate::level::OPERATORS_NAMED;
 use crate::load::{Balancing, LoadStep};
 use crate::node::NodeSpec;
 use crate::pause::Work;
@@ -566,6 +564,14 @@ pub enum Command {
     /// Unstable: only for the crates of ClusterKit.
     #[doc(hidden)]
     RecordBackup { at: UnixMillis },
+    /// Lets the primaries of these epochs act without comparing their logs with the replicas that are down.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    GiveUpReplicas {
+        partitions: Vec<(PartitionId, Epoch)>,
+        at: UnixMillis,
+    },
 }
 
 /// The longest operator name in [`Command::by`], in bytes.
@@ -627,6 +633,7 @@ impl Command {
             | Self::SetLeaseTerms { .. }
             | Self::RaiseEpochs { .. }
             | Self::RecordBackup { .. }
+            | Self::GiveUpReplicas { .. }
             | Self::Lead { .. } => None,
         }
     }
@@ -677,66 +684,6 @@ impl Command {
             _ => {}
         }
         self
-    }
-
-    /// Returns the lowest feature level at which a cluster may append this command to its Raft log.
-    ///
-    /// A new command needs the level that added it. An older command that uses a new field needs the
-    /// level that added the field.
-    #[must_use]
-    pub const fn needs_level(&self) -> u32 {
-        match self {
-            Self::ResetTime { .. }
-            | Self::RaiseEpochs { .. }
-            | Self::RecordBackup { .. }
-            | Self::SetAlarms { .. }
-            | Self::ReportApplication { .. }
-            | Self::Acknowledge { .. }
-            | Self::SetLeaseTerms { .. } => ALARMS,
-            Self::SetBalancing { .. } | Self::SetNearlyFull { .. } | Self::LoadPlan { .. } => LOAD,
-            Self::EnforceMinInSync { .. } => ELIGIBLE_REPLICAS,
-            Self::ExpireLinks { .. } => LINKS_RECORDED,
-            Self::ReserveStop { .. } => STOPS_RESERVED,
-            Self::ActivateAll { .. } => ACTIVATIONS_BATCHED,
-            Self::CondenseEvents { .. } => EVENTS_CONDENSED,
-            Self::ReplaceAuthority { .. } | Self::DropAuthority { .. } | Self::Introduce { .. } => {
-                4
-            }
-            Self::AddAuthority { .. } | Self::AddToken { .. } | Self::RevokeToken { .. } => 3,
-            Self::Join { node, .. } | Self::Announce { spec: node, .. } if node.key.is_some() => 3,
-            Self::UpdateConfig { change, .. } if change.handover_deadline_ms.is_some() => 2,
-            Self::Admitted { .. } | Self::Lagging { lost: false, .. } => 2,
-            _ if self.by().is_some() => OPERATORS_NAMED,
-            Self::Lead { .. } => 1,
-            Self::Bootstrap { .. }
-            | Self::Join { .. }
-            | Self::Announce { .. }
-            | Self::Activate { .. }
-            | Self::UpdateNode { .. }
-            | Self::MarkDown { .. }
-            | Self::MarkUp { .. }
-            | Self::Evict { .. }
-            | Self::Drain { .. }
-            | Self::Remove { .. }
-            | Self::UpdateConfig { .. }
-            | Self::Plan { .. }
-            | Self::StartMoves { .. }
-            | Self::Synced { .. }
-            | Self::Switch { .. }
-            | Self::Revert { .. }
-            | Self::Released { .. }
-            | Self::SetData { .. }
-            | Self::DeleteData { .. }
-            | Self::Pause { .. }
-            | Self::Abandon { .. }
-            | Self::CancelPlan { .. }
-            | Self::SetHealth { .. }
-            | Self::SetIntent { .. }
-            | Self::ExpireIntents { .. }
-            | Self::Stop { .. }
-            | Self::Goodbye { .. }
-            | Self::Lagging { .. } => 0,
-        }
     }
 }
 

@@ -5,12 +5,14 @@
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::sync::Arc;
+use alloc::vec::Vec;
 use core::fmt;
 
 use serde::{Deserialize, Serialize};
 
 use crate::config::ConfigError;
 use crate::id::PartitionId;
+use crate::notice::Notice;
 use crate::time::UnixMillis;
 
 /// The longest reason in a [`HealthReport`], in bytes.
@@ -134,4 +136,9 @@ pub struct ApplicationReport {
     /// If the process was asked to stop, until when that is valid: see `platform/prestop.rs`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stop_request: Option<UnixMillis>,
+    /// Whether primaries must wait for a missing replica without a limit, if this node says so: see `state/awaited.rs`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub awaits_replicas: Option<bool>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub notices: Vec<Notice>,
 }

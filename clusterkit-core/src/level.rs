@@ -42,6 +42,10 @@ pub const LEVELS: &[(u32, &str)] = &[
         9,
         "alarms and records of lost data; the length of leases is agreed; a restore raises the epochs; applications have versions; ephemeral nodes, requests to stop, and the time of the last backup; a move that keeps the primary keeps the epoch; a repeated admission changes nothing",
     ),
+    (
+        10,
+        "notices; an eligible replica replaces a primary that is down; a primary can stop waiting for lost replicas; a start after a crash is an outage; relayed requests",
+    ),
 ];
 
 /// From this level on, commands carry the name of the operator.
@@ -91,6 +95,12 @@ pub const LOAD: u32 = 8;
 /// Unstable: only for the crates of ClusterKit.
 #[doc(hidden)]
 pub const ALARMS: u32 = 9;
+
+/// From this level on, the state has the notices of the nodes, and a partition waits only for replicas that it needs.
+///
+/// Unstable: only for the crates of ClusterKit.
+#[doc(hidden)]
+pub const LIVENESS: u32 = 10;
 
 /// The feature level of this build: the newest of [`LEVELS`].
 pub const FEATURE_LEVEL: u32 = LEVELS[LEVELS.len() - 1].0;

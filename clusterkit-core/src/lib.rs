@@ -86,6 +86,9 @@ pub mod load;
 pub mod member;
 pub mod merge;
 pub mod node;
+/// Unstable: only for the crates of ClusterKit.
+#[doc(hidden)]
+pub mod notice;
 pub mod operation;
 pub mod partition;
 pub mod pause;

@@ -172,6 +172,16 @@ bugs! {
         TrustReplicaWalEnd = "trust-replica-wal-end",
         /// A leader hands over to a node that it has not heard in its term.
         SuccessorIsUnheard = "successor-is-unheard",
+        /// A partition waits for its last in-sync replica, although an eligible one is up.
+        EligibleStaysBehind = "eligible-stays-behind",
+        /// After a crash, a primary waits for another replica without a limit.
+        AwaitReplicaForever = "await-replica-forever",
+        /// A node forwards requests over a link that is known to be broken.
+        ForwardWithoutRelay = "forward-without-relay",
+        /// The same, and the status ignores the requests that fail.
+        StatusIgnoresRequests = "status-ignores-requests",
+        /// The notice about a broken link outlasts its repair.
+        NoticeStays = "notice-stays",
         /// A holder uses the whole lease, which a slewed clock makes too long.
         LeaseIgnoresSlew = "lease-ignores-slew",
         /// A voter takes the lost end of its WAL for never written.

@@ -3,7 +3,9 @@
 //! Both the endpoint `/v1/status` and the dashboard show it, so they never disagree.
 
 mod flapping;
+mod notices;
 mod outage;
+mod redundancy;
 mod text;
 
 use alloc::collections::BTreeMap;
@@ -13,11 +15,12 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use crate::alarm::{Alarm, AlarmKind};
+use crate::copying::CopyBook;
 use crate::event::PlanTrigger;
-use crate::id::{PartitionId, RaftId};
-use crate::load::PARTITIONS_PER_NODE_MIN;
+use crate::id::{NodeId, PartitionId, RaftId};
 use crate::node::{Node, NodeStatus};
-use crate::operation::planned;
+use crate::notice::{Notice, ShownNotice};
+use crate::operation::{Operation, operations, planned};
 use crate::partition::Partition;
 use crate::pause::Work;
 use crate::state::ClusterState;
@@ -34,8 +37,8 @@ pub enum Verdict {
     Healthy,
     /// The same, and a rebalance is in progress.
     Moving,
-    /// Every partition accepts reads and writes, but some are under-replicated, a node is unhealthy, or an
-    /// alarm is raised.
+    /// Every partition is served, but requests keep failing, a failure has cost replicas or voters, a node is unhealthy,
+    /// or an alarm is raised.
     Degraded,
     /// Some partitions reject reads or writes, or the cluster has no quorum.
     Unavailable,
@@ -77,6 +80,20 @@ pub struct Votes {
     pub standbys: Vec<RaftId>,
 }
 
+/// What the responding node knows besides the replicated state.
+///
+/// Unstable: only for the crates of ClusterKit.
+#[doc(hidden)]
+#[derive(Debug, Default)]
+#[allow(clippy::exhaustive_structs, reason = "nodes build it for each request")]
+pub struct LocalFacts {
+    pub node: Option<NodeId>,
+    /// Its own notices. The log lacks them without a quorum, and below feature level 10.
+    pub notices: Vec<Notice>,
+    pub operations: Vec<Operation>,
+    pub max_voters: usize,
+}
+
 /// The state of a whole cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -111,12 +128,32 @@ pub struct Status {
     pub alarms: Vec<Alarm>,
     /// The reasons for which nodes are going away, by node id. A node that stays has no entry.
     pub departures: BTreeMap<String, Vec<String>>,
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    pub notices: Vec<ShownNotice>,
 }
 
 impl Status {
     /// Computes the status of the cluster in `state` at the time `now`.
     #[must_use]
     pub fn of(state: &ClusterState, votes: &Votes, now: UnixMillis) -> Self {
+        let local = LocalFacts {
+            operations: operations(state, None, &CopyBook::default(), now),
+            max_voters: votes.voters.len(),
+            ..LocalFacts::default()
+        };
+        Self::on_node(state, votes, &local, now)
+    }
+
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn on_node(
+        state: &ClusterState,
+        votes: &Votes,
+        local: &LocalFacts,
+        now: UnixMillis,
+    ) -> Self {
         let takers = state.nodes().filter(|node| node.takes_data()).count();
         let factor = state.config().replication_factor as usize;
         let all = || state.partitions().iter();
@@ -163,7 +200,8 @@ impl Status {
             read_only: count(Outage::is_read_only),
             may_fail,
             is_limited_by_voters: has_voters && (!votes.have_majority || may_fail < spare_copies),
-            warnings: warnings(state, takers),
+            warnings: Vec::new(),
+            notices: Vec::new(),
             alarms: state.alarms(),
             departures: departures(state, now),
         };
@@ -220,6 +258,9 @@ impl Status {
                 true => "repair is paused, so the missing replicas are not rebuilt".into(),
                 false => "the missing replicas are being rebuilt".into(),
             });
+        } else if let Some(lost) = redundancy::lost(state, votes, local.max_voters) {
+            status.verdict = Verdict::Degraded;
+            (status.since, status.text, status.next) = lost;
         } else if let Some(plan) = state.plan() {
             status.verdict = Verdict::Moving;
             let (done, all) = (plan.partitions_moved, plan.partitions_to_move);
@@ -253,6 +294,7 @@ impl Status {
         }
         status.next = status.next.map(|next| flapping::qualify(next, state, now));
         status.show_alarms(state, votes, &outages);
+        status.show_notices(state, local, now);
         status
     }
 
@@ -297,31 +339,6 @@ impl Status {
     }
 }
 
-fn warnings(state: &ClusterState, takers: usize) -> Vec<String> {
-    let mut warnings = Vec::from_iter(state.rollouts());
-    let full: Vec<_> = state
-        .nodes()
-        .filter(|it| state.is_nearly_full(it.raft_id))
-        .collect();
-    if !full.is_empty() {
-        let names = names(&full);
-        warnings.push(format!(
-            "nearly full: {names}; add space or nodes, or lower the weight"
-        ));
-    }
-    warnings.extend(replaced_names(state));
-    let partitions = state.partitions().len();
-    if partitions < takers * PARTITIONS_PER_NODE_MIN {
-        warnings.push(format!(
-            "{} on {}: below {PARTITIONS_PER_NODE_MIN} for each node, data and load spread unevenly; \
-             restore a backup into a cluster with a multiple of them",
-            counted(partitions, "partition"),
-            counted(takers, "node")
-        ));
-    }
-    warnings
-}
-
 fn departures(state: &ClusterState, now: UnixMillis) -> BTreeMap<String, Vec<String>> {
     let departing = state.nodes().filter_map(|node| {
         let names = state.departure(node).names(node.status, now);
@@ -329,27 +346,6 @@ fn departures(state: &ClusterState, now: UnixMillis) -> BTreeMap<String, Vec<Str
         (!reasons.is_empty()).then(|| (node.id.to_string(), reasons))
     });
     departing.collect()
-}
-
-/// Returns a warning if a platform seems to replace nodes under new names, while the cluster waits for the old ones.
-fn replaced_names(state: &ClusterState) -> Option<String> {
-    let down = state.nodes().filter(|node| {
-        node.status == NodeStatus::Down
-            && state.departure(node).may_return()
-            && !state.was_never_active(node.raft_id)
-    });
-    let down = Vec::from_iter(down);
-    let since = down.iter().map(|node| node.status_since).min()?;
-    let has_successor = state
-        .nodes()
-        .any(|node| node.joined_at > since && state.has_new_name(node));
-    (down.len() > 1 && has_successor).then(|| {
-        format!(
-            "{}, and nodes with new names have joined: if stopped nodes never return, as in a Deployment, set \
-             CLUSTERKIT_EPHEMERAL=true, so that they hand their data over",
-            are_down(&down)
-        )
-    })
 }
 
 /// Returns a clause that counts the partitions below `min_in_sync`. `copies` has the ISR size of each partition.

@@ -39,6 +39,9 @@ pub(super) struct Alarms {
     /// When the last backup was complete.
     #[serde(skip_serializing_if = "Option::is_none")]
     backup_at: Option<UnixMillis>,
+    /// The last epoch in which an eligible replica took each partition over from a primary that was down.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    takeovers: BTreeMap<PartitionId, Epoch>,
 }
 
 /// The moment from which a partition has continued without some of its writes.
@@ -96,6 +99,21 @@ impl ClusterState {
     #[must_use]
     pub fn last_loss(&self, partition: PartitionId) -> Option<Loss> {
         self.alarms.losses.get(&partition).copied()
+    }
+
+    /// Returns the epoch before which a primary of `partition` may have committed no-op entries that no successor has.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn last_takeover(&self, partition: PartitionId) -> Option<Epoch> {
+        self.alarms.takeovers.get(&partition).copied()
+    }
+
+    pub(super) fn record_takeover(&mut self, partition: PartitionId, epoch: Epoch) {
+        Arc::make_mut(&mut self.alarms)
+            .takeovers
+            .insert(partition, epoch);
     }
 
     /// Returns whether a loss is an accident, and not what every restart of an application in memory does.

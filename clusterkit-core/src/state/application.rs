@@ -13,6 +13,8 @@ use crate::command::Rejected;
 use crate::event::ChangeReason;
 use crate::health::ApplicationReport;
 use crate::id::{Incarnation, PartitionId, RaftId};
+use crate::node::Node;
+use crate::notice::Notice;
 use crate::planted;
 
 impl ClusterState {
@@ -41,6 +43,23 @@ impl ClusterState {
     pub fn is_halted(&self, node: RaftId, partition: PartitionId) -> bool {
         self.application_report(node)
             .is_some_and(|report| report.halted.contains(&partition))
+    }
+
+    /// Returns the notices of the live nodes.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    pub fn notices(&self) -> impl Iterator<Item = (&Arc<Node>, &Notice)> {
+        self.application
+            .reports
+            .iter()
+            .flat_map(|(node, (_, report))| {
+                let live = self.node(*node).filter(|node| node.status.is_live());
+                report
+                    .notices
+                    .iter()
+                    .filter_map(move |notice| Some((live?, notice)))
+            })
     }
 
     /// Returns whether the primary of `partition` has halted, so that no replica serves it.

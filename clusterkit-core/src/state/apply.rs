@@ -17,7 +17,7 @@ use crate::config::{
 use crate::event::{EventKind, LeaderChanged, NodeJoined};
 use crate::id::{ClusterId, LogIndex, PartitionId, RaftId};
 use crate::lease::LeaseTerms;
-use crate::level::ALARMS;
+use crate::level::{ALARMS, LIVENESS};
 use crate::node::{Node, NodeSpec, NodeStatus};
 use crate::planted;
 use crate::time::UnixMillis;
@@ -234,6 +234,9 @@ impl ClusterState {
             Command::ResetTime { at, .. } => self.reset_time(*at),
             Command::RecordBackup { at } => self.record_backup(*at),
             Command::RaiseEpochs { above, .. } => self.raise_epochs(*above, &mut change),
+            Command::GiveUpReplicas { partitions, .. } => {
+                self.give_up_replicas(partitions, &mut change)
+            }
             Command::EnforceMinInSync { .. } => self.enforces_min_in_sync = true,
             Command::ExpireLinks { until, .. } => self.expire_links(*until),
             Command::CondenseEvents { .. } => self.condense_events(self.events.len()),
@@ -262,6 +265,9 @@ impl ClusterState {
             } => {
                 self.reserve_stop(*node, *ttl_ms, voters, promotions, &mut change)?;
             }
+        }
+        if change.published || change.health_may_differ {
+            self.promote_eligible(&mut change);
         }
         if change.published {
             self.revise_application(&mut change);
@@ -301,6 +307,7 @@ impl ClusterState {
         self.config = config.clone();
         self.feature_level = spec.feature_level;
         self.lease_terms = (spec.feature_level >= ALARMS).then(Default::default);
+        self.gives_up_replicas = spec.feature_level >= LIVENESS;
         self.partitions = Partitions::unplaced(config.partition_count as usize);
         let mut change = Change::new(self, index, at, None);
         let mut node = Node::new(RaftId::BOOTSTRAP, spec.clone(), at);
@@ -475,6 +482,7 @@ fn command_time(command: &Command) -> UnixMillis {
         | Command::ResetTime { at, .. }
         | Command::RaiseEpochs { at, .. }
         | Command::RecordBackup { at }
+        | Command::GiveUpReplicas { at, .. }
         | Command::ExpireIntents { at } => *at,
         Command::SetData { .. } | Command::DeleteData { .. } => UnixMillis(0),
     }

@@ -2,7 +2,7 @@
 //!
 //! An application that [enforces](crate::command::Command::EnforceMinInSync) `min_in_sync` commits nothing while the
 //! ISR is smaller than that. So a member that leaves such an ISR stays complete until the ISR is large enough again. If
-//! the last in-sync replica loses its data meanwhile, an eligible replica replaces it, and nothing is lost. Kafka calls
+//! the last in-sync replica fails or loses its data meanwhile, an eligible replica replaces it, and nothing is lost. Kafka calls
 //! them eligible leader replicas (KIP-966).
 //!
 //! Invariant: an eligible replica is behind, except for the one that stands in for a lost replica while all of them are
@@ -10,9 +10,12 @@
 
 use alloc::vec::Vec;
 
+use super::change::Change;
 use super::{ClusterState, Partitions};
 use crate::id::{Epoch, PartitionId, RaftId};
+use crate::level::LIVENESS;
 use crate::partition::Partition;
+use crate::planted;
 
 impl ClusterState {
     /// Tells whether the application has declared that it commits no write below `min_in_sync`.
@@ -67,6 +70,40 @@ impl ClusterState {
                     true => drop(self.eligible.remove(&id)),
                     false => drop(self.eligible.insert(id, eligible.into())),
                 }
+            }
+        }
+    }
+
+    /// Makes a live eligible replica the primary of each partition whose in-sync replicas are all down. Those become
+    /// eligible in turn.
+    pub(super) fn promote_eligible(&mut self, change: &mut Change) {
+        planted!(EligibleStaysBehind => return);
+        if self.feature_level < LIVENESS {
+            return;
+        }
+        let ids = self.eligible.iter().map(|(id, _)| *id);
+        for id in Vec::from_iter(ids.filter(|id| self.partitions[id.index()].primary.is_none())) {
+            let mut partition = self.partitions[id.index()].clone();
+            // The others could not catch up from a replica that cannot work. One that was given up must set its writes aside.
+            let able = self.eligible_replicas(id).iter().copied().filter(|&node| {
+                self.is_live(node)
+                    && is_intact(&partition, node)
+                    && !partition
+                        .behind
+                        .iter()
+                        .any(|behind| behind.node == node && behind.diverged)
+                    && !self.is_halted(node, id)
+                    && self
+                        .unhealthy_report(node)
+                        .is_none_or(|report| !report.is_blocked)
+            });
+            if let Some(successor) = able.min_by_key(|&node| self.reluctance(node, change.at)) {
+                partition.behind.retain(|behind| behind.node != successor);
+                self.take_over(id, &mut partition, successor, &[], change);
+                self.open_catch_up(id, &mut partition, change);
+                self.partitions[id.index()] = partition;
+                self.record_takeover(id, change.next);
+                change.published = true;
             }
         }
     }

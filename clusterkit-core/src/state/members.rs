@@ -17,7 +17,7 @@ use crate::event::{
     LeaveReason, NodeChanged, NodeJoined, NodeRejoined, Role,
 };
 use crate::id::{Epoch, Incarnation, PartitionId, RaftId};
-use crate::level::ALARMS;
+use crate::level::{ALARMS, LIVENESS};
 use crate::node::{Drain, NODE_TEXT_MAX_BYTES, Node, NodeSpec, NodeStatus};
 use crate::partition::{Behind, Partition, Stage};
 use crate::planted;
@@ -119,6 +119,10 @@ impl ClusterState {
             // A health report ends with the process that sent it.
             change.health_may_differ = true;
             self.eligibility_changed(change);
+        }
+        if restarted && !was_down && self.feature_level >= LIVENESS {
+            // Before the stop ends, which tells a shutdown from a crash.
+            self.note_outage(raft_id, change);
         }
         if restarted {
             self.end_restart(raft_id, change);

@@ -7,6 +7,7 @@
 mod alarms;
 mod application;
 mod apply;
+mod awaited;
 mod cancelled_moves;
 mod change;
 mod data;
@@ -158,6 +159,9 @@ pub struct ClusterState {
     timeline: Arc<Timeline>,
     #[serde(default, skip_serializing_if = "Application::is_unused")]
     application: Arc<Application>,
+    /// What applies unless a node says otherwise: see `awaited`. False in a cluster that began below feature level 10.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    gives_up_replicas: bool,
 }
 
 impl ClusterState {
@@ -264,6 +268,15 @@ impl ClusterState {
             .map(|node| &node.id)
             .filter(|id| self.node_by_id(id.as_str()).is_none())
             .collect()
+    }
+
+    /// Returns the member that has left last, if the leader forgot it after a failure and it has not joined again.
+    pub(crate) fn last_forgotten(&self) -> Option<&Arc<Node>> {
+        self.departed.back().filter(|node| {
+            node.status == NodeStatus::Left
+                && self.departure(node).is_forgotten()
+                && self.node_by_id(node.id.as_str()).is_none()
+        })
     }
 
     /// Tells whether the leader removed `raft_id` because it failed before it became active. Such a node had

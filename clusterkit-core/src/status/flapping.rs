@@ -1,18 +1,39 @@
-//! Recognises a down node that may be running: the leader holds a flapping node down for a while.
+//! Recognises nodes that fail again and again. One that is down may be running: the leader holds it down for a while.
 //!
 //! Only the leader's detector knows that for sure. Every node has the events from which it counts its strikes.
 
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
+use core::time::Duration;
 
 use super::text::names;
 use crate::detector::DetectorConfig;
 use crate::event::{EventKind, LeaveReason};
 use crate::id::RaftId;
 use crate::node::NodeStatus;
+use crate::notice::Notice;
 use crate::state::ClusterState;
 use crate::time::UnixMillis;
+
+/// A node with so many remembered outages is in a crash loop, until it has run for [`STEADY_AFTER`].
+const LOOP_OUTAGES: u32 = 3;
+const STEADY_AFTER: Duration = Duration::from_secs(15);
+
+/// Returns a notice about the nodes that run, but keep failing.
+pub(super) fn crash_loops(state: &ClusterState, now: UnixMillis) -> Option<Notice> {
+    let looping = Vec::from_iter(state.nodes().filter(|node| {
+        let outages = state
+            .outages(node.raft_id)
+            .filter(|_| node.status.is_live());
+        outages
+            .is_some_and(|outages| outages.count >= LOOP_OUTAGES && now < outages.at + STEADY_AFTER)
+    }));
+    (!looping.is_empty()).then(|| {
+        Notice::new("flapping", format!("{} failed repeatedly", names(&looping)))
+            .with_next("a flapping node gets fewer primaries; its log says why it fails")
+    })
+}
 
 /// Returns the advice `next`, with a note on the down nodes that flap.
 pub(super) fn qualify(next: String, state: &ClusterState, now: UnixMillis) -> String {

@@ -7,6 +7,7 @@ use alloc::vec::Vec;
 
 use super::text::{are_down, names, repair};
 use crate::id::{PartitionId, RaftId};
+use crate::level::LIVENESS;
 use crate::node::Node;
 use crate::partition::Partition;
 use crate::state::{BrokenLink, ClusterState};
@@ -27,7 +28,7 @@ pub(super) enum Outage {
 }
 
 /// When the problem began, what it is, and what happens next.
-type Description = (Option<UnixMillis>, String, Option<String>);
+pub(super) type Description = (Option<UnixMillis>, String, Option<String>);
 
 impl Outage {
     const ALL: [Self; 5] = [
@@ -93,7 +94,8 @@ impl Outage {
             Self::NoPrimary => {
                 let newest = down(&|id, partition, node| {
                     let eligible = state.eligible_replicas(id);
-                    let stands_in = partition.in_sync().all(|it| eligible.contains(&it));
+                    let stands_in = state.feature_level() >= LIVENESS
+                        || partition.in_sync().all(|it| eligible.contains(&it));
                     partition.is_in_sync(node) || (stands_in && eligible.contains(&node))
                 });
                 let next = format!(

@@ -55,7 +55,7 @@ pub(super) fn repair(state: &ClusterState, down: &[&Arc<Node>], now: UnixMillis)
     }
 }
 
-fn rounded(left: Duration) -> String {
+pub(super) fn rounded(left: Duration) -> String {
     match left.as_secs() {
         seconds @ ..120 => format!("{} s", seconds.max(1)),
         seconds => format!("{} min", seconds.div_ceil(60)),

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use clusterkit_core::alarm::AlarmKind;
 use clusterkit_core::command::Command;
 use clusterkit_core::config::{ClusterConfig, ConfigChange};
-use clusterkit_core::health::{Health, HealthReport};
-use clusterkit_core::id::{PartitionId, RaftId};
+use clusterkit_core::health::{ApplicationReport, Health, HealthReport};
+use clusterkit_core::id::{LogIndex, PartitionId, RaftId};
 use clusterkit_core::state::ClusterState;
 use clusterkit_core::status::{Status, Verdict, Votes};
 
@@ -66,6 +67,71 @@ fn a_partition_waits_for_the_eligible_replica_when_the_last_one_loses_its_disk()
         assert_eq!(world.row(0)[0], 2);
         world.sync(3);
         assert_eq!(world.state.eligible_replicas(P), []);
+    }
+}
+
+#[test]
+fn an_eligible_replica_takes_over_from_a_primary_that_is_down() {
+    let mut world = with_last_replica();
+    assert!(status(&world.state).text.ends_with("n1, n2 are down"));
+    assert_eq!(lost(&world.up(&[2])), []);
+    assert_eq!(
+        (world.row(0)[0], world.state.eligible_replicas(P)),
+        (2, &ids(&[1])[..])
+    );
+
+    // The same holds for one that is catching up when the primary fails.
+    world.up(&[1]);
+    world.down(&[2]);
+    assert_eq!(world.row(0)[0], 1);
+}
+
+fn give_up(world: &World) -> Command {
+    let partitions = vec![(P, world.state.partitions()[0].epoch)];
+    Command::GiveUpReplicas { partitions, at: AT }
+}
+
+fn set_awaits_replicas(world: &mut World, node: u64, setting: Option<bool>) {
+    let (node, mut report) = (RaftId(node), ApplicationReport::default());
+    report.awaits_replicas = setting;
+    let incarnation = world.state.node(node).unwrap().incarnation;
+    world.ok(Command::ReportApplication {
+        node,
+        incarnation,
+        report,
+        at: AT,
+    });
+}
+
+#[test]
+fn a_replica_is_given_up_once_with_an_alarm_unless_any_node_forbids_that() {
+    let mut world = enforcing();
+    set_awaits_replicas(&mut world, 1, Some(false));
+    set_awaits_replicas(&mut world, 4, Some(true));
+    world.down(&[2, 3]);
+    assert_eq!(lost(&world.ok(give_up(&world))), []);
+    set_awaits_replicas(&mut world, 4, None);
+    assert_eq!(lost(&world.ok(give_up(&world))), [(0, Some(1))]);
+    assert_eq!(lost(&world.ok(give_up(&world))), []);
+    assert_eq!(world.state.alarms()[0].kind, AlarmKind::DataLoss);
+}
+
+#[test]
+fn an_upgraded_cluster_keeps_waiting_for_replicas_without_a_limit() {
+    for (level, is_limited) in [(9, false), (10, true)] {
+        let (mut state, mut first) = (ClusterState::new(), crate::world::bootstrap(1, 3));
+        if let Command::Bootstrap { node, .. } = &mut first {
+            node.feature_level = level;
+        }
+        state.apply(LogIndex(1), &first).unwrap();
+        let upgrade = Command::Announce {
+            node: RaftId(1),
+            spec: spec(1),
+            at: AT,
+        };
+        state.apply(LogIndex(2), &upgrade).unwrap();
+        assert!(state.feature_level() >= 10);
+        assert_eq!(state.replica_wait_limit().is_some(), is_limited);
     }
 }
 

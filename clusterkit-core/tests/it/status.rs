@@ -4,13 +4,16 @@ use std::time::Duration;
 
 use clusterkit_core::command::Command;
 use clusterkit_core::config::ConfigChange;
+use clusterkit_core::event::LeaveReason;
+use clusterkit_core::health::ApplicationReport;
 use clusterkit_core::id::RaftId;
+use clusterkit_core::notice::{Notice, Severity};
 use clusterkit_core::operation::unsettled;
 use clusterkit_core::pause::Work;
 use clusterkit_core::status::{Status, Verdict, Votes};
 use clusterkit_core::time::UnixMillis;
 
-use crate::world::{AT, World, activate, disk, join, spec};
+use crate::world::{AT, World, activate, disk, drain, ids, join, remove, spec};
 
 fn judge(world: &World, have_majority: bool, after: Duration) -> Status {
     let votes = Votes {
@@ -240,5 +243,106 @@ fn a_cluster_is_degraded_until_a_node_with_an_empty_disk_has_its_replicas_again(
     assert_eq!(
         judge(&world, true, Duration::ZERO).verdict,
         Verdict::Degraded
+    );
+}
+
+#[test]
+fn replicas_that_a_failure_has_cost_keep_the_status_degraded_until_an_operator_accepts_that() {
+    let evicted = || {
+        let mut world = World::placed(3, 4, &[1, 2]);
+        world.configure(ConfigChange {
+            replication_factor: Some(3),
+            ..ConfigChange::default()
+        });
+        world.down(&[3]);
+        world.ok(Command::Evict {
+            nodes: ids(&[3]),
+            at: AT,
+        });
+        world
+    };
+    let mut world = evicted();
+    let status = judge(&world, true, Duration::ZERO);
+    let text = "n3 is down, which leaves 2 of 3 replicas and 2 nodes that can vote";
+    assert_eq!((status.verdict, &*status.text), (Verdict::Degraded, text));
+    assert!(status.next.unwrap().ends_with("run `clusterkit remove n3`"));
+    world.ok(remove(3, false));
+    assert_ne!(
+        judge(&world, true, Duration::ZERO).verdict,
+        Verdict::Degraded
+    );
+
+    // The leader forgets the node.
+    let mut world = evicted();
+    world.ok(drain(3, true, true));
+    world.ok(Command::Remove {
+        node: RaftId(3),
+        reason: LeaveReason::Drained,
+        force: false,
+        at: AT,
+        by: None,
+    });
+    assert_eq!(
+        judge(&world, true, Duration::ZERO).text,
+        "n3 has failed, which leaves 2 of 3 replicas"
+    );
+}
+
+#[test]
+fn a_node_that_crashes_and_restarts_before_it_is_marked_down_flaps() {
+    let mut world = World::placed(3, 4, &[1, 2, 3]);
+    for _ in 0..3 {
+        world.restart(3);
+    }
+    assert_eq!(world.state.primary_share_halvings(RaftId(3), AT), 2);
+    let warns = |after| {
+        judge(&world, true, after)
+            .warnings
+            .concat()
+            .contains("n3 failed repeatedly")
+    };
+    assert!(warns(Duration::ZERO) && !warns(Duration::from_secs(15)));
+}
+
+#[test]
+fn the_notices_of_all_nodes_are_shown_until_their_processes_end() {
+    let mut world = World::placed(3, 4, &[1, 2, 3]);
+    let failing =
+        Notice::new("requests", "requests keep failing").with_severity(Severity::Degraded);
+    for node in ids(&[2, 3]) {
+        let mut report = ApplicationReport::default();
+        report.notices = vec![
+            failing
+                .clone()
+                .since(AT)
+                .with_error(&"timeout")
+                .with_next("wait"),
+        ];
+        let incarnation = world.state.node(node).unwrap().incarnation;
+        world.ok(Command::ReportApplication {
+            node,
+            incarnation,
+            report,
+            at: AT,
+        });
+    }
+    let status = judge(&world, true, Duration::ZERO);
+    let text = "n2, n3: requests keep failing (last error: timeout)";
+    assert_eq!(
+        (status.verdict, &*status.text, status.since),
+        (Verdict::Degraded, text, Some(AT))
+    );
+
+    world.restart(3);
+    let warnings = judge(&world, true, Duration::from_secs(20)).warnings;
+    assert_eq!(
+        warnings[0],
+        "n2: requests keep failing (last error: timeout), for 20 s; wait"
+    );
+    assert!(
+        warnings
+            .concat()
+            .contains("and 3 more wait (n3 copies partition 0"),
+        "{warnings:?}"
     );
 }

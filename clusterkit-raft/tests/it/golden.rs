@@ -20,6 +20,7 @@ use clusterkit_core::lease::LeaseTiming;
 use clusterkit_core::load::{BalanceMode, Balancing, LoadMeasure};
 use clusterkit_core::member::joining::Peer;
 use clusterkit_core::node::{NodeSpec, NodeStatus};
+use clusterkit_core::notice::{Notice, Severity};
 use clusterkit_core::pause::Work;
 use clusterkit_core::security::{Authority, Grant, Succession, TokenFlaw, TokenRecord};
 use clusterkit_core::state::ClusterState;
@@ -369,6 +370,32 @@ fn safety_commands() -> Vec<Command> {
     ]
 }
 
+/// Returns the commands of feature level 10.
+fn liveness_commands() -> Vec<Command> {
+    let mut report = clusterkit_core::health::ApplicationReport::default();
+    let notice = Notice::new("link", "text")
+        .since(AT)
+        .with_error(&"error")
+        .with_next("next");
+    let severities = [Severity::Warning, Severity::Degraded, Severity::Unready];
+    report.notices = severities
+        .map(|severity| notice.clone().with_severity(severity))
+        .into();
+    report.awaits_replicas = Some(true);
+    vec![
+        Command::ReportApplication {
+            node: RaftId(1),
+            incarnation: Incarnation::first(1),
+            report,
+            at: AT,
+        },
+        Command::GiveUpReplicas {
+            partitions: vec![(PartitionId(2), Epoch(7))],
+            at: AT,
+        },
+    ]
+}
+
 /// Returns one rejection of every kind.
 fn refusals() -> Vec<Rejected> {
     let (id, node, address) = (node_id(2), RaftId(7), Arc::<str>::from("10.0.0.2:8080"));
@@ -660,6 +687,7 @@ fn commands_of_every_level_are_read() {
             upkeep_commands(),
             load_commands(),
             safety_commands(),
+            liveness_commands(),
         ]
         .concat(),
     );
@@ -667,6 +695,7 @@ fn commands_of_every_level_are_read() {
     check("command-upkeep", &upkeep_commands());
     check("command-load", &load_commands());
     check("command-safety", &safety_commands());
+    check("command-liveness", &liveness_commands());
 }
 
 #[test]

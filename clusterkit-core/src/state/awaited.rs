@@ -1,0 +1,64 @@
+//! The end of the wait for a replica that is down.
+//!
+//! After a crash, a primary of `clusterkit-replica` compares its log with another complete one, because its disk may have
+//! lost the last writes. That is unlikely, while the outage is certain. So the primary may give the missing replicas up,
+//! which counts as a loss: the status has an alarm, and a replica that returns with more writes sets them aside.
+
+use core::time::Duration;
+
+use super::ClusterState;
+use super::change::Change;
+use crate::event::{EventKind, PartitionLost};
+use crate::id::{Epoch, PartitionId};
+use crate::pause::Work;
+use crate::planted;
+
+impl ClusterState {
+    /// Returns how long a primary waits for such a replica, `None` if there is no limit. If the settings of the members
+    /// differ, the one that cannot lose a write applies.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn replica_wait_limit(&self) -> Option<Duration> {
+        planted!(AwaitReplicaForever => return None);
+        let reports = self.application.reports.values();
+        let settings = reports.filter_map(|(_, report)| report.awaits_replicas);
+        let is_unlimited = settings.max().unwrap_or(!self.gives_up_replicas);
+        (!is_unlimited && !self.is_paused(Work::Repair))
+            .then(|| Duration::from_millis(self.config.repair_delay_ms))
+    }
+
+    /// Marks the replicas of `partitions` that are down as diverged, so that no primary waits for them.
+    pub(super) fn give_up_replicas(
+        &mut self,
+        partitions: &[(PartitionId, Epoch)],
+        change: &mut Change,
+    ) {
+        if self.replica_wait_limit().is_none() {
+            return;
+        }
+        for &(id, epoch) in partitions {
+            let current = self
+                .partition(id)
+                .filter(|partition| partition.epoch == epoch && partition.primary.is_some());
+            let Some(mut partition) = current.cloned() else {
+                continue;
+            };
+            for behind in &mut partition.behind {
+                behind.diverged |= !self.is_live(behind.node);
+            }
+            if partition == self.partitions[id.index()] {
+                continue;
+            }
+            // Only the writes of earlier epochs count as lost.
+            partition.epoch = change.next;
+            change.published = true;
+            change.emit(EventKind::PartitionLost(PartitionLost {
+                partition: id,
+                recovered_from: partition.primary,
+            }));
+            self.partitions[id.index()] = partition;
+        }
+    }
+}

@@ -1,0 +1,174 @@
+//! Collects the notices of a [`Status`]: those that the nodes report, and those that follow from the state.
+
+use alloc::collections::BTreeMap;
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+use core::cmp::Reverse;
+use core::time::Duration;
+
+use super::text::{are_down, names, rounded};
+use super::{LocalFacts, Status, Verdict, flapping};
+use crate::load::PARTITIONS_PER_NODE_MIN;
+use crate::node::NodeStatus;
+use crate::notice::{Notice, Severity, ShownNotice};
+use crate::operation::{Operation, OperationKind, OperationState};
+use crate::state::ClusterState;
+use crate::text::counted;
+use crate::time::UnixMillis;
+
+/// A shorter operation is ordinary work.
+const OPERATION_SHOWN_AFTER: Duration = Duration::from_secs(10);
+
+impl Status {
+    /// Makes the worst notice the summary, unless something as bad is going on. The others become warnings.
+    pub(super) fn show_notices(
+        &mut self,
+        state: &ClusterState,
+        local: &LocalFacts,
+        now: UnixMillis,
+    ) {
+        let settings = warnings(state)
+            .into_iter()
+            .map(|text| Notice::new("setting", text));
+        let derived = settings
+            .chain(flapping::crash_loops(state, now))
+            .chain(long_operations(&local.operations, now));
+        let mut notices = Vec::from_iter(derived.map(|notice| ShownNotice {
+            notice,
+            nodes: Vec::new(),
+        }));
+        notices.extend(reported(state, local));
+        notices.sort_by_key(|shown| Reverse(shown.notice.severity));
+        for (rank, shown) in notices.iter().enumerate() {
+            let (notice, summary) = (&shown.notice, shown.summary());
+            let verdict = match (notice.severity, self.verdict) {
+                (Severity::Unready, _) if rank == 0 => Verdict::Unavailable,
+                (Severity::Degraded, Verdict::Healthy | Verdict::Moving) => Verdict::Degraded,
+                _ => {
+                    let age = notice
+                        .since
+                        .map(|since| format!(", for {}", rounded(now.saturating_since(since))));
+                    let next = notice.next.as_ref().map(|next| format!("; {next}"));
+                    self.warnings
+                        .push(summary + &age.unwrap_or_default() + &next.unwrap_or_default());
+                    continue;
+                }
+            };
+            (self.verdict, self.since) = (verdict, notice.since);
+            (self.text, self.next) = (summary, notice.next.as_deref().map(String::from));
+        }
+        self.notices = notices;
+    }
+}
+
+/// Returns the notices of the live nodes, with one entry for those that have the same text.
+fn reported(state: &ClusterState, local: &LocalFacts) -> Vec<ShownNotice> {
+    let others = state
+        .notices()
+        .filter(|(node, _)| Some(&node.id) != local.node.as_ref());
+    let own = local
+        .node
+        .iter()
+        .flat_map(|id| local.notices.iter().map(move |notice| (id, notice)));
+    let mut all = Vec::from_iter(others.map(|(node, notice)| (&node.id, notice)).chain(own));
+    all.sort_by_key(|(id, _)| *id);
+    let mut by_text = BTreeMap::new();
+    for (id, notice) in all {
+        let shown = by_text.entry(&notice.text).or_insert_with(|| ShownNotice {
+            notice: notice.clone(),
+            nodes: Vec::new(),
+        });
+        shown.notice.since = shown.notice.since.min(notice.since);
+        shown.nodes.push(id.to_string());
+    }
+    by_text.into_values().collect()
+}
+
+/// Returns a notice for the oldest operation of each kind that has waited for long.
+fn long_operations(operations: &[Operation], now: UnixMillis) -> Vec<Notice> {
+    let mut by_kind: BTreeMap<OperationKind, Vec<&Operation>> = BTreeMap::new();
+    for operation in operations {
+        // The summary describes a repair.
+        if operation.kind != OperationKind::Repair
+            && !operation.blockers.is_empty()
+            && now >= operation.since + OPERATION_SHOWN_AFTER
+        {
+            by_kind.entry(operation.kind).or_default().push(operation);
+        }
+    }
+    let notices = by_kind.into_values().filter_map(|waiting| {
+        let oldest = waiting.iter().min_by_key(|operation| operation.since)?;
+        let (id, blocker) = (&oldest.id, oldest.blockers.first()?.to_string());
+        let subject = match waiting.len() {
+            1 => format!("{id} waits"),
+            count => format!("{id} and {} more wait", count - 1),
+        };
+        let end = match oldest.state {
+            OperationState::Paused => String::from("`clusterkit resume` continues it"),
+            OperationState::Overdue => String::from("it is overdue"),
+            _ => format!(
+                "its deadline is in {}",
+                rounded(oldest.deadline.saturating_since(now))
+            ),
+        };
+        let notice = Notice::new(
+            "operation",
+            format!("{subject} ({})", blocker.trim_end_matches('.')),
+        );
+        Some(
+            notice
+                .since(oldest.since)
+                .with_next(format!("{end}: see `clusterkit operations`")),
+        )
+    });
+    notices.collect()
+}
+
+/// Returns the warnings about the size and the settings of the cluster.
+fn warnings(state: &ClusterState) -> Vec<String> {
+    let takers = state.nodes().filter(|node| node.takes_data()).count();
+    let mut warnings = Vec::from_iter(state.rollouts());
+    let full: Vec<_> = state
+        .nodes()
+        .filter(|it| state.is_nearly_full(it.raft_id))
+        .collect();
+    if !full.is_empty() {
+        let names = names(&full);
+        warnings.push(format!(
+            "nearly full: {names}; add space or nodes, or lower the weight"
+        ));
+    }
+    warnings.extend(replaced_names(state));
+    let partitions = state.partitions().len();
+    if partitions < takers * PARTITIONS_PER_NODE_MIN {
+        warnings.push(format!(
+            "{} on {}: below {PARTITIONS_PER_NODE_MIN} for each node, data and load spread unevenly; \
+             restore a backup into a cluster with a multiple of them",
+            counted(partitions, "partition"),
+            counted(takers, "node")
+        ));
+    }
+    warnings
+}
+
+/// Returns a warning if a platform seems to replace nodes under new names, while the cluster waits for the old ones.
+fn replaced_names(state: &ClusterState) -> Option<String> {
+    let down = state.nodes().filter(|node| {
+        node.status == NodeStatus::Down
+            && state.departure(node).may_return()
+            && !state.was_never_active(node.raft_id)
+    });
+    let down = Vec::from_iter(down);
+    let since = down.iter().map(|node| node.status_since).min()?;
+    let has_successor = state
+        .nodes()
+        .any(|node| node.joined_at > since && state.has_new_name(node));
+    (down.len() > 1 && has_successor).then(|| {
+        format!(
+            "{}, and nodes with new names have joined: if stopped nodes never return, as in a Deployment, set \
+             CLUSTERKIT_EPHEMERAL=true, so that they hand their data over",
+            are_down(&down)
+        )
+    })
+}
