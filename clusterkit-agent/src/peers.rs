@@ -66,7 +66,7 @@ pub(crate) async fn send(
     };
     let asked = partitions
         .node
-        .ask(to.raft_id, PROTOCOL, encode(&request, body), TIMEOUT);
+        .ask_or_relay(to.raft_id, PROTOCOL, encode(&request, body), TIMEOUT);
     let answer = asked.await.map_err(|error| match error {
         AskError::NotDelivered(_) => Problem::unavailable(format!("{}: {error}", to.id)),
         _ => Problem::unknown(format!("{}: {error}", to.id)),
@@ -84,6 +84,10 @@ pub(crate) struct Receiver(pub(crate) Arc<SetOnce<Arc<Partitions>>>);
 
 #[async_trait::async_trait]
 impl Answerer for Receiver {
+    fn accepts_relayed(&self) -> bool {
+        true
+    }
+
     async fn answer(&self, _from: RaftId, message: Bytes) -> Result<Bytes, String> {
         let (head, body) = decode(&message)?;
         let delivered = deliver(self.0.wait().await, head, body).await;

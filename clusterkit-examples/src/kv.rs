@@ -72,8 +72,8 @@ const OCTET_STREAM: &str = "application/octet-stream";
 const ANY_STALENESS: Fresh = Fresh::After(Position::START);
 
 fn router<S: KvStore>(replica: Replica<S>, limits: KvLimits) -> Result<Router, Error> {
-    let watch = move |extract::State(replica), uri, headers| {
-        watch::watch::<S>(replica, limits, uri, headers)
+    let watch = move |extract::State(replica), uri, headers, caller| {
+        watch::watch::<S>(replica, limits, uri, headers, caller)
     };
     let router = Router::new()
         .route("/kv/set", post(set_value).put(set_value))

@@ -73,7 +73,7 @@ impl Forwarder {
             let message = encode(&(partition, request)).into();
             Some(
                 self.node
-                    .ask(primary.raft_id, PROTOCOL, message, RESPONSE_TIMEOUT)
+                    .ask_or_relay(primary.raft_id, PROTOCOL, message, RESPONSE_TIMEOUT)
                     .await,
             )
         };
@@ -127,6 +127,10 @@ pub(crate) struct Receiver(pub(crate) Arc<OnceLock<Weak<Primary>>>);
 
 #[async_trait::async_trait]
 impl Answerer for Receiver {
+    fn accepts_relayed(&self) -> bool {
+        true
+    }
+
     async fn answer(&self, _from: RaftId, message: Bytes) -> Result<Bytes, String> {
         let (partition, request): (PartitionId, _) =
             codec::decode("request", &message).map_err(|error| error.to_string())?;

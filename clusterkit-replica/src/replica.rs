@@ -222,6 +222,7 @@ impl<S: Store> Replica<S> {
         if let Err(error) = self.0.engine.admit_state(self.0.state).await {
             return self.0.engine.record_write(begun, Err(error));
         }
+        let attempt = self.host().attempt(begun);
         let write =
             async |token: OwnershipToken| result.insert(write(token.epoch()).await).is_err();
         let guarded = self
@@ -237,7 +238,9 @@ impl<S: Store> Replica<S> {
             (Err(error), None) => Err(not_primary(partition, error)),
             (Ok(_), None) => Err(Error::TooOld { partition }),
         };
-        self.0.engine.record_write(begun, result)
+        self.0
+            .engine
+            .record_write(begun, self.host().conclude(attempt, result))
     }
 
     /// Calls `read` with the data of `partition` on this node, once that is as recent as `fresh` requires.
@@ -400,7 +403,7 @@ impl<S: Store> Replica<S> {
         partition: PartitionId,
         reading: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, Error> {
-        let mut result = None;
+        let (attempt, mut result) = (self.host().attempt(self.host().now()), None);
         // `guard` checks the ownership again after the read: a node that was paused must not return stale data.
         let read = async |token: OwnershipToken| {
             let read = match self
@@ -416,11 +419,12 @@ impl<S: Store> Replica<S> {
         let guarded = self
             .cluster()
             .guard_checked(partition, read, |is_error| *is_error);
-        match (guarded.await, result) {
+        let result = match (guarded.await, result) {
             (Ok(_), Some(result)) => result,
             (Ok(_), None) => Err(Error::TooOld { partition }),
             (Err(error), _) => Err(not_primary(partition, error)),
-        }
+        };
+        self.host().conclude(attempt, result)
     }
 
     /// Waits for a signal to stop, and stops the node: see [`ClusterKit::run_until_signal`].

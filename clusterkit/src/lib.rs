@@ -119,6 +119,7 @@ pub mod proxy {
 #[doc(hidden)]
 pub mod replica {
     pub use crate::node::replica_handle::ReplicaHandle;
+    pub use crate::node::requests::{Attempt, WaitPermit};
 }
 
 pub use admin::Admin;
@@ -183,10 +184,10 @@ pub use hooks::{
     HookResult, Hooks, PartitionChange, Subscriber,
 };
 pub use lifecycle::shutdown::StopCause;
+pub use node::messaging::AskError;
 pub use node::{ClusterInfo, ClusterKit, Located, NodeMetrics};
 pub use ownership::work::Owned;
 pub use rt::clock::{Clock, SystemClock};
 pub use security::ca::Overlap;
-pub use service::messaging::AskError;
 #[cfg(feature = "tower")]
 pub use service::tower::{ByOwner, OwnedKey, OwnerLayer};

@@ -4,11 +4,13 @@ use std::convert::Infallible;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use axum::Extension;
 use axum::body::{Body, Bytes};
 use axum::http::{HeaderMap, StatusCode, Uri, header};
 use axum::response::{IntoResponse as _, Response};
 use clusterkit::{ClusterKit, ConfigError};
 use clusterkit_http::headers::NO_EFFECT;
+use clusterkit_http::net::Caller;
 use clusterkit_http::query::Query;
 use clusterkit_replica::feed::{ChangeEvent, Feed};
 use clusterkit_replica::{Error, Replica};
@@ -50,7 +52,16 @@ pub(super) async fn watch<S: KvStore>(
     limits: KvLimits,
     uri: Uri,
     headers: HeaderMap,
+    caller: Option<Extension<Caller>>,
 ) -> Response {
+    // Subscribers must leave connections for writes.
+    let permit = match caller
+        .map(|caller| replica.cluster().admit_waiting(&caller))
+        .transpose()
+    {
+        Ok(permit) => permit,
+        Err(reason) => return unavailable(&headers, &reason),
+    };
     let opened = tokio::select! {
         biased;
         () = replica.cluster().left() => return unavailable(&headers, "this node has stopped"),
@@ -61,7 +72,9 @@ pub(super) async fn watch<S: KvStore>(
         Err(error) if error.status() == 503 => return unavailable(&headers, &error.to_string()),
         Err(error) => return error.into_response(),
     };
-    let events = stream::unfold(watcher, async |mut it| Some((it.next().await?, it)));
+    let events = stream::unfold((watcher, permit), async |(mut watcher, permit)| {
+        Some((watcher.next().await?, (watcher, permit)))
+    });
     // One system call for the events that are ready together.
     let batches = stream::iter([first]).chain(events).ready_chunks(BATCH_MAX);
     let body = Body::from_stream(batches.map(|it| Ok::<_, Infallible>(it.concat())));

@@ -1,5 +1,7 @@
 //! One bad disk, volume or clock, on real files: what is kept, and what the status says.
 
+mod liveness;
+
 use std::fs;
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
@@ -74,8 +76,11 @@ impl Site {
             adjust,
         };
         site.start(&Vec::from_iter(0..count)).await;
-        site.status(|status| status.state == "healthy" && status.quorum.voters.len() == count)
-            .await;
+        until("the cluster is healthy", async || {
+            let status = site.node().cluster().status_document();
+            status.state == "healthy" && status.quorum.voters.len() == count
+        })
+        .await;
         site
     }
 

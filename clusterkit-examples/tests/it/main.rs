@@ -13,6 +13,8 @@ mod earlier;
 #[cfg(unix)]
 #[path = "../../../tests/etcd_server.rs"]
 mod etcd_server;
+#[path = "../../../tests/few_files.rs"]
+mod few_files;
 #[path = "../../../tests/fleet.rs"]
 mod fleet;
 mod load;

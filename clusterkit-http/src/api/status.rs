@@ -31,6 +31,9 @@ pub struct StatusDocument {
     /// The alarms that are raised, the most urgent first.
     #[serde(default)]
     pub alarms: Vec<AlarmDocument>,
+    /// What waits, keeps failing or is set up wrongly, the worst first; absent if nothing does. `text` and `warnings` say the same.
+    #[serde(skip_serializing_if = "Vec::is_empty", default)]
+    pub notices: Vec<NoticeDocument>,
     /// The partitions.
     pub partitions: PartitionTotals,
     /// The nodes.
@@ -63,6 +66,25 @@ pub struct AlarmDocument {
     pub text: String,
     /// When it was raised, RFC 3339.
     pub since: String,
+}
+
+/// Something that waits, keeps failing or is set up wrongly.
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct NoticeDocument {
+    /// What it is about, such as `requests`, `link`, `hook` or `setting`. Later releases may add kinds.
+    pub kind: String,
+    /// The ids of the nodes that report it. Empty if it concerns the whole cluster.
+    pub nodes: Vec<String>,
+    /// A description for people: what waits or fails, and for whom.
+    pub text: String,
+    /// When it began, RFC 3339, if that is known.
+    pub since: Option<String>,
+    /// The error of the last attempt.
+    pub last_error: Option<String>,
+    /// What ends it, unless `text` says so.
+    pub next: Option<String>,
 }
 
 /// Numbers of nodes.
@@ -191,6 +213,14 @@ impl StatusDocument {
                 kind: alarm.kind.as_str().into(),
                 text: alarm.text.to_string(),
                 since: rfc3339(alarm.since),
+            })),
+            notices: Vec::from_iter(status.notices.into_iter().map(|shown| NoticeDocument {
+                kind: shown.notice.kind.to_string(),
+                nodes: shown.nodes,
+                text: shown.notice.text.to_string(),
+                since: shown.notice.since.map(rfc3339),
+                last_error: shown.notice.last_error.as_deref().map(String::from),
+                next: shown.notice.next.as_deref().map(String::from),
             })),
             partitions: PartitionTotals {
                 total: status.partitions,

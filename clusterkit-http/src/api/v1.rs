@@ -24,8 +24,8 @@ pub use super::security::{
     TokensDocument,
 };
 pub use super::status::{
-    AlarmDocument, ControlPlaneDocument, NodeTotals, PartitionTotals, QuorumDocument,
-    SpareDocument, StatusDocument,
+    AlarmDocument, ControlPlaneDocument, NodeTotals, NoticeDocument, PartitionTotals,
+    QuorumDocument, SpareDocument, StatusDocument,
 };
 use super::topology::MemberDocument;
 

@@ -55,7 +55,11 @@ impl Default for ServerLimits {
 
 impl ServerLimits {
     /// Returns the limits for a process that may have `open_files` open.
-    pub(super) fn within(mut self, open_files: Option<usize>) -> Self {
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn within(mut self, open_files: Option<usize>) -> Self {
         let share = open_files.map_or(usize::MAX, |files| (files / 4).max(1));
         self.connections = self.connections.min(share);
         self.reserved_connections = self.reserved_connections.min(self.connections / 4);

@@ -22,7 +22,7 @@ use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::{Body, Frame, SizeHint};
 use hyper::ext::Protocol;
 use hyper::header::{
-    CONNECTION, CONTENT_LENGTH, FORWARDED, HOST, HeaderValue, SEC_WEBSOCKET_ACCEPT,
+    CONNECTION, CONTENT_LENGTH, FORWARDED, HOST, HeaderName, HeaderValue, SEC_WEBSOCKET_ACCEPT,
     SEC_WEBSOCKET_KEY, TE, UPGRADE,
 };
 use hyper::http::request::Parts;
@@ -63,6 +63,9 @@ const STREAMS_MAX: usize = 8_192;
 const FETCH_BACKOFF: Duration = Duration::from_millis(200);
 
 const NO_SLOT: &str = "this node forwards as many streams as it may: 8,192, and at most an eighth of its open-file limit (ulimit -n)";
+
+/// A lookup by a string would parse the name for each request.
+static RELAY_NAME: HeaderName = HeaderName::from_static(headers::RELAY);
 
 /// The slots for the streams that a node forwards. Clones share them.
 #[derive(Clone, Debug)]
@@ -149,6 +152,18 @@ impl Outgoing {
         self.upload.failure()
     }
 
+    /// Sets whether the next attempt goes to a relay.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    pub fn set_relayed(&mut self, is_relayed: bool) {
+        if is_relayed {
+            self.headers.insert(&RELAY_NAME, 1.into());
+        } else {
+            self.headers.remove(&RELAY_NAME);
+        }
+    }
+
     fn message(&self, address: &str) -> Result<Request<StreamedBody>, HttpError> {
         let body = self.upload.replay();
         let gone = || HttpError::unreachable(address, "the body cannot be sent again");
@@ -206,7 +221,10 @@ impl Proxy {
         by: &str,
     ) -> Result<Outgoing, Box<Problem>> {
         let prepared_at = clock::now();
-        append_forwarded(&mut head, client);
+        // On a relay, the last element describes the client already.
+        if head.headers.remove(&RELAY_NAME).is_none() {
+            append_forwarded(&mut head, client);
+        }
         let is_connect = connect_to_upgrade(&mut head);
         let upgrade = head.extensions.remove::<OnUpgrade>();
         let upgrade = upgrade.filter(|_| is_upgrade(&head.headers));

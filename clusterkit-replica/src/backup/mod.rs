@@ -201,7 +201,7 @@ impl Backups {
         let message = codec::encode(PROTOCOL, &(partition, request)).map_err(internal)?;
         let node = self.host.node();
         let response = node
-            .ask(to, PROTOCOL, message.into(), REQUEST_TIMEOUT)
+            .ask_or_relay(to, PROTOCOL, message.into(), REQUEST_TIMEOUT)
             .await;
         let response = response.map_err(|error| {
             let name = self.host.view().name_of(to);
@@ -379,6 +379,10 @@ impl Snapshots for BackupHandler {
 
 #[async_trait]
 impl Answerer for BackupHandler {
+    fn accepts_relayed(&self) -> bool {
+        true
+    }
+
     async fn answer(&self, from: RaftId, message: Bytes) -> Result<Bytes, String> {
         let backups = self.0.upgrade().ok_or_else(|| stopped().message)?;
         backups.host.started().await;

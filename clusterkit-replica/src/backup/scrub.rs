@@ -13,9 +13,11 @@ use clusterkit_http::api::{Problem, ProblemCode};
 use tokio::time::sleep;
 
 use super::Backups;
+use crate::host::view::ClusterView;
 use crate::machine::adapter::AnyStore;
 use crate::monitor::Monitor;
 use crate::persist::writer::Disk;
+use crate::position::Position;
 use crate::store::StoreError;
 
 /// The scrub rests for this many times as long as it has worked. Three replicas then spend 1 % of their time on it.
@@ -23,6 +25,9 @@ const REST_FACTOR: u32 = 300;
 
 /// A longer rest would follow a step that has waited for a timeout, or for a suspend.
 const REST_MAX: Duration = Duration::from_hours(1);
+
+const IS_OFF: &str = "the scrub is off, so damaged or diverged replicas can go unnoticed: set CLUSTERKIT_SCRUB_INTERVAL_MS above 0";
+const CANNOT_COMPARE: &str = "the scrub cannot compare replicas, so a divergence goes unnoticed: implement `State::canonical` or `Store::canonical_snapshot`";
 
 impl Backups {
     pub(crate) async fn scrub(self: Arc<Self>, monitor: Arc<Monitor>, disk: Option<Arc<Disk>>) {
@@ -32,8 +37,9 @@ impl Backups {
             node.topology().partition_count(),
         );
         if interval.is_zero() {
-            return;
+            return self.host.warn_in_status(IS_OFF);
         }
+        self.check_comparable().await;
         // From a random place, so that frequent restarts leave nothing out. The step after the last partition is the WAL.
         let first = xxhash_rust::xxh3::xxh3_64(node.incarnation().to_string().as_bytes());
         let mut can_compare = true;
@@ -51,6 +57,9 @@ impl Backups {
                     can_compare = !compared
                         .as_ref()
                         .is_err_and(|problem| problem.code == ProblemCode::Rejected);
+                    if !can_compare {
+                        self.host.warn_in_status(CANNOT_COMPARE);
+                    }
                     compared.map_err(|problem| problem.message.into())
                 }
                 _ if !can_compare && self.machine.is_blocking() => {
@@ -66,6 +75,30 @@ impl Backups {
                 }
             }
         }
+    }
+
+    /// Warns as soon as this node has a replica, if that cannot be compared. The scrub may take an hour to get there.
+    async fn check_comparable(&self) -> Option<()> {
+        let held = |view: &ClusterView<'_>| {
+            let me = view.me()?;
+            Some(view.partitions().find(|record| record.is_in_sync(me))?.id())
+        };
+        self.host.wait_until(|view| held(view).is_some()).await;
+        let partition = held(&self.host.view())?;
+        let shared = self
+            .partitions
+            .share_data(partition, Position::START)
+            .await
+            .ok()?;
+        let probing = self
+            .partitions
+            .with_data(partition, shared, move |machine, _| {
+                machine.canonical_snapshot(partition).is_none()
+            });
+        probing
+            .await
+            .ok()??
+            .then(|| self.host.warn_in_status(CANNOT_COMPARE))
     }
 
     async fn scrub_replicas(&self, partition: PartitionId, transfer: u64) -> Result<(), Problem> {

@@ -129,7 +129,6 @@ impl Engine {
         tasks.spawn(Arc::clone(&self.replication).tick_primaries());
         tasks.spawn(Arc::clone(&self.replication).reconcile_logs());
         tasks.spawn(Arc::clone(&self.partitions).keep_checkpoints());
-        tasks.spawn(Arc::clone(&self.peers).maintain_routes());
         tasks.spawn(Arc::clone(&self.replication).delete_orphans());
         tasks.spawn(Arc::clone(self).watch_peers());
         tasks.spawn(Arc::clone(&self.replication).resolve_halts(self.disk.clone()));
@@ -214,13 +213,15 @@ impl Engine {
 
     /// Compacts the WAL, so that the next build of the application replays nothing.
     async fn compact_last(&self, disk: &Disk) {
-        // A compaction would wait for the commit of a quorum write.
+        // A compaction would wait for the commit of a quorum write. And it would hide the operations that must be set aside
+        // if an eligible replica takes over.
         let is_settled = |partition| {
             let mut is_settled = true;
             self.partitions.try_peek(partition, |local| {
                 is_settled = !local
                     .replica
                     .is_applied_uncommitted(local.replica.applied().seq)
+                    && !local.replica.may_have_sole_writes();
             });
             is_settled
         };

@@ -43,6 +43,10 @@ pub(super) struct QueryHandler(pub(super) Weak<Engine>);
 
 #[async_trait]
 impl Answerer for QueryHandler {
+    fn accepts_relayed(&self) -> bool {
+        true
+    }
+
     async fn answer(&self, _from: RaftId, message: Bytes) -> Result<Bytes, String> {
         let engine = self.0.upgrade().ok_or(STOPPED)?;
         let node = engine.host.started().await;

@@ -11,11 +11,13 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use bytes::Bytes;
 use clusterkit::alarm::AlarmKind;
-use clusterkit::replica::ReplicaHandle;
-use clusterkit::{ClusterKit, Execution, PartitionId, RaftId, UnixMillis};
+use clusterkit::replica::{Attempt, ReplicaHandle};
+use clusterkit::{AskError, ClusterKit, Epoch, Execution, PartitionId, RaftId, UnixMillis};
 use clusterkit_core::detector::LocalHealth;
 use clusterkit_core::level::REPLICA_STATES;
+use clusterkit_core::notice::Notice;
 use clusterkit_core::time::Instant;
 use tokio::sync::watch;
 
@@ -174,8 +176,53 @@ impl Host {
         self.handle().warn_in_status(text);
     }
 
-    pub(crate) fn show_conditions(&self, lines: Vec<String>) {
-        self.handle().show_conditions(lines);
+    pub(crate) fn set_notices(&self, source: &'static str, notices: Vec<Notice>) {
+        self.handle().set_notices(source, notices);
+    }
+
+    pub(crate) fn attempt(&self, begun: Instant) -> Attempt<'_> {
+        let mut attempt = self.handle().attempt(begun);
+        attempt.awaits("a client has given up while its request waited for the replicas");
+        attempt
+    }
+
+    /// Ends `attempt`. A client that has asked the wrong node, or for something invalid, is no failure of the cluster.
+    pub(crate) fn conclude<T>(
+        &self,
+        mut attempt: Attempt<'_>,
+        result: Result<T, Error>,
+    ) -> Result<T, Error> {
+        match &result {
+            Err(error @ Error::NotPrimary { partition, .. })
+                if self.primary(*partition) == self.view().me() =>
+            {
+                attempt.fail(error)
+            }
+            Err(error) if error.status() > 500 || matches!(error, Error::Store(_)) => {
+                attempt.fail(error)
+            }
+            _ => attempt.end(),
+        }
+        result
+    }
+
+    pub(crate) fn on_route<F>(
+        &self,
+        to: RaftId,
+        send: impl FnOnce(Option<RaftId>) -> F,
+    ) -> impl Future<Output = F::Output>
+    where
+        F: Future<Output = Result<Bytes, AskError>>,
+    {
+        self.handle().on_route(to, send)
+    }
+
+    pub(crate) fn replica_wait_limit(&self) -> Option<Duration> {
+        self.handle().replica_wait_limit()
+    }
+
+    pub(crate) async fn give_up_replicas(&self, partitions: Vec<(PartitionId, Epoch)>) {
+        self.handle().give_up_replicas(partitions).await;
     }
 
     pub(crate) fn report_halted(&self, partitions: BTreeSet<PartitionId>) {

@@ -97,10 +97,6 @@ impl<'a> ClusterView<'a> {
         self.state().name_of(node)
     }
 
-    pub(crate) fn leader(&self) -> Option<RaftId> {
-        self.view.leadership.leader
-    }
-
     pub(crate) fn is_live(&self, node: RaftId) -> bool {
         self.state().is_live(node)
     }
@@ -180,6 +176,10 @@ impl<'a> ClusterView<'a> {
 
     pub(crate) fn last_loss(&self, partition: PartitionId) -> Option<Loss> {
         self.state().last_loss(partition)
+    }
+
+    pub(crate) fn last_takeover(&self, partition: PartitionId) -> Option<Epoch> {
+        self.state().last_takeover(partition)
     }
 
     /// Returns the epoch of `partition` in the published topology.

@@ -14,11 +14,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use axum::Router;
-use axum::extract::State;
+use axum::extract::{Request, State};
 use axum::http::{StatusCode, Uri, header};
+use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::post;
-use clusterkit::{OwnedKey, OwnerLayer, PartitionId};
+use clusterkit::{ClusterKit, OwnedKey, OwnerLayer, PartitionId};
+use clusterkit_http::headers::NO_EFFECT;
+use clusterkit_http::net::Caller;
 use clusterkit_http::query::Query;
 
 use self::holdback::{Holdback, Promise};
@@ -100,7 +103,25 @@ pub fn routes<S: Store, T: Clone + Send + Sync + 'static>(
         holdback: Mutex::default(),
         queues: Mutex::default(),
     };
-    Ok(router.route_layer(to_owner).with_state(Arc::new(service)))
+    let limit = from_fn_with_state(node.cluster().clone(), limit_waiters);
+    Ok(router
+        .route_layer(to_owner)
+        .route_layer(limit)
+        .with_state(Arc::new(service)))
+}
+
+/// Refuses a waiter that would take the connection slot which a renewal needs: on the owner, and on a forwarding node.
+async fn limit_waiters(State(node): State<ClusterKit>, request: Request, next: Next) -> Response {
+    let waits = matches!(number(request.uri(), "wait_ms", WAIT_MS, None), Ok(1..));
+    // A server of the application has no such slots.
+    let caller = request.extensions().get::<Caller>().filter(|_| waits);
+    match caller.map(|caller| node.admit_waiting(caller)).transpose() {
+        Ok(_permit) => next.run(request).await,
+        Err(reason) => {
+            let headers = [(NO_EFFECT, "1"), ("retry-after", "1")];
+            (StatusCode::SERVICE_UNAVAILABLE, headers, reason + "\n").into_response()
+        }
+    }
 }
 
 async fn acquire(

@@ -1,9 +1,10 @@
-//! Shows the condition of the replicas on this node in its status: one line for each flaw, with what ends it.
+//! Shows the condition of the replicas on this node in the status: one notice for each flaw, with what ends it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use clusterkit::{Instant, PartitionId};
+use clusterkit::{PartitionId, UnixMillis};
+use clusterkit_core::notice::Notice;
 use clusterkit_core::text::counted;
 
 use crate::monitor::Monitor;
@@ -13,12 +14,12 @@ use crate::protocol::condition::{End, Flaw};
 const SHOWN_AFTER: Duration = Duration::from_secs(3);
 
 /// Since when each replica has had each of its flaws.
-pub(crate) type Onsets = BTreeMap<PartitionId, BTreeMap<Flaw, Instant>>;
+pub(crate) type Onsets = BTreeMap<PartitionId, BTreeMap<Flaw, UnixMillis>>;
 
 impl Monitor {
     /// Updates `onsets` and the status. A replica that another thread is using keeps its last condition.
     pub(crate) fn show_conditions(&self, onsets: &mut Onsets) {
-        let now = self.host.now();
+        let now = self.host.node().wall();
         // Once, because the store lists all its damage at each call.
         let damaged = self.machine.damaged();
         for partition in self.partitions.ids() {
@@ -38,20 +39,23 @@ impl Monitor {
             });
         }
         let node = self.host.node().node_id();
-        let lines = Flaw::ALL.into_iter().filter_map(|flaw| {
-            let has_lasted = |onset: &Instant| now.saturating_since(*onset) >= SHOWN_AFTER;
+        let notices = Flaw::ALL.into_iter().filter_map(|flaw| {
+            let has_lasted = |onset: &UnixMillis| now.saturating_since(*onset) >= SHOWN_AFTER;
             let mut flawed = onsets
                 .iter()
                 .filter(|(_, flaws)| flaws.get(&flaw).is_some_and(has_lasted));
-            let (first, _) = flawed.next()?;
+            let (first, flaws) = flawed.next()?;
             let noun = format!("{flaw:?} replica").to_lowercase();
             let replicas = counted(1 + flawed.count(), &noun);
             let end = describe(flaw.rules().end);
-            Some(format!(
-                "{node} has {replicas}, first partition {first}, until {end}"
-            ))
+            let text = format!("{node} has {replicas}, among them partition {first}");
+            Some(
+                Notice::new("replica", text)
+                    .since(flaws[&flaw])
+                    .with_next(format!("this ends when {end}")),
+            )
         });
-        self.host.show_conditions(lines.collect());
+        self.host.set_notices("conditions", notices.collect());
     }
 }
 

@@ -1,6 +1,6 @@
 //! [`Peers`]: the messages between nodes, and the ways to send them.
 //!
-//! This folder owns the route, the outbox and the queue of requests to follow for each peer. It uses only the `Host`,
+//! This folder owns the outbox and the queue of requests to follow for each peer. It uses only the `Host`,
 //! and touches no replica: `replication` decides what is sent, and handles what arrives.
 
 pub(crate) mod envelope;
@@ -19,7 +19,6 @@ use tokio::sync::{mpsc, oneshot};
 
 use self::envelope::{Follow, Request, Response};
 use self::outbox::Outbox;
-use self::relay::Routes;
 use crate::host::Host;
 use crate::protocol::NotFollowed;
 
@@ -31,7 +30,6 @@ type StartSender = Box<dyn Fn(RaftId, Arc<Outbox>) + Send + Sync>;
 pub(crate) struct Peers {
     host: Arc<Host>,
     start_sender: OnceLock<StartSender>,
-    routes: Routes,
     outboxes: Mutex<BTreeMap<RaftId, Arc<Outbox>>>,
     follow_queues: Mutex<BTreeMap<RaftId, mpsc::Sender<QueuedFollow>>>,
 }
@@ -41,7 +39,6 @@ impl Peers {
         Arc::new(Self {
             host: Arc::clone(host),
             start_sender: OnceLock::new(),
-            routes: Routes::default(),
             outboxes: Mutex::default(),
             follow_queues: Mutex::default(),
         })
@@ -54,14 +51,7 @@ impl Peers {
         request: &Request,
         timeout: Duration,
     ) -> Result<Response, String> {
-        self.routes
-            .send(self.host.node(), to, request, timeout)
-            .await
-    }
-
-    /// Keeps the routes to the other members working.
-    pub(crate) async fn maintain_routes(self: Arc<Self>) {
-        self.routes.maintain(self.host.node()).await;
+        relay::send(&self.host, to, request, timeout).await
     }
 
     /// Sets what starts the task of each new outbox. `start` must hold no strong reference to this value.

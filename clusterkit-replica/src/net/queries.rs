@@ -66,7 +66,11 @@ impl Peers {
         timeout: Duration,
     ) -> Option<QueryReply> {
         let message = codec::encode(PROTOCOL, query).ok()?.into();
-        let reply = self.host.node().ask(to, PROTOCOL, message, timeout).await;
+        let reply = self
+            .host
+            .node()
+            .ask_or_relay(to, PROTOCOL, message, timeout)
+            .await;
         let reply = reply.inspect_err(|error| tracing::debug!(%to, %error, "a query has failed"));
         codec::decode_own(PROTOCOL, &reply.ok()?).ok()
     }

@@ -33,6 +33,8 @@ pub(crate) struct ReplicaState {
     pub(super) may_be_stale: bool,
     /// Whether the WAL may have lost its end: see `unclean`.
     pub(super) is_unclean: bool,
+    /// Whether this process has taken a write with `Ack::Primary`.
+    pub(super) has_primary_writes: bool,
     /// The number of snapshots from a backup that keep this replica from acting as primary: see `replace`.
     pub(super) suspensions: u32,
     /// The last checkpoint in the WAL.
@@ -246,6 +248,11 @@ impl ReplicaState {
     /// As [`Self::last_write`], but the operation need not be committed.
     pub(crate) fn last_logged_write(&self) -> Option<Position> {
         self.last_write_until(self.last())
+    }
+
+    /// Returns whether the entry `seq` is in the log, and not only in a snapshot.
+    pub(crate) fn has_entry(&self, seq: u64) -> bool {
+        self.log.entry(seq).is_some()
     }
 
     /// Counts the whole log as committed, so that it can be set aside. Returns its end.

@@ -3,7 +3,8 @@
 //! Its WAL may have lost records after their fsync, and then looks as if they were never written. So the replica is
 //! *unclean* until it has caught up with a primary. It acts as primary only after reconciliation with a complete peer: another
 //! member that has every acknowledged operation which any other member has. That peer may be unclean too, as after a power
-//! failure: then one intact disk of the two is enough.
+//! failure: then one intact disk of the two is enough. If all such peers stay down, the cluster may mark them as diverged, which
+//! ends the wait with an alarm.
 
 use clusterkit::{Epoch, RaftId};
 use clusterkit_core::partition::{Behind, Partition};

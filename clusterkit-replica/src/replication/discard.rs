@@ -122,6 +122,7 @@ impl Replication {
     async fn salvage(&self, partition: PartitionId) -> Result<(), StoreError> {
         let node = self.host.node();
         let loss = self.host.view().last_loss(partition);
+        let takeover = self.host.view().last_takeover(partition);
         let last_write = self.partitions.peek(partition, |local| {
             // Without a loss, an uncommitted write that the primary lacks was never acknowledged.
             let is_before_loss =
@@ -131,7 +132,15 @@ impl Replication {
                 .last_logged_write()
                 .filter(is_before_loss)
                 .or_else(|| local.replica.last_write());
-            write.filter(|write| write.has_primary() && !local.condition().needs_snapshot())
+            // A snapshot may end with the no-op entry of a primary that was alone, which its successor lacks.
+            let may_be_noop = |write: &Position| {
+                Some(write.epoch) < takeover
+                    && !is_before_loss(write)
+                    && !local.replica.has_entry(write.seq)
+            };
+            write.filter(|write| {
+                write.has_primary() && !may_be_noop(write) && !local.condition().needs_snapshot()
+            })
         });
         let Some(position) = last_write.flatten() else {
             return Ok(());

@@ -86,6 +86,8 @@ impl Replication {
     /// Reconciles partitions whenever that is due.
     pub(crate) async fn reconcile_logs(self: Arc<Self>) {
         let (mut deadline, mut alarm_at) = (None, None);
+        // Since when each partition has had only peers that are down.
+        let mut alone_since = BTreeMap::new();
         loop {
             self.partitions.unreconciled().filled().await;
             let due = self.partitions.unreconciled().take(usize::MAX);
@@ -104,7 +106,7 @@ impl Replication {
             let due: Vec<Reconciliation> = due.collect();
             let responses = self.query_members(&due).await;
             let (mut pending, mut without_quorum) = (Vec::new(), Vec::new());
-            let mut awaited = BTreeSet::new();
+            let (mut awaited, mut alone) = (BTreeSet::new(), BTreeMap::new());
             for reconciliation in due {
                 let partition = reconciliation.partition;
                 let response = |node: &RaftId| Some((*responses.get(&(partition, *node))?, *node));
@@ -120,6 +122,18 @@ impl Replication {
                     } else if !local.replica.has_read_quorum(found.len(), intact) {
                         Some(record.members().collect())
                     } else {
+                        let is_alone =
+                            !peers.is_empty() && !peers.iter().any(|node| view.is_live(*node));
+                        if is_alone && !local.condition().needs_snapshot() {
+                            let key = (partition, reconciliation.epoch);
+                            alone.insert(
+                                key,
+                                alone_since
+                                    .get(&key)
+                                    .copied()
+                                    .unwrap_or_else(|| self.host.now()),
+                            );
+                        }
                         (!peers.is_empty() && !peers.iter().any(has_responded)).then_some(peers)
                     }
                 });
@@ -143,19 +157,42 @@ impl Replication {
                 }
             }
             let (node, now) = (self.host.node(), self.host.now());
+            // Nodes that start together need a moment, whatever the repair delay is.
+            let limit = self
+                .host
+                .replica_wait_limit()
+                .map(|limit| limit.max(STARTUP_GRACE));
+            // The limit counts from when it applies: a member that restarts needs a moment to report its setting again.
+            alone_since = limit.map(|_| alone).unwrap_or_default();
             if awaited.is_empty() {
                 alarm_at = None;
                 self.host.clear_alarm(AlarmKind::AwaitsReplica);
             } else if now >= *alarm_at.get_or_insert(now + ALARM_DELAY) {
                 let names = Vec::from_iter(awaited.iter().map(|node| view.name_of(*node)));
+                let end = limit.filter(|_| alone_since.len() == without_quorum.len());
+                let end = end.map_or_else(
+                    || String::from("without a limit"),
+                    |limit| format!("for at most {} s", limit.as_secs()),
+                );
                 let text = format!(
-                    "{} may lack the last writes of {}, and waits for {}",
+                    "{} may lack the last writes of {}, and waits for {}, {end}",
                     node.node_id(),
                     counted(without_quorum.len(), "partition"),
                     names.join(" or ")
                 );
                 self.host
                     .raise_alarm(AlarmKind::AwaitsReplica, &text, without_quorum.len());
+            }
+            let overdue = alone_since
+                .iter()
+                .filter(|(_, since)| limit.is_some_and(|limit| now >= **since + limit));
+            let overdue = Vec::from_iter(overdue.map(|(partition, _)| *partition));
+            if !overdue.is_empty() {
+                tracing::warn!(
+                    partitions = overdue.len(),
+                    "continuing without the replicas that are down"
+                );
+                self.host.give_up_replicas(overdue).await;
             }
             pending.extend(without_quorum);
             if !pending.is_empty() {

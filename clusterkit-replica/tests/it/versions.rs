@@ -415,14 +415,8 @@ async fn a_replica_that_panics_alone_halts_until_a_restart_heals_it() {
         .read(P, Fresh::After(Position::default()), |sum| sum.cents)
         .await;
     assert!(matches!(read, Err(Error::TooOld { .. })), "{read:?}");
-    let line = "node-2 has 1 tainted replica, first partition 0, until it has restarted";
-    eventually(async || {
-        get(&canary, "/v1/status")
-            .await
-            .contains(line)
-            .then_some(())
-    })
-    .await;
+    let line = "node-2 has 1 tainted replica, among them partition 0, for ";
+    eventually(async || get(&sound, "/v1/status").await.contains(line).then_some(())).await;
     canary.shutdown().await;
     let healed = start::<Sum>(options).await.unwrap();
     let fresh = Fresh::Within(Duration::ZERO);

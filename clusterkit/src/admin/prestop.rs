@@ -7,6 +7,7 @@ use clusterkit_core::adjust::Adjustment;
 use clusterkit_core::id::RaftId;
 use clusterkit_core::intent::Intent;
 use clusterkit_core::level::ALARMS;
+use clusterkit_core::notice::Notice;
 use clusterkit_core::platform::{Prestop, STOP_REQUEST_TTL, prestop};
 
 use crate::error::NodeError;
@@ -33,6 +34,19 @@ impl ClusterKit {
 impl Inner {
     /// Takes the next step towards the stop of this node. Returns what it waits for, `None` when it may stop.
     pub(crate) async fn prestop(&self) -> Option<String> {
+        let begun = self.clock.now();
+        let reason = self.step_towards_stop().await?;
+        let notice = Notice::new(
+            "stop",
+            format!("{} waits to stop ({reason})", self.local.spec.id),
+        )
+        .with_next("it stops when the cluster can spare it");
+        self.notices
+            .record_failure(notice, begun..self.clock.now(), Duration::ZERO);
+        Some(reason)
+    }
+
+    async fn step_towards_stop(&self) -> Option<String> {
         let me = self
             .local
             .raft_id()

@@ -1,4 +1,4 @@
-//! The application's handlers for messages (`service/messaging.rs`) and HTTP requests (`service/tower.rs`).
+//! The application's handlers for messages (`node/messaging.rs`) and HTTP requests (`service/tower.rs`).
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -27,6 +27,14 @@ pub trait Answerer: Send + Sync + 'static {
     /// # Cancel safety
     /// The future is dropped when the sender stops waiting.
     async fn answer(&self, from: RaftId, message: Bytes) -> Result<Bytes, String>;
+
+    /// Returns whether a message may come through a third member, which could forge its sender.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    fn accepts_relayed(&self) -> bool {
+        false
+    }
 }
 
 /// The application's message handlers.

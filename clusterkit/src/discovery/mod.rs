@@ -5,6 +5,7 @@
 //! changed.
 
 mod rejoin;
+mod second_cluster;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -26,13 +27,14 @@ use futures_util::future::join_all;
 use crate::config::address::HostPort;
 use crate::config::options::Settings;
 use crate::discovery::rejoin::RejoinState;
-use crate::member::codec::{decode, encode};
+use crate::member::codec::decode;
 use crate::member::handle::MemberHandle;
 use crate::member::local::{LocalNode, Phase};
 use crate::member::peer_addresses::Routes;
 use crate::member::raft::RaftHandle;
 use crate::rt::clock::Clock;
 use crate::security::credentials::Credentials;
+use crate::telemetry::notices::Notices;
 
 /// The minimum interval between two updates of the list of members.
 const UPDATE_INTERVAL_MIN: Duration = Duration::from_millis(200);
@@ -58,6 +60,7 @@ pub(crate) struct Discovery {
     transport: Arc<Routes>,
     /// The keys of the members are saved together with their addresses.
     credentials: Option<Arc<Credentials>>,
+    pub(crate) notices: Arc<Notices>,
 }
 
 /// Maintains contact with the other members until the node stops.
@@ -109,6 +112,7 @@ impl Discovery {
             member,
             transport,
             credentials,
+            notices: Arc::default(),
         }
     }
 
@@ -126,10 +130,12 @@ impl Discovery {
     ) -> Result<Greeting, IdentifyError> {
         let kind = RpcKind::Identify;
         match tokio::time::timeout(limit, self.transport.send(peer, kind, request)).await {
-            Ok(Ok(response)) => decode(kind, &response).map_err(|error| IdentifyError {
-                reason: error.to_string(),
-                is_refusal: false,
-            }),
+            Ok(Ok(response)) => decode(kind, &response)
+                .inspect(|greeting| self.check_response(greeting, &response))
+                .map_err(|error| IdentifyError {
+                    reason: error.to_string(),
+                    is_refusal: false,
+                }),
             Ok(Err(error)) => Err(IdentifyError {
                 reason: describe(&error),
                 is_refusal: is_refusal(&error),
@@ -165,14 +171,20 @@ impl Discovery {
         let now = self.clock.now();
         let mut targets = self.search().begin_round(&seeds, may_be_more, now);
         targets.retain(|address| !skip.contains(address));
-        let kind = RpcKind::Identify;
         let asked = targets.into_iter().map(|address| async move {
-            let request = encode(kind, &self.greeting(Some(&address), None));
+            let request = self.encode_greeting(&self.greeting(Some(&address), None));
             // The process on the original of a copied directory gets a longer timeout: the two must never both run.
             let is_original = self.search().is_original(&address);
             let limit = if is_original { IDENTIFY_LIMIT } else { limit };
             let peer = PeerAddress::seed(&*address);
-            let response = self.identify_with(&peer, request, limit).await;
+            let response = self.identify_with(&peer, request.clone(), limit).await;
+            if let Err(IdentifyError {
+                reason,
+                is_refusal: true,
+            }) = &response
+            {
+                Box::pin(self.greet_with_token(&peer, request, reason)).await;
+            }
             (address, response)
         });
         let mut unreachable = BTreeMap::new();

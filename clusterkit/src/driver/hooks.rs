@@ -45,6 +45,7 @@ pub(crate) async fn run(inner: Arc<Inner>) {
         copies: Arc::clone(&inner.copies),
         guards: Arc::clone(&inner.ownership.guards),
         measured: Arc::clone(&inner.measured),
+        notices: Arc::clone(&inner.notices),
     };
     let (runner, mut answers) = HookRunner::start(subscriber, host, me, start, settings);
     // Concurrent with the feeding: a proposal may wait for a leader, but hooks must not.

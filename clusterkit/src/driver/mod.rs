@@ -8,6 +8,7 @@ pub(crate) mod clocks;
 mod deaths;
 pub(crate) mod hooks;
 mod load;
+mod notices;
 pub(crate) mod watchdog;
 
 use std::collections::BTreeMap;
@@ -29,6 +30,7 @@ use clusterkit_core::member::{
     Input, Member, MemberView, NoReply, Note, Output, Participation, PeerReply, PeerRequest,
     Receiver, RequestId, Ticket, Time,
 };
+use clusterkit_core::notice::{Notice, Severity};
 use clusterkit_core::text::describe;
 use clusterkit_core::time::Instant;
 use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport, TransportError};
@@ -75,6 +77,8 @@ pub(crate) async fn run(inner: Arc<Inner>, member: Member, inbox: mpsc::Receiver
         () = inner.watch_raft_disk() => {}
         () = Box::pin(inner.compare_clocks()) => {}
         () = Box::pin(inner.alarms.publish(&inner.raft, inner.local.spec.incarnation, inner.settings.application.clone(), &*inner.clock)) => {}
+        () = Box::pin(inner.release_notices()) => {}
+        () = Box::pin(inner.maintain_routes()) => {}
         () = Box::pin(inner.balance_load()) => {}
         () = Box::pin(inner.apply_options()) => {}
         () = inner.abdicate_on_disk_fault() => {}
@@ -457,7 +461,36 @@ fn names(view: &View, nodes: &[RaftId]) -> String {
     names.join(", ")
 }
 
+/// Shows the `nodes` that get no lease from this leader, although they are up.
+fn show_unheard(nodes: &[RaftId], view: &View, inner: &Inner) {
+    let notice = (!nodes.is_empty()).then(|| {
+        let text = format!(
+            "{} leads, but gets no heartbeats from {}, whose primaries cannot serve",
+            inner.local.spec.id,
+            names(view, nodes)
+        );
+        let limit = inner
+            .settings
+            .timing
+            .detector
+            .seen_by_others_limit
+            .as_secs();
+        Notice::new("link", text)
+            .with_severity(Severity::Degraded)
+            .since(inner.clock.wall())
+            .with_next(format!(
+                "another node takes the leadership, or the primaries fail over after {limit} s"
+            ))
+    });
+    inner.notices.set("heartbeats", notice);
+}
+
 fn log(note: &Note, view: &View, inner: &Inner) {
+    match note {
+        Note::SeenByOthers(nodes) => show_unheard(nodes, view, inner),
+        Note::Leads(_) | Note::LeadsNoMore => show_unheard(&[], view, inner),
+        _ => {}
+    }
     match note {
         Note::Leads(term) => {
             inner.measured.leads();
@@ -616,6 +649,12 @@ impl Inner {
             Ok(Err(TransportError::Refused { reason, .. }))
                 if matches!(kind, RpcKind::Join | RpcKind::Probe) =>
             {
+                // That refusal must not end the start: only this node can tell the second cluster of the first.
+                if kind == RpcKind::Join
+                    && Box::pin(self.discovery.has_second_cluster_at(&to.address)).await
+                {
+                    return Err(NoReply::Silent(reason));
+                }
                 let cluster = self.local.cluster().map(|id| id.to_string());
                 Err(NoReply::Foreign(format!(
                     "{} refuses node `{}` of cluster {}: {reason}",

@@ -12,6 +12,7 @@ use clusterkit_core::hooks::{
     Answers, CallId, End, HookKind, HookNote, HookOrder, HookOutput, Limits,
 };
 use clusterkit_core::id::EventSeq;
+use clusterkit_core::notice::Notice;
 use futures_util::FutureExt;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
@@ -194,6 +195,17 @@ impl Dispatcher {
         if let (End::Failed, Some(call)) = (end, call) {
             tracing::warn!(hook = call.event.hook(), seq = %call.seq, about = %call.event.about(),
                 problem = %called, ?again_in, "a hook failed");
+            let text = format!(
+                "the hook {} keeps failing for {}",
+                call.event.hook(),
+                call.event.about()
+            );
+            let notice = Notice::new("hook", text)
+                .with_error(&called)
+                .with_next("fix the application");
+            let (host, now) = (&self.context.host, self.context.host.clock.now());
+            host.notices
+                .record_failure(notice, now..now, again_in.unwrap_or_default());
         }
     }
 

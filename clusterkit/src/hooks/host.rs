@@ -11,6 +11,7 @@ use super::copying::Copies;
 use crate::rt::clock::Clock;
 use crate::rt::guards::Guards;
 use crate::telemetry::metrics::Measured;
+use crate::telemetry::notices::Notices;
 
 /// The limits of running hooks.
 #[derive(Clone, Debug)]
@@ -109,4 +110,5 @@ pub(crate) struct Host {
     /// The work that has to end before another node takes over.
     pub(crate) guards: Arc<Guards>,
     pub(crate) measured: Arc<Measured>,
+    pub(crate) notices: Arc<Notices>,
 }

@@ -221,13 +221,13 @@ fn warn_of_unsafe_settings(inner: &Inner) {
     let settings = &inner.settings;
     let copies = settings.hooks.handles(HookKind::PartitionChange);
     if copies && settings.store.is_none() {
-        inner.alarms.warn("the application declares no store, so a node that has lost its data counts as in sync: set `Options::store`");
+        inner.notices.warn("the application declares no store, so a node that has lost its data counts as in sync: set `Options::store`");
     }
     if !copies && inner.local.spec.has_durable_store() {
-        inner.alarms.warn("the application has a store, but no hook `on_partition_change`: partitions move without their data");
+        inner.notices.warn("the application has a store, but no hook `on_partition_change`: partitions move without their data");
     }
     if settings.engine.is_some() && settings.fixed.cluster_name.is_none() {
-        inner.alarms.warn("the cluster has the default name: a second deployment with the same control plane and prefix joins it, unless that one sets CLUSTERKIT_CLUSTER_NAME");
+        inner.notices.warn("the cluster has the default name: a second deployment with the same control plane and prefix joins it, unless that one sets CLUSTERKIT_CLUSTER_NAME");
     }
 }
 

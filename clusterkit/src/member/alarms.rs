@@ -1,5 +1,5 @@
-//! [`OwnAlarms`]: what this process has to tell the operator. Alarms go into the log, so that every node shows them.
-//! Warnings are about settings and replicas, and appear only in the status of this node.
+//! [`OwnAlarms`]: the alarms of this process, and the rest of what it reports. They go into the log, so that every node shows
+//! them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,7 +8,8 @@ use clusterkit_core::alarm::{Alarm, AlarmKind};
 use clusterkit_core::command::Command;
 use clusterkit_core::health::ApplicationReport;
 use clusterkit_core::id::{Incarnation, PartitionId};
-use clusterkit_core::level::ALARMS;
+use clusterkit_core::level::{ALARMS, LIVENESS};
+use clusterkit_core::notice::Notice;
 use clusterkit_core::state::ClusterState;
 use clusterkit_core::time::UnixMillis;
 use tokio::sync::watch;
@@ -23,13 +24,12 @@ const PROPOSAL_INTERVAL: Duration = Duration::from_millis(200);
 pub(crate) struct OwnAlarms {
     /// An alarm that needs an acknowledgement is here only until it is committed.
     raised: watch::Sender<BTreeMap<AlarmKind, Alarm>>,
-    warnings: watch::Sender<BTreeSet<&'static str>>,
-    /// The warnings about replicas that are not sound.
-    pub(crate) conditions: watch::Sender<Vec<String>>,
     /// The replicas that have halted. They go into the log with the versions of the application.
     pub(crate) halted: watch::Sender<BTreeSet<PartitionId>>,
     /// Until when the request of this process to stop is valid. It takes the same way.
     pub(crate) stop_request: watch::Sender<Option<UnixMillis>>,
+    /// The notices that `driver/notices.rs` has released for the log.
+    pub(crate) notices: watch::Sender<Vec<Notice>>,
 }
 
 impl OwnAlarms {
@@ -61,31 +61,14 @@ impl OwnAlarms {
         drop(raised.wait_for(|raised| !raised.contains_key(&kind)).await);
     }
 
-    /// Shows `text` in the status until the process ends.
-    pub(crate) fn warn(&self, text: &'static str) {
-        self.set_warning(text, true);
-    }
-
-    /// Returns whether the status has changed.
-    pub(crate) fn set_warning(&self, text: &'static str, is_shown: bool) -> bool {
-        self.warnings.send_if_modified(|warnings| {
-            if is_shown {
-                warnings.insert(text)
-            } else {
-                warnings.remove(text)
-            }
-        })
-    }
-
-    /// Returns the warnings, and the alarms that `state` lacks: the cluster may have no quorum, or older members.
-    pub(crate) fn warnings(&self, state: &ClusterState) -> Vec<String> {
+    /// Returns the alarms that `state` lacks, as notices: the cluster may have no quorum, or older members.
+    pub(crate) fn uncommitted(&self, state: &ClusterState) -> Vec<Notice> {
         let (raised, committed) = (self.raised.borrow().clone(), state.alarms());
-        let missing = raised.values().filter(|alarm| !committed.contains(alarm));
-        let warnings = self.warnings.borrow().clone();
+        let missing = raised
+            .into_values()
+            .filter(|alarm| !committed.contains(alarm));
         missing
-            .map(|alarm| alarm.text.to_string())
-            .chain(warnings.into_iter().map(String::from))
-            .chain(self.conditions.borrow().clone())
+            .map(|alarm| Notice::new(alarm.kind.as_str(), alarm.text).since(alarm.since))
             .collect()
     }
 
@@ -100,11 +83,17 @@ impl OwnAlarms {
         let (node, mut changes) = (raft.control().raft_id(), self.raised.subscribe());
         let (mut halted, mut stop_request) =
             (self.halted.subscribe(), self.stop_request.subscribe());
+        let (mut notices, awaits_replicas) =
+            (self.notices.subscribe(), report.awaits_replicas.take());
         loop {
             report.halted.clone_from(&halted.borrow_and_update());
             report.stop_request = *stop_request.borrow_and_update();
             let alarms = Vec::from_iter(changes.borrow_and_update().values().cloned());
             let view = raft.view();
+            let released = notices.borrow_and_update().clone();
+            if view.state.feature_level() >= LIVENESS {
+                (report.notices, report.awaits_replicas) = (released, awaits_replicas);
+            }
             let is_announced = view
                 .state
                 .node(node)
@@ -115,9 +104,10 @@ impl OwnAlarms {
                 .cloned()
                 .unwrap_or_default()
                 == report;
+            let has_alarms = view.state.current_alarms(node) == alarms;
             let is_due = is_announced
                 && view.state.feature_level() >= ALARMS
-                && (view.state.current_alarms(node) != alarms || !is_reported);
+                && !(has_alarms && is_reported);
             let version = view.version;
             drop(view);
             if !is_due {
@@ -127,6 +117,7 @@ impl OwnAlarms {
                     _ = changes.changed() => {}
                     _ = halted.changed() => {}
                     _ = stop_request.changed() => {}
+                    _ = notices.changed() => {}
                 }
                 continue;
             }
@@ -141,19 +132,21 @@ impl OwnAlarms {
                     tracing::debug!(%error, "could not commit the report of the application yet");
                 }
             }
-            let command = Command::SetAlarms {
-                node,
-                incarnation,
-                alarms: alarms.clone(),
-                at: clock.wall(),
-            };
-            match raft.propose(command).await {
-                Ok(_) => self.raised.send_modify(|raised| {
-                    raised.retain(|kind, alarm| {
-                        !(kind.needs_acknowledgement() && alarms.contains(alarm))
-                    });
-                }),
-                Err(error) => tracing::debug!(%error, "could not commit the alarms yet"),
+            if !has_alarms {
+                let command = Command::SetAlarms {
+                    node,
+                    incarnation,
+                    alarms: alarms.clone(),
+                    at: clock.wall(),
+                };
+                match raft.propose(command).await {
+                    Ok(_) => self.raised.send_modify(|raised| {
+                        raised.retain(|kind, alarm| {
+                            !(kind.needs_acknowledgement() && alarms.contains(alarm))
+                        });
+                    }),
+                    Err(error) => tracing::debug!(%error, "could not commit the alarms yet"),
+                }
             }
             tokio::time::sleep(PROPOSAL_INTERVAL).await;
         }

@@ -3,9 +3,11 @@
 //! `lifecycle/start.rs` creates it. Code that spans the parts holds all of it: the driver, the HTTP backend, admin
 //! commands, readiness and shutdown. Security, ownership and discovery never see it, only the handles that they need.
 
+use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::Arc;
+use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, Mutex};
 
 use arc_swap::ArcSwapOption;
 use clusterkit_core::control::View;
@@ -27,6 +29,7 @@ use crate::member::peer_addresses::Routes;
 use crate::member::periods::{PeriodTable, Periods};
 use crate::member::raft::RaftHandle;
 use crate::member::round_trips::RoundTrips;
+use crate::node::relays::Relays;
 use crate::ownership::lease::OwnershipManager;
 use crate::rt::clock::Clock;
 use crate::rt::cluster_clock::ClusterClock;
@@ -37,6 +40,7 @@ use crate::security::credentials::Credentials;
 use crate::security::manager::SecurityManager;
 use crate::telemetry::meter::Meter;
 use crate::telemetry::metrics::Measured;
+use crate::telemetry::notices::Notices;
 
 /// The parts of a running node.
 pub(crate) struct Inner {
@@ -60,6 +64,12 @@ pub(crate) struct Inner {
     /// The health of this node, as the node itself knows it.
     pub(crate) health: watch::Sender<OwnHealth>,
     pub(crate) alarms: OwnAlarms,
+    pub(crate) notices: Arc<Notices>,
+    pub(crate) relays: Relays,
+    /// How many requests have failed because of the cluster.
+    pub(crate) failed_requests: AtomicU64,
+    /// How many requests of each client's address are waiting.
+    pub(crate) waiting: Mutex<BTreeMap<IpAddr, usize>>,
     /// Whether this process has had all its replicas in sync.
     pub(crate) was_synced: AtomicBool,
     pub(crate) run_queue: Arc<RunQueue>,
@@ -119,6 +129,7 @@ impl Inner {
             Arc::clone(&transport),
             credentials.clone(),
         );
+        let notices = Arc::clone(&discovery.notices);
         let security = SecurityManager::new(
             credentials,
             Arc::clone(&settings),
@@ -163,6 +174,10 @@ impl Inner {
             copies: Arc::default(),
             health: watch::Sender::default(),
             alarms: OwnAlarms::default(),
+            notices,
+            relays: Relays::default(),
+            failed_requests: AtomicU64::new(0),
+            waiting: Mutex::default(),
             was_synced: AtomicBool::new(false),
             run_queue: Arc::default(),
             recovery_ordered: AtomicBool::new(false),

@@ -7,8 +7,11 @@ pub(crate) mod delegation;
 pub(crate) mod inner;
 mod jobs;
 pub(crate) mod load;
+pub(crate) mod messaging;
 mod readiness;
+pub(crate) mod relays;
 pub(crate) mod replica_handle;
+pub(crate) mod requests;
 mod versions;
 mod work;
 
@@ -25,6 +28,7 @@ use clusterkit_core::id::{Epoch, Incarnation, LogIndex, NodeId, PartitionId, Raf
 use clusterkit_core::lease::{NoToken, OwnershipToken};
 use clusterkit_core::level::ELIGIBLE_REPLICAS;
 use clusterkit_core::node::Node;
+use clusterkit_core::notice::Notice;
 use clusterkit_core::time::{Instant, UnixMillis};
 use clusterkit_core::topology::{LookupError, Topology};
 use clusterkit_http::metrics::Metric;
@@ -542,12 +546,13 @@ impl ClusterKit {
         self.inner.clock.wall()
     }
 
-    /// Shows `text` in the status of this node, or removes it. Returns whether that changes the status.
+    /// Shows `text` in the status, or removes it. Returns whether that changes the status.
     ///
     /// Unstable: only for the crates of ClusterKit.
     #[doc(hidden)]
     pub fn set_warning(&self, text: &'static str, is_shown: bool) -> bool {
-        self.inner.alarms.set_warning(text, is_shown)
+        let notice = is_shown.then(|| Notice::new("application", text));
+        self.inner.notices.set(text, notice)
     }
 
     /// Waits until this node has applied the Raft log up to `index`.

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use clusterkit_core::health::Health;
 use clusterkit_core::node::NodeStatus;
+use clusterkit_core::notice::Severity;
 use clusterkit_core::operation::unsettled;
 use clusterkit_core::platform::unsynced;
 
@@ -161,7 +162,15 @@ impl Inner {
                 "the application reports this node as {health}: {reason}"
             ));
         }
-        if !self.view().state.is_placed() {
+        let view = self.view();
+        if let Some((_, notice)) = view
+            .state
+            .notices()
+            .find(|(_, notice)| notice.severity == Severity::Unready)
+        {
+            return Some(notice.text.to_string());
+        }
+        if !view.state.is_placed() {
             return Some(String::from("no partition is placed yet"));
         }
         let member = self.member.published.load();

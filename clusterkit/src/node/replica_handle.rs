@@ -4,12 +4,17 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use bytes::Bytes;
 use clusterkit_core::alarm::{Alarm, AlarmKind};
-use clusterkit_core::id::PartitionId;
+use clusterkit_core::command::Command;
+use clusterkit_core::id::{Epoch, PartitionId, RaftId};
 use clusterkit_core::level::ALARMS;
-use clusterkit_core::time::UnixMillis;
+use clusterkit_core::notice::Notice;
+use clusterkit_core::time::{Instant, UnixMillis};
 
 use crate::node::ClusterKit;
+use crate::node::messaging::AskError;
+use crate::node::requests::Attempt;
 
 /// What `clusterkit-replica` needs from its node beyond the released methods.
 ///
@@ -53,14 +58,61 @@ impl ReplicaHandle {
         }
     }
 
-    /// Shows `text` in the status of this node until the process ends.
+    /// Shows `text` in the status until the process ends.
     pub fn warn_in_status(&self, text: &'static str) {
-        self.0.inner.alarms.warn(text);
+        self.0.inner.notices.warn(text);
     }
 
-    /// Shows `lines` in the status of this node, in place of those of the last call.
-    pub fn show_conditions(&self, lines: Vec<String>) {
-        self.0.inner.alarms.conditions.send_replace(lines);
+    /// Shows `notices` in the status, in place of the last ones of `source`.
+    pub fn set_notices(&self, source: &'static str, notices: Vec<Notice>) {
+        self.0.inner.notices.set(source, notices);
+    }
+
+    /// Tracks a request that has arrived at `begun`.
+    #[must_use]
+    pub fn attempt(&self, begun: Instant) -> Attempt<'_> {
+        Attempt::begin(&self.0, begun)
+    }
+
+    /// Runs `send` with the relay for the member `to`, if it needs one.
+    ///
+    /// # Errors
+    /// The error of `send`, or that a better route was found.
+    pub async fn on_route<F>(
+        &self,
+        to: RaftId,
+        send: impl FnOnce(Option<RaftId>) -> F,
+    ) -> Result<Bytes, AskError>
+    where
+        F: Future<Output = Result<Bytes, AskError>>,
+    {
+        self.0.inner.relays.send(to, send).await
+    }
+
+    /// Returns how long a primary waits for a replica to compare its log with, `None` if there is no limit.
+    #[must_use]
+    pub fn replica_wait_limit(&self) -> Option<Duration> {
+        // The log may not have the setting of this process yet.
+        let is_limited = self.0.inner.settings.application.awaits_replicas != Some(true);
+        self.0
+            .log_view()
+            .state
+            .replica_wait_limit()
+            .filter(|_| is_limited)
+    }
+
+    /// Ends that wait for the primaries of these epochs. The state shows whether that has succeeded.
+    pub async fn give_up_replicas(&self, partitions: Vec<(PartitionId, Epoch)>) {
+        let at = self.0.wall();
+        if let Err(error) = self
+            .0
+            .inner
+            .raft
+            .propose(Command::GiveUpReplicas { partitions, at })
+            .await
+        {
+            tracing::debug!(%error, "could not give the missing replicas up yet");
+        }
     }
 
     /// Tells the cluster which replicas on this node must not be primaries.

@@ -12,7 +12,6 @@ use clusterkit_core::adjust::{Adjustment, MayStop};
 use clusterkit_core::command::{Applied, Expected};
 use clusterkit_core::control::{ControlPlane, View};
 use clusterkit_core::explain::{PlanRecord, PreviewId};
-use clusterkit_core::health::Health;
 use clusterkit_core::id::{NodeId, PartitionId};
 use clusterkit_core::lease::DeathNotice;
 use clusterkit_core::member::message::{JoinReply, JoinRequest};
@@ -20,7 +19,6 @@ use clusterkit_core::node::NodeSpec;
 use clusterkit_core::operation::Operation;
 use clusterkit_core::placement::Rows;
 use clusterkit_core::security::Standing;
-use clusterkit_core::status::{Status, Verdict, Votes};
 use clusterkit_core::time::UnixMillis;
 use clusterkit_http::Durations;
 use clusterkit_http::api::backup::RestoreMarker;
@@ -34,19 +32,16 @@ use clusterkit_http::backend::{
     Access, Backend, Balancer, Figure, FigureValue, NodeInfo, PeerIdentity, Snapshots,
 };
 use clusterkit_http::server::{Handler, Request};
-use clusterkit_raft::engine::ExternalLog;
 use clusterkit_raft::transport::PeerHandler;
 
 use crate::admin::placement::{Explained, Rebalance};
 use crate::config::address::HostPort;
 use crate::error::NodeError;
-use crate::member::control::Control;
 use crate::member::local::Phase;
 use crate::node::inner::Inner;
 use crate::security::ca::Overlap;
 use crate::service::peer_handler::Peers;
-
-const RESTORING: &str = "a restore is unfinished: replicated partitions serve no requests";
+use crate::service::status::RESTORING;
 
 /// This node, as the endpoints see it.
 #[derive(Debug)]
@@ -175,16 +170,12 @@ impl Backend for NodeBackend {
 
     fn info(&self) -> NodeInfo {
         let time = self.inner.time();
-        let since_contact = time
-            .now
-            .saturating_since(self.inner.ownership.last_contact());
-        let since_contact = u64::try_from(since_contact.as_millis()).unwrap_or(u64::MAX);
         NodeInfo {
             id: self.inner.local.spec.id.clone(),
             name: Arc::clone(&self.inner.local.spec.name),
             uptime: time.now.saturating_since(self.inner.local.started),
             now: time.wall,
-            last_sync: UnixMillis(time.wall.0.saturating_sub(since_contact)),
+            last_sync: self.inner.last_sync(),
         }
     }
 
@@ -223,67 +214,7 @@ impl Backend for NodeBackend {
     }
 
     fn status(&self, view: &View) -> StatusDocument {
-        let stats = self.inner.raft.try_control().map(|control| control.stats());
-        let stats = stats.map(|stats| (stats.voters, stats.learners));
-        let (voters, standbys) = stats.unwrap_or_default();
-        let external = self.inner.raft.try_control().and_then(Control::external);
-        let mut votes = Votes {
-            voters,
-            have_majority: self.inner.ownership.has_lease(),
-            // The standbys of an external log do not limit the failures: any member can lead.
-            standbys: external.map_or_else(|| standbys.clone(), |_| Vec::new()),
-        };
-        let mut status = Status::of(&view.state, &votes, self.inner.clock.wall());
-        votes.standbys = standbys;
-        votes
-            .standbys
-            .retain(|standby| view.state.is_live(*standby));
-        let slow = self
-            .inner
-            .round_trips
-            .warning(&view.state, self.inner.clock.now());
-        let warnings = &mut status.warnings;
-        warnings.extend(self.inner.periods.warning(&view.state));
-        warnings.extend(self.inner.alarms.warnings(&view.state));
-        warnings.extend(self.inner.ignored_options(&view.state));
-        warnings.extend(slow);
-        if !votes.have_majority {
-            status.since = Some(self.info().last_sync);
-            // Such a node asks for no lease, so it cannot tell whether there is a quorum.
-            let own = self.inner.health.borrow().reported.clone();
-            if own.health == Health::Down {
-                status.text = format!("this node reports itself as down: {}", own.reason);
-                status.next = Some(
-                    "mend its application; another node knows the state of the cluster".into(),
-                );
-            }
-        }
-        if RestoreMarker::of(&view.state).is_some() && status.verdict != Verdict::Unavailable {
-            status.verdict = Verdict::Degraded;
-            status.text = RESTORING.into();
-            status.next = Some("if `clusterkit restore` has ended, run it again".into());
-        }
-        let outage = external.and_then(ExternalLog::outage);
-        let name = self.inner.settings.control_plane_name();
-        if let Some(outage) = &outage {
-            if votes.have_majority && status.verdict != Verdict::Unavailable {
-                status.verdict = Verdict::Degraded;
-            }
-            status.text.clone_from(outage);
-            status.next = Some(match external.is_some_and(ExternalLog::is_halted) {
-                true => String::from("run `clusterkit recover --connect` with all running nodes"),
-                false => format!("repair {name}: the nodes then continue by themselves"),
-            });
-        }
-        if self.inner.is_starved() {
-            let starved = format!(
-                "{} is starved of CPU: reserve cores for it, or raise its CPU limit",
-                self.inner.local.spec.id
-            );
-            let next = status.next.map(|next| format!("{starved}; {next}"));
-            status.next = next.or(Some(starved));
-        }
-        StatusDocument::new(status, &votes, view).on_control_plane(name, outage)
+        self.inner.status(view)
     }
 
     fn figures(&self) -> Vec<Figure> {
@@ -309,6 +240,11 @@ impl Backend for NodeBackend {
                 help: "By how much the wall clock of this machine is off, if the other nodes disagree with it",
                 value: FigureValue::Gauge(clock_error.unsigned_abs() / 1_000),
             },
+            counter(
+                "requests_failed",
+                "Requests of clients that failed because of the cluster",
+                self.inner.failed_requests.load(Ordering::Relaxed),
+            ),
             counter(
                 "hooks_succeeded",
                 "Hook calls that succeeded",

@@ -4,8 +4,8 @@ pub(crate) mod backend;
 mod backup;
 pub(crate) mod bind;
 pub(crate) mod client;
-pub(crate) mod messaging;
 mod peer_handler;
 pub(crate) mod server;
+mod status;
 #[cfg(feature = "tower")]
 pub(crate) mod tower;

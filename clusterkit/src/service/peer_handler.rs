@@ -1,14 +1,16 @@
 //! Dispatches the requests of peers to Raft, discovery, security, the application, or the member in `driver/mod.rs`.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use clusterkit_core::hooks::HookKind;
-use clusterkit_core::id::RaftId;
+use clusterkit_core::id::{NodeId, RaftId};
 use clusterkit_core::member::joining::{Greeting, SearchState};
 use clusterkit_core::member::message::{JoinReply, JoinRequest, Refusal, Report, ReportReply};
 use clusterkit_core::member::{PeerReply, PeerRequest};
+use clusterkit_core::notice::Notice;
 use clusterkit_core::security::{Proof, Standing};
 use clusterkit_raft::transport::{PeerError, PeerHandler, RpcKind};
 
@@ -20,7 +22,11 @@ use crate::member::local::Phase;
 use crate::member::takeover;
 use crate::member::versions::{JoinVersions, check_versions};
 use crate::node::inner::Inner;
+use crate::node::relays::{self, RelayRequest};
 use crate::rt::runtime::run_on;
+
+/// The pause in which a supervisor usually restarts a node that was refused.
+const RESTART_BACKOFF: Duration = Duration::from_secs(5);
 
 /// Handles the requests of peers.
 #[derive(Debug)]
@@ -49,8 +55,11 @@ impl PeerHandler for Peers {
                     self.0
                         .discovery
                         .name_logged_process(&mut response, &request.from);
+                    if self.holds_join_token(proof) {
+                        self.0.discovery.check_second_cluster(request, &body);
+                    }
                 }
-                Ok(encode(kind, &response))
+                Ok(self.0.discovery.encode_greeting(&response))
             }
             RpcKind::Heartbeat => {
                 let report: Report = decode(kind, &body)?;
@@ -84,10 +93,10 @@ impl PeerHandler for Peers {
                 self.0
                     .security
                     .check_candidate(proof, &mut request.spec, request.member)?;
-                Ok(encode(
-                    kind,
-                    &self.admit(request, decode(kind, &body)?).await,
-                ))
+                let node = request.spec.id.clone();
+                let reply = self.admit(request, decode(kind, &body)?).await;
+                self.record_refusal(&node, &reply);
+                Ok(encode(kind, &reply))
             }
             RpcKind::Program => {
                 let (from, protocol, message) = read_message(&body)?;
@@ -100,6 +109,9 @@ impl PeerHandler for Peers {
                 }
                 if protocol == load::PROTOCOL && self.0.local.phase() == Phase::Member {
                     return Ok(self.0.handle_load_request(decode(kind, &message)?).await);
+                }
+                if protocol == relays::PROTOCOL {
+                    return Box::pin(self.relay(from, decode(kind, &message)?)).await;
                 }
                 handle_app_message(&self.0, from, protocol, message).await
             }
@@ -126,6 +138,66 @@ impl PeerHandler for Peers {
 }
 
 impl Peers {
+    async fn relay(&self, from: RaftId, request: RelayRequest) -> Result<Bytes, PeerError> {
+        let (inner, kind) = (&self.0, RpcKind::Program);
+        match request {
+            RelayRequest::Ping => Ok(Bytes::new()),
+            _ if inner.local.phase() != Phase::Member => {
+                Err(unavailable("this node is not a member"))
+            }
+            RelayRequest::Probe(to) => Ok(encode(kind, &inner.reaches(to).await)),
+            RelayRequest::Relay {
+                to,
+                protocol,
+                message,
+                timeout,
+            } => {
+                let relayed = RelayRequest::Relayed {
+                    from,
+                    protocol,
+                    message,
+                };
+                Ok(encode(kind, &inner.relay(to, &relayed, timeout).await))
+            }
+            RelayRequest::Relayed {
+                from,
+                protocol,
+                message,
+            } => {
+                let answerer = inner.settings.answerers.get(&protocol);
+                if answerer.is_some_and(|answerer| !answerer.accepts_relayed()) {
+                    let reason = format!("the handler for `{protocol}` takes no relayed messages");
+                    return Err(PeerError::Refused { reason });
+                }
+                handle_app_message(inner, from, &protocol, message).await
+            }
+        }
+    }
+
+    /// Shows a node in the status whose join is refused again and again. It has no status of its own.
+    fn record_refusal(&self, node: &NodeId, reply: &JoinReply) {
+        if let JoinReply::Refused { reason, .. } = reply {
+            let notice = Notice::new("join", format!("the cluster keeps refusing {node}"))
+                .with_error(reason)
+                .with_next("correct that, or stop the node");
+            let now = self.0.clock.now();
+            self.0
+                .notices
+                .record_failure(notice, now..now, RESTART_BACKOFF);
+        }
+    }
+
+    /// Returns whether the sender could join this cluster, and so may speak for another one.
+    fn holds_join_token(&self, proof: &Proof) -> bool {
+        match (&self.0.security.credentials, proof) {
+            (None, _) => true,
+            (Some(credentials), Proof::Key(proof)) => {
+                matches!(credentials.authenticate(proof), Ok(Standing::Joining(_)))
+            }
+            _ => false,
+        }
+    }
+
     /// Lets the member decide about `request`, but admits no outdated build as a new node, and invites no replaced node
     /// back whose data may be needed.
     async fn admit(&self, request: JoinRequest, build: JoinVersions) -> JoinReply {

@@ -2,6 +2,7 @@
 //! that owns its key, and [`ClusterKit::serve`] serves requests on the port of the cluster.
 
 mod body;
+mod forward;
 mod key;
 mod origin;
 #[cfg(feature = "axum")]
@@ -12,31 +13,25 @@ mod tests;
 
 use std::fmt;
 use std::net::IpAddr;
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use bytes::Bytes;
-use clusterkit_core::id::{Incarnation, PartitionId, RaftId};
+use clusterkit_core::id::PartitionId;
 use clusterkit_core::node::Node;
 use clusterkit_http::api::{Problem, ProblemCode};
-use clusterkit_http::client::HttpError;
-use clusterkit_http::headers::{FORWARDED, OWNER, UNSEEN};
+use clusterkit_http::headers::{FORWARDED, OWNER, RELAY, UNSEEN};
 use clusterkit_http::query::unescape;
-use clusterkit_http::tower::proxy::{self, Proxy, Reply};
+use clusterkit_http::tower::proxy::{self, Proxy};
 use clusterkit_http::tower::rules::{self, EventSource, FromNode, HEAD_MAX_BYTES};
-use clusterkit_http::tower::{
-    Body, BodyError, ReceivedUri, StreamedBody, WholeBody, continue_trace, is_grpc, refusal,
-};
+use clusterkit_http::tower::{Body, BodyError, WholeBody, continue_trace, is_grpc, refusal};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use http::header::LOCATION;
 use http::request::Parts;
 use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Either, Full, Limited};
-use tokio::time::{sleep, timeout};
 use tower_layer::Layer;
 use tower_service::Service;
 use tracing::{Instrument as _, Span};
@@ -52,22 +47,9 @@ const PORT_IS_OPEN: &str = "the port of `OwnerLayer::service` is not secured: a 
 /// The maximum body of a request to the service of [`ClusterKit::serve`].
 const BODY_MAX_BYTES: usize = 16 << 20;
 
-/// How long a forwarded stream may go on after its owner has changed, or this node has stopped. The owner's last bytes
-/// may be on their way.
-const STREAM_GRACE: Duration = Duration::from_secs(1);
-
-/// How long a request waits for a reachable owner.
-const OWNER_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The first and the longest delay before forwarding is retried.
-const RETRY_PAUSE_MIN: Duration = Duration::from_millis(5);
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
-
-/// After how many leases without a renewal a node stops waiting for forwarded requests.
-const CUT_OFF_LEASES: u32 = 3;
-
 /// A lookup by a string would parse the name for each request.
 static FORWARDED_NAME: HeaderName = HeaderName::from_static(FORWARDED);
+static RELAY_NAME: HeaderName = HeaderName::from_static(RELAY);
 static GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
 type KeyOf = dyn Fn(&Parts) -> Option<Vec<u8>> + Send + Sync;
@@ -84,7 +66,7 @@ type KeyOf = dyn Fn(&Parts) -> Option<Vec<u8>> + Send + Sync;
 ///   It waits for the response as long as it can reach the owner. If the owner
 ///   changes meanwhile, a request that was not sent yet goes to the new owner, and one that was sent gets status 504
 ///   unless its response begins within 1 s. So does a request whose forwarding node has been cut off from the cluster
-///   for three leases.
+///   for three leases. While the link to the owner is broken, requests go through a third node.
 /// - A request that was forwarded to the wrong node gets status 421 with the address of the owner in the header
 ///   `x-clusterkit-owner`, and a gRPC request the status `UNAVAILABLE` with this header. The forwarding node then
 ///   retries, for up to 5 s.
@@ -196,7 +178,7 @@ impl OwnerLayer {
     pub fn service(mut self, name: &str) -> Self {
         (self.service, self.keeps_prefix) = (Some(Arc::from(name)), true);
         if self.node.inner.security.credentials.is_some() {
-            self.node.inner.alarms.warn(PORT_IS_OPEN);
+            self.node.inner.notices.warn(PORT_IS_OPEN);
         }
         let network = Arc::clone(&self.node.inner.settings.open_network);
         self.proxy = Proxy::new(network, self.streams.slots.clone());
@@ -274,143 +256,6 @@ impl OwnerLayer {
         }
     }
 
-    /// Returns the process that owns `partition`.
-    fn owning_process(&self, partition: PartitionId) -> Option<(RaftId, Incarnation)> {
-        self.node.primary(partition).as_deref().map(process_of)
-    }
-
-    /// Waits until `process` does not own `partition` any more.
-    async fn owner_changed(&self, partition: PartitionId, process: Option<(RaftId, Incarnation)>) {
-        let mut epoch = self.node.topology().epoch();
-        while self.owning_process(partition) == process {
-            epoch = self.node.changed(epoch).await.epoch();
-        }
-    }
-
-    /// Waits until `process` does not own `partition` any more, or this node has been cut off for so long that it
-    /// cannot know.
-    async fn rerouted(&self, partition: PartitionId, process: Option<(RaftId, Incarnation)>) {
-        // Most responses come sooner, and then cost no subscription to the topology.
-        sleep(RETRY_PAUSE).await;
-        let inner = &self.node.inner;
-        let (begun, wait) = (self.node.now(), inner.settings.timing.leases.wait());
-        loop {
-            let view = inner.view();
-            let since_contact = self
-                .node
-                .now()
-                .saturating_since(inner.ownership.last_contact().max(begun));
-            let is_cut_off =
-                view.state.config().strict_lease && since_contact > wait * CUT_OFF_LEASES;
-            if is_cut_off || self.owning_process(partition) != process {
-                return;
-            }
-            // Check again after a timeout as after a change.
-            let _ = timeout(wait, self.node.changed(view.topology.epoch())).await;
-        }
-    }
-
-    /// Waits until a stream that was forwarded to `process` must end. The owner ends it sooner, unless it is cut off.
-    async fn abandoned(
-        self: Arc<Self>,
-        partition: PartitionId,
-        process: Option<(RaftId, Incarnation)>,
-    ) -> &'static str {
-        let stopped = async {
-            // Most responses end sooner.
-            sleep(RETRY_PAUSE).await;
-            self.node.inner.local.stop.cancelled().await;
-        };
-        let reason = tokio::select! {
-            () = self.rerouted(partition, process) => "the owner of the key has changed",
-            () = stopped => "the forwarding node has stopped",
-        };
-        sleep(STREAM_GRACE).await;
-        reason
-    }
-
-    /// Forwards a request to the owner of `partition`. Looks for another owner while no handler has seen it.
-    async fn forward(
-        self: &Arc<Self>,
-        partition: PartitionId,
-        mut head: Parts,
-        body: StreamedBody,
-    ) -> Response<Either<StreamedBody, WholeBody>> {
-        let is_grpc = is_grpc(&head.headers);
-        let refuse = |code, message: &dyn fmt::Display| {
-            self.refuse(is_grpc, code, message).map(Either::Right)
-        };
-        let received = head.extensions.remove().map(|ReceivedUri(uri)| uri);
-        let received = received.or_else(|| original_uri(&head).filter(|_| self.keeps_prefix));
-        restore_prefix(&mut head, received);
-        if self.redirects
-            && !is_grpc
-            && !proxy::can_upgrade(&head)
-            && let Some(redirect) = self.redirection(partition, &head)
-        {
-            return redirect.map(Either::Right);
-        }
-        let (client, me) = (client_address(&head), self.node.node_id().as_str());
-        let mut request = match self.proxy.prepare(head, body, client, me).await {
-            Ok(request) => request,
-            Err(problem) => return refuse(problem.code, &problem.message),
-        };
-        let mut deadline = pin!(sleep(OWNER_TIMEOUT));
-        let mut backoff = RETRY_PAUSE_MIN;
-        while request.can_retry() {
-            let owner = self.node.primary(partition);
-            let process = owner.as_deref().map(process_of);
-            if let Some(address) = owner.as_deref().and_then(|it| self.address_of(it)) {
-                let rerouted = self.rerouted(partition, process);
-                match self.proxy.send(address, &mut request, rerouted).await {
-                    Ok(response) if !response.headers().contains_key(UNSEEN) => {
-                        return response.map(|reply| self.relay(reply, partition, process));
-                    }
-                    Err(error) if !matches!(error, HttpError::Unreachable { .. }) => {
-                        return match request.failure() {
-                            Some(problem) => refuse(problem.code, &problem.message),
-                            None => refuse(ProblemCode::OutcomeUnknown, &error),
-                        };
-                    }
-                    Ok(_) | Err(_) => {}
-                }
-                if self.owning_process(partition) != process {
-                    // The time was spent on the previous owner.
-                    deadline.set(sleep(OWNER_TIMEOUT));
-                }
-            }
-            tokio::select! {
-                () = &mut deadline => break,
-                () = sleep(backoff) => backoff = (backoff * 2).min(RETRY_PAUSE),
-                // The new owner may learn of the change a moment later than this node.
-                () = self.owner_changed(partition, process) => backoff = RETRY_PAUSE_MIN,
-            }
-        }
-        match request.failure() {
-            Some(problem) => refuse(problem.code, &problem.message),
-            None => self.misdirected(partition, is_grpc).map(Either::Right),
-        }
-    }
-
-    /// Returns the body of a response from `process`, and relays an upgraded connection.
-    fn relay(
-        self: &Arc<Self>,
-        reply: Reply,
-        partition: PartitionId,
-        process: Option<(RaftId, Incarnation)>,
-    ) -> Either<StreamedBody, WholeBody> {
-        let abandoned = || Arc::clone(self).abandoned(partition, process);
-        match reply {
-            Reply::Whole(body) => Either::Right(body),
-            Reply::Stream(body) => Either::Left(proxy::until(body, abandoned())),
-            Reply::Upgrade(tunnel, slot) => {
-                let tunnel = tunnel.run().map(move |()| drop(slot));
-                self.streams.spawn_tunnel(tunnel, abandoned().map(drop));
-                Either::Right(WholeBody::default())
-            }
-        }
-    }
-
     /// Returns a redirect to the owner of `partition`, if that is another node.
     fn redirection(&self, partition: PartitionId, head: &Parts) -> Option<Response<WholeBody>> {
         let (id, address) = self.owner(partition)?;
@@ -481,10 +326,6 @@ fn is_server_error<B>(response: &Response<B>) -> bool {
     let is_fault = |it: &HeaderValue| matches!(it.as_bytes(), b"2" | b"4" | b"13" | b"14" | b"15");
     response.status().is_server_error()
         || response.headers().get(&GRPC_STATUS).is_some_and(is_fault)
-}
-
-fn process_of(node: &Node) -> (RaftId, Incarnation) {
-    (node.raft_id, node.incarnation)
 }
 
 /// Restores the prefix that a router has removed for a nested service: the owner's router will remove it again. Other
@@ -581,6 +422,7 @@ where
         if !is_forwarded {
             head.headers.remove(&FORWARDED_NAME);
         }
+        let is_relay = head.headers.remove(&RELAY_NAME).is_some() && is_forwarded;
         let event_source = EventSource::of(&head.method, &head.headers);
         let routing = async move {
             let (node, arrived_at) = (&layer.node.inner, layer.node.now());
@@ -634,7 +476,7 @@ where
                     let body = response.body();
                     let is_stream = body.size_hint().exact().is_none() && !body.is_end_stream();
                     if is_stream && !can_abort {
-                        node.alarms.warn(STREAMS_OUTLIVE);
+                        node.notices.warn(STREAMS_OUTLIVE);
                     }
                     // A handover must not complete between the guard and the stream.
                     let running = (is_upgraded || (is_stream && can_abort))
@@ -680,7 +522,9 @@ where
                     refusal.map(Either::Right)
                 }
                 // A gRPC server of the application may not speak HTTP/1.1, as the connections between nodes do.
-                (_, Some(_)) if is_forwarded || (layer.service.is_some() && is_grpc) => {
+                (_, Some(_))
+                    if (is_forwarded && !is_relay) || (layer.service.is_some() && is_grpc) =>
+                {
                     layer.misdirected(partition, is_grpc).map(Either::Right)
                 }
                 (_, Some((mut head, body))) => {
@@ -690,7 +534,7 @@ where
                         true => proxy::streamed(Limited::new(body, BODY_MAX_BYTES)),
                         false => proxy::streamed(body),
                     };
-                    let forwarding = layer.forward(partition, head, body);
+                    let forwarding = layer.forward(partition, head, body, is_relay);
                     let response = Box::pin(forwarding).await;
                     match can_abort {
                         true => response,

@@ -4,3 +4,4 @@ pub(crate) mod load;
 pub(crate) mod logging;
 pub(crate) mod meter;
 pub(crate) mod metrics;
+pub(crate) mod notices;

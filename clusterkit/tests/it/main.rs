@@ -24,6 +24,8 @@ mod etcd;
 mod etcd_server;
 #[path = "../../../tests/faulty_storage.rs"]
 mod faulty_storage;
+#[path = "../../../tests/few_files.rs"]
+mod few_files;
 mod fitness;
 mod forwarding;
 mod grpc;

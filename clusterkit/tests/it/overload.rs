@@ -1,46 +1,14 @@
 //! A node with more clients than its open-file limit allows.
 
-use std::io;
-use std::net::IpAddr;
 use std::sync::Arc;
 
-use async_trait::async_trait;
-use clusterkit::net::{BoxStream, Destination, Listener, Network, Proof, TcpNetwork};
 use clusterkit::{Environment, Options};
 use clusterkit_http::client::{HttpClient, HttpRequest};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
+use crate::few_files::{FewFiles, OPEN_FILES};
 use crate::support::{LIMIT, Nodes};
-
-const OPEN_FILES: usize = 256;
-
-/// TCP in a process with a low open-file limit.
-#[derive(Debug, Default)]
-struct FewFiles(TcpNetwork);
-
-#[async_trait]
-impl Network for FewFiles {
-    async fn connect(&self, to: &Destination<'_>) -> io::Result<(BoxStream, Proof)> {
-        self.0.connect(to).await
-    }
-
-    async fn bind(&self, host: &str, port: u16) -> io::Result<Box<dyn Listener>> {
-        self.0.bind(host, port).await
-    }
-
-    fn is_own(&self, host: &str) -> bool {
-        self.0.is_own(host)
-    }
-
-    fn address_toward(&self, host: &str, port: u16) -> Option<IpAddr> {
-        self.0.address_toward(host, port)
-    }
-
-    fn open_file_limit(&self) -> Option<usize> {
-        Some(OPEN_FILES)
-    }
-}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn peers_and_probes_get_in_while_clients_hold_all_connections_that_the_file_limit_allows() {

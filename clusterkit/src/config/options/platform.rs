@@ -15,6 +15,15 @@ impl Options {
         self
     }
 
+    /// Sets whether a primary of `clusterkit-replica` waits without a limit for a replica that is down, when a crash may have
+    /// cost it the last writes. With `false`, it continues after the [repair delay](Self::repair_delay), and raises the alarm
+    /// `data_loss`. Default: `false` in a cluster that began at feature level 10 or later, otherwise `true`. The setting of
+    /// one member applies to the whole cluster, and `true` wins.
+    pub const fn await_replicas(mut self, is_unlimited: bool) -> Self {
+        self.application.awaits_replicas = Some(is_unlimited);
+        self
+    }
+
     /// Sets how long a member may be down before the cluster forgets it, once its replicas are rebuilt. Default 1 hour; at most
     /// a year. The leader's setting applies. If the node returns later, it joins as a new member.
     pub const fn forget_delay(mut self, delay: Duration) -> Self {

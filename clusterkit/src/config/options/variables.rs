@@ -185,6 +185,8 @@ variables! {
         |it, value| it.repair_delay(value.millis()?);
     "CLUSTERKIT_EPHEMERAL" "true|false" "Whether the node will not return: it leaves the cluster on SIGTERM, and is replaced at once after a crash",
         |options, value| options.ephemeral(value.is_true()?);
+    "CLUSTERKIT_AWAIT_REPLICAS" "true|false" "Whether a primary that may have lost writes in a crash waits for another replica beyond the repair delay. Default: false in a new cluster",
+        |options, value| options.await_replicas(value.is_true()?);
     "CLUSTERKIT_FORGET_DELAY_MS" "MS" "How long a member without data may be down before the cluster forgets it. Default: 3600000",
         |options, value| options.forget_delay(value.millis()?);
     "CLUSTERKIT_MOVES_IN_FLIGHT" "NUMBER" "Partitions that move at once", |it, value| it.moves_in_flight(value.number()?);

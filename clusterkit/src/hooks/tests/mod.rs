@@ -264,6 +264,7 @@ impl Node1 {
             copies: Arc::clone(&copies),
             guards: Arc::default(),
             measured: Arc::default(),
+            notices: Arc::default(),
         };
         let (runner, acks) = HookRunner::start(hooks, host, me, cursor, settings);
         let mut node = Self {

@@ -6,13 +6,14 @@ use std::io;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
+use clusterkit_http::tower::StreamedBody;
 use futures_util::{StreamExt, stream};
 use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt, Either, Full};
 use tower_layer::Layer;
 use tower_service::Service;
 
-use super::{OwnerLayer, StreamedBody};
+use super::OwnerLayer;
 use crate::config::profile::Profile;
 use crate::testing::TestCluster;
 

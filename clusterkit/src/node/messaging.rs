@@ -13,6 +13,7 @@ use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport, TransportError
 use crate::member::codec::write_message;
 use crate::member::local::Phase;
 use crate::node::ClusterKit;
+use crate::node::inner::Inner;
 
 /// The longest name of a protocol, in bytes.
 const PROTOCOL_MAX_BYTES: usize = 64;
@@ -47,13 +48,24 @@ impl ClusterKit {
         message: Bytes,
         limit: Duration,
     ) -> Result<Bytes, AskError> {
-        let inner = &self.inner;
-        let me = inner
+        self.inner.ask(to, protocol, &message, limit).await
+    }
+}
+
+impl Inner {
+    pub(super) async fn ask(
+        &self,
+        to: RaftId,
+        protocol: &str,
+        message: &[u8],
+        limit: Duration,
+    ) -> Result<Bytes, AskError> {
+        let me = self
             .local
             .raft_id()
-            .filter(|_| inner.local.phase() == Phase::Member);
+            .filter(|_| self.local.phase() == Phase::Member);
         let me = me.ok_or_else(|| AskError::NotDelivered("this node is not a member".into()))?;
-        let view = inner.view();
+        let view = self.view();
         let Some(node) = view.state.node(to) else {
             return Err(AskError::NotDelivered(format!(
                 "no member has Raft id {to}"
@@ -65,9 +77,9 @@ impl ClusterKit {
                 "protocol is `{protocol}`, must be at most {PROTOCOL_MAX_BYTES} bytes"
             )));
         }
-        let body = write_message(me, protocol, &message);
-        let sent = inner.transport.send(&peer, RpcKind::Program, body);
-        match inner.runtimes.timeout(limit, sent).await {
+        let body = write_message(me, protocol, message);
+        let sent = self.transport.send(&peer, RpcKind::Program, body);
+        match self.runtimes.timeout(limit, sent).await {
             Ok(Ok(answer)) => Ok(answer),
             Ok(Err(
                 error @ (TransportError::Unreachable { .. } | TransportError::Refused { .. }),

@@ -1,0 +1,115 @@
+//! The task that watches the elections, and releases the notices of this node for the log.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use clusterkit_core::notice::Notice;
+use clusterkit_core::state::ClusterState;
+use clusterkit_core::time::Instant;
+
+use crate::node::inner::Inner;
+
+const TICK: Duration = Duration::from_millis(500);
+
+/// How often at most the log gets other figures or errors for the same notices. In a larger cluster, it is a second
+/// for each node.
+const REFRESH: Duration = Duration::from_secs(10);
+
+/// So many new leaders within the window are frequent. A rolling restart of five voters has fewer.
+const ELECTIONS_MAX: usize = 6;
+const ELECTION_WINDOW: Duration = Duration::from_secs(60);
+
+/// That notice ends when a leader has lasted for so long.
+const STABLE_AFTER: Duration = Duration::from_secs(12);
+
+impl Inner {
+    /// Returns all that this node has to report.
+    pub(crate) fn own_notices(&self, state: &ClusterState) -> Vec<Notice> {
+        let now = self.clock.now();
+        let mut notices = self.notices.current(now, self.clock.wall());
+        let settings = self
+            .ignored_options(state)
+            .into_iter()
+            .chain(self.periods.warning(state));
+        notices.extend(settings.map(|text| Notice::new("setting", text)));
+        notices.extend(
+            self.round_trips
+                .warning(state, now)
+                .map(|text| Notice::new("latency", text)),
+        );
+        notices
+    }
+
+    /// Never returns.
+    pub(super) async fn release_notices(&self) {
+        let (mut elections, mut refresh_at) = (Elections::default(), Instant::ZERO);
+        loop {
+            tokio::time::sleep(TICK).await;
+            let (view, now) = (self.view(), self.clock.now());
+            if view.leadership.leader.is_some()
+                && let Some(since) = elections.observe(view.leadership.term, now)
+                && view.leadership.is_leader
+            {
+                let notice = Notice::new("elections", "the leader keeps changing")
+                    .with_next("check the network, the disks and the CPU of the voters, or set CLUSTERKIT_PROFILE=wan");
+                self.notices.show(notice, since..now + STABLE_AFTER);
+            }
+            let notices = self.own_notices(&view.state);
+            let refresh = REFRESH.max(Duration::from_secs(view.state.nodes().len() as u64));
+            self.alarms.notices.send_if_modified(|released| {
+                let kind = |notice: &Notice| (Arc::clone(&notice.kind), notice.severity);
+                let wording =
+                    |notice: &Notice| (Arc::clone(&notice.text), notice.last_error.clone());
+                let is_due = released.iter().map(kind).ne(notices.iter().map(kind))
+                    || (now >= refresh_at
+                        && released.iter().map(wording).ne(notices.iter().map(wording)));
+                if is_due {
+                    (*released, refresh_at) = (notices, now + refresh);
+                }
+                is_due
+            });
+        }
+    }
+}
+
+/// When this node first saw the leaders of the last terms.
+#[derive(Default)]
+struct Elections {
+    term: Option<u64>,
+    times: VecDeque<Instant>,
+}
+
+impl Elections {
+    /// Records that `term` has a leader. If that is one too many, returns since when the elections have been frequent.
+    fn observe(&mut self, term: u64, now: Instant) -> Option<Instant> {
+        self.term.replace(term).filter(|known| *known != term)?;
+        self.times.retain(|at| now < *at + ELECTION_WINDOW);
+        self.times.push_back(now);
+        self.times
+            .front()
+            .copied()
+            .filter(|_| self.times.len() >= ELECTIONS_MAX)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn six_new_leaders_in_a_minute_are_frequent() {
+        let first_frequent = |gap_ms: u64| {
+            let mut elections = Elections::default();
+            (0..20).find(|term| {
+                elections
+                    .observe(*term, Instant::from_millis(term * gap_ms))
+                    .is_some()
+            })
+        };
+        assert_eq!(
+            (first_frequent(1_000), first_frequent(12_000)),
+            (Some(6), None)
+        );
+    }
+}

@@ -1,0 +1,320 @@
+//! [`Relays`]: the third member through which this node reaches another one while their link is broken. Forwarding,
+//! replication and the messages of the agent share this table.
+//!
+//! Both ends of such a link stay up as long as the leader reaches them, so a path exists. A request that fails or is slow
+//! starts a search for one. The direct link is preferred, and probed until it works again.
+//!
+//! The target trusts the relay about who the sender is, so each [`Answerer`](crate::Answerer) says whether it accepts that.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use clusterkit_core::control::View;
+use clusterkit_core::id::RaftId;
+use clusterkit_core::level::{ELIGIBLE_REPLICAS, LIVENESS};
+use clusterkit_core::notice::Notice;
+use clusterkit_core::planted;
+use clusterkit_core::time::UnixMillis;
+use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport as _, TransportError};
+use futures_util::StreamExt as _;
+use futures_util::future::join_all;
+use futures_util::stream::FuturesOrdered;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use crate::member::codec::{decode, encode, write_message};
+use crate::node::ClusterKit;
+use crate::node::inner::Inner;
+use crate::node::messaging::AskError;
+
+pub(crate) const PROTOCOL: &str = "clusterkit-relay-1";
+const KIND: RpcKind = RpcKind::Program;
+
+/// How long a request may take before its route is probed.
+const SUSPECT_AFTER: Duration = Duration::from_millis(400);
+
+/// How long a probe may take.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The pause between two rounds of probes.
+const PROBE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How many members are tried as relays in one round.
+const CANDIDATES: usize = 3;
+
+/// How many broken links of one node the status names.
+const SHOWN_MAX: usize = 4;
+
+#[derive(Serialize, Deserialize)]
+pub(crate) enum RelayRequest {
+    Ping,
+    /// Asks whether the receiver reaches this member.
+    Probe(RaftId),
+    /// To the relay, which responds with an [`Outcome`].
+    Relay {
+        to: RaftId,
+        protocol: String,
+        message: Bytes,
+        timeout: Duration,
+    },
+    /// From the relay to the target.
+    Relayed {
+        from: RaftId,
+        protocol: String,
+        message: Bytes,
+    },
+}
+
+/// The result of the second hop. As an error of the first one, it would not tell whether the message was delivered.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Outcome {
+    Answered(Bytes),
+    NotDelivered(String),
+    Unanswered(String),
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Relays {
+    /// The route to each member that is not reached directly.
+    routes: watch::Sender<BTreeMap<RaftId, Route>>,
+    /// The members whose routes are to be probed.
+    suspected: watch::Sender<BTreeSet<RaftId>>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Route {
+    through: RaftId,
+    since: UnixMillis,
+}
+
+impl Relays {
+    /// Returns the relay for `to`, `None` for the direct link.
+    pub(crate) fn get(&self, to: RaftId) -> Option<RaftId> {
+        Some(self.routes.borrow().get(&to)?.through)
+    }
+
+    pub(crate) fn suspect(&self, member: RaftId) {
+        self.suspected
+            .send_if_modified(|suspected| suspected.insert(member));
+    }
+
+    /// Runs beside a request to `to` over `relay`. Completes when that route has proven broken, and another one works.
+    pub(crate) async fn bypassed(&self, to: RaftId, relay: Option<RaftId>) {
+        sleep(SUSPECT_AFTER).await;
+        self.suspect(to);
+        let mut routes = self.routes.subscribe();
+        // A relay keeps working when the direct link is repaired. The sender lives as long as `self`.
+        drop(
+            routes
+                .wait_for(|routes| {
+                    routes
+                        .get(&to)
+                        .is_some_and(|route| Some(route.through) != relay)
+                })
+                .await,
+        );
+    }
+
+    /// Runs `send` with the relay for `to`. Fails as soon as a better route is found.
+    pub(crate) async fn send<F>(
+        &self,
+        to: RaftId,
+        send: impl FnOnce(Option<RaftId>) -> F,
+    ) -> Result<Bytes, AskError>
+    where
+        F: Future<Output = Result<Bytes, AskError>>,
+    {
+        let relay = self.get(to);
+        tokio::select! {
+            biased;
+            response = send(relay) => response.inspect_err(|_| self.suspect(to)),
+            () = self.bypassed(to, relay) => Err(AskError::Unanswered("the route has changed".into())),
+        }
+    }
+}
+
+impl ClusterKit {
+    /// As [`Self::ask`], but through another member while the link is broken.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    ///
+    /// # Errors
+    /// [`AskError`], which says whether the message may have been delivered.
+    #[doc(hidden)]
+    pub async fn ask_or_relay(
+        &self,
+        to: RaftId,
+        protocol: &str,
+        message: Bytes,
+        timeout: Duration,
+    ) -> Result<Bytes, AskError> {
+        let inner = &self.inner;
+        let send = |relay: Option<RaftId>| async move {
+            let Some(relay) = relay.filter(|_| inner.view().state.feature_level() >= LIVENESS)
+            else {
+                return inner.ask(to, protocol, &message, timeout).await;
+            };
+            let protocol = protocol.to_owned();
+            let request = encode(
+                KIND,
+                &RelayRequest::Relay {
+                    to,
+                    protocol,
+                    message,
+                    timeout,
+                },
+            );
+            match decode(KIND, &inner.ask(relay, PROTOCOL, &request, timeout).await?) {
+                Ok(Outcome::Answered(response)) => Ok(response),
+                Ok(Outcome::NotDelivered(reason)) => Err(AskError::NotDelivered(reason)),
+                Ok(Outcome::Unanswered(reason)) => Err(AskError::Unanswered(reason)),
+                Err(error) => Err(AskError::Unanswered(error.to_string())),
+            }
+        };
+        inner.relays.send(to, send).await
+    }
+}
+
+impl Inner {
+    /// Passes `request` on to the member `to`.
+    pub(crate) async fn relay(
+        &self,
+        to: RaftId,
+        request: &RelayRequest,
+        timeout: Duration,
+    ) -> Outcome {
+        match self
+            .ask(to, PROTOCOL, &encode(KIND, request), timeout)
+            .await
+        {
+            Ok(response) => Outcome::Answered(response),
+            Err(AskError::NotDelivered(reason)) => Outcome::NotDelivered(reason),
+            Err(AskError::Unanswered(reason)) => Outcome::Unanswered(reason),
+        }
+    }
+
+    /// Returns whether the direct link to `to` works.
+    pub(crate) async fn reaches(&self, to: RaftId) -> bool {
+        let Some((me, node)) = self
+            .local
+            .raft_id()
+            .zip(self.view().state.node(to).cloned())
+        else {
+            return false;
+        };
+        let peer = PeerAddress::member(to, node.peer_address());
+        let ping = write_message(me, PROTOCOL, &encode(KIND, &RelayRequest::Ping));
+        // An older build refuses the protocol.
+        let response = timeout(PROBE_TIMEOUT, self.transport.send(&peer, KIND, ping)).await;
+        matches!(response, Ok(Ok(_) | Err(TransportError::Refused { .. })))
+    }
+
+    /// Probes the suspected routes, and those through relays. Never returns.
+    pub(crate) async fn maintain_routes(&self) {
+        let relays = &self.relays;
+        for round in 0.. {
+            drop(
+                relays
+                    .suspected
+                    .subscribe()
+                    .wait_for(|suspected| !suspected.is_empty())
+                    .await,
+            );
+            let suspected = relays.suspected.send_replace(BTreeSet::new());
+            join_all(suspected.into_iter().map(|to| self.revise_route(to, round))).await;
+            self.show_routes();
+            sleep(PROBE_INTERVAL).await;
+        }
+    }
+
+    async fn revise_route(&self, to: RaftId, round: usize) {
+        let (view, known) = (self.view(), self.relays.get(to));
+        // Builds below this feature level do not relay.
+        let can_relay = view.state.is_live(to)
+            && view.state.feature_level() >= ELIGIBLE_REPLICAS
+            && self.local.raft_id() != Some(to);
+        let mut relay = None;
+        if can_relay && !self.reaches(to).await {
+            relay = self.find_relay(&view, to, round).await;
+        }
+        // The member may have been paused or restarting during the first probe.
+        if relay.is_some()
+            && known.is_none()
+            && timeout(SUSPECT_AFTER, self.reaches(to)).await == Ok(true)
+        {
+            return;
+        }
+        if relay.is_some() {
+            self.relays.suspect(to);
+        }
+        if relay == known {
+            return;
+        }
+        let (peer, since) = (view.state.name_of(to), self.clock.wall());
+        self.relays.routes.send_modify(|routes| match relay {
+            Some(through) => {
+                tracing::warn!(
+                    peer,
+                    through = view.state.name_of(through),
+                    "cannot reach a member directly; relaying"
+                );
+                routes.entry(to).or_insert(Route { through, since }).through = through;
+            }
+            None => {
+                tracing::info!(peer, "no longer relaying to a member");
+                routes.remove(&to);
+            }
+        });
+    }
+
+    /// Returns a member that this node reaches, and that reaches `to`.
+    async fn find_relay(&self, view: &View, to: RaftId, round: usize) -> Option<RaftId> {
+        let (me, known, leader) = (
+            self.local.raft_id(),
+            self.relays.get(to),
+            view.leadership.leader,
+        );
+        let others = view
+            .state
+            .nodes()
+            .filter(|node| node.raft_id != to && Some(node.raft_id) != me);
+        let mut candidates = Vec::from_iter(others.filter(|node| node.status.is_live()));
+        let turn = round.checked_rem(candidates.len())?;
+        candidates.rotate_left(turn);
+        candidates.sort_by_key(|node| (Some(node.raft_id) != known, Some(node.raft_id) != leader));
+        let probe = &encode(KIND, &RelayRequest::Probe(to));
+        let mut probes = FuturesOrdered::new();
+        for node in candidates.into_iter().take(CANDIDATES) {
+            let (relay, can_probe) = (node.raft_id, node.feature_level >= LIVENESS);
+            probes.push_back(async move {
+                let works = if can_probe {
+                    let response = self.ask(relay, PROTOCOL, probe, PROBE_TIMEOUT).await;
+                    response.is_ok_and(|response| matches!(decode(KIND, &response), Ok(true)))
+                } else {
+                    // The leader reaches every member that is up.
+                    Some(relay) == leader && self.reaches(relay).await
+                };
+                works.then_some(relay)
+            });
+        }
+        probes.filter_map(std::future::ready).next().await
+    }
+
+    fn show_routes(&self) {
+        let (view, routes) = (self.view(), self.relays.routes.borrow().clone());
+        planted!(NoticeStays if routes.is_empty() => return);
+        let notices = routes.into_iter().take(SHOWN_MAX).map(|(to, route)| {
+            let [to, through] = [to, route.through].map(|node| view.state.name_of(node));
+            let text = format!(
+                "{} cannot reach {to}, and relays through {through}",
+                self.local.spec.id
+            );
+            Notice::new("link", text)
+                .since(route.since)
+                .with_next("repair the link")
+        });
+        self.notices.set("links", notices);
+    }
+}
