@@ -49,6 +49,11 @@ impl State for Lists {
             }
         }
     }
+
+    /// Lets the scrub and `clusterkit verify` compare the replicas. The data must not have a `HashMap` or a `HashSet`.
+    fn canonical(&self) -> Option<impl Serialize> {
+        Some(self)
+    }
 }
 
 type Node = Replica<InMemory<Lists>>;
