@@ -66,6 +66,10 @@ pub(crate) enum Cause {
     TooFewNodes,
     /// The faults are more than the cluster must tolerate.
     TooManyFaults,
+    /// A fault lasts longer than its schedule says.
+    Prolonged,
+    /// The operator has paused the repair.
+    PausedRepair,
     /// The operator has restored a backup.
     #[cfg_attr(
         not(feature = "kv"),
@@ -96,6 +100,8 @@ impl Cause {
             ]],
             Self::OlderBuild => &[&[FaultKind::Restart]],
             Self::TooFewNodes => &[&[FaultKind::Drain, FaultKind::Weight, FaultKind::Remove]],
+            Self::Prolonged => &[&[FaultKind::Stay]],
+            Self::PausedRepair => &[&[FaultKind::PauseMoves]],
             Self::TooManyFaults => &[FaultKind::ALL],
             // A client injects it, so no schedule has it.
             Self::Restore => return Some("restore"),

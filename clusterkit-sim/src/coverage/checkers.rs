@@ -141,6 +141,9 @@ checkers! {
     ClusterRecovers = "cluster-recovers" [0, 750, 750] "not-converged" "no-topology";
     HookDelivery = "hook-delivery" [0, 750, 750] "hook-lost" "hook-uncommitted" "hook-overlap" "hook-repeated" "hook-order" "rejoin-late";
     Availability = "availability" [0, 50, 50] "stays-unavailable";
+    QuorumServes = "quorum-serves" [0, 80, 0];
+    StatusShowsFailures = "status-shows-failures" [0, 5, 0];
+    WarningsEnd = "warnings-end" [0, 700, 700];
     PlatformProceeds = "platform-proceeds" [0, 50, 50] "platform-stalls";
     LostHistoryIsSetAside = "lost-history-is-set-aside" [0, 10, 0];
 

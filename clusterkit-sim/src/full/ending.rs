@@ -83,7 +83,8 @@ impl World {
         drop(verdicts);
         let program = Arc::clone(&self.shared.program);
         self.run_client(|client| async move { program.verify(client).await })??;
-        self.check_losses_shown()
+        self.check_losses_shown()?;
+        self.check_warnings_end()
     }
 
     /// Cancels the crashes that wait for a disk operation.
@@ -240,7 +241,7 @@ impl World {
 }
 
 /// Returns the number of live nodes that take data.
-fn takers(state: &ClusterState) -> usize {
+pub(super) fn takers(state: &ClusterState) -> usize {
     let takes = |node: &&Arc<Node>| node.takes_data() && node.status.is_live();
     state.nodes().filter(takes).count()
 }

@@ -339,6 +339,7 @@ impl World {
                     self.plan(until, Change::StepClock(index, -millis));
                 }
             }
+            Fault::Stay {} => self.keep_faults(),
             Fault::MixedProfiles {}
             | Fault::DefaultProfile {}
             | Fault::MixedBuilds {}

@@ -135,6 +135,7 @@ pub(super) fn cast(rng: &mut Rng, nodes: u32) -> Cast {
     Cast {
         has_store,
         has_accidents: true,
+        serves_records: true,
         ..cast.with_tokens()
     }
 }

@@ -49,6 +49,7 @@ mod keyholders;
 mod keys;
 #[cfg(feature = "kv")]
 mod kv;
+mod liveness;
 mod losses;
 mod machine;
 mod net;
@@ -65,6 +66,7 @@ mod scenes;
 #[cfg(feature = "kv")]
 mod services;
 mod simulation;
+mod status;
 #[cfg(feature = "kv")]
 mod tenants;
 mod volumes;

@@ -96,6 +96,8 @@ pub(super) struct Cast {
     pub(super) has_tokens: bool,
     /// Whether its runs also draw the faults of `accidents`.
     pub(super) has_accidents: bool,
+    /// Whether every node takes `POST /kv/set`.
+    pub(super) serves_records: bool,
     pub(super) is_on_etcd: bool,
 }
 
@@ -109,6 +111,7 @@ impl Cast {
             has_store: false,
             has_tokens: false,
             has_accidents: false,
+            serves_records: false,
             is_on_etcd: false,
         }
     }
@@ -142,6 +145,8 @@ pub(super) struct Shared {
     pub(super) verdicts: Mutex<Verdicts>,
     /// Whether the nodes announce host names instead of addresses.
     pub(super) uses_names: bool,
+    /// Whether some faults stay: see `liveness`.
+    pub(super) has_lasting_faults: bool,
     /// Whether the machines are distant from each other for a while.
     pub(super) has_latency: bool,
     /// The platform that runs the nodes, if there is one.
@@ -188,6 +193,8 @@ pub(super) struct Verdicts {
     pub(super) must_serve: Vec<Range<Duration>>,
     /// The times of rollouts and changes of the size, in which no node may respond to a write with 504.
     pub(super) must_know_outcomes: Vec<Range<Duration>>,
+    /// From when to when each kind of request has failed without a success: see `status`.
+    pub(super) failing: BTreeMap<String, Range<Duration>>,
     pub(super) open_checks: OpenChecks,
 }
 
@@ -321,6 +328,10 @@ impl Process {
         }
         if self.shared.is_on_etcd {
             options = options.control_plane(super::etcd::control_plane(self.network()));
+        }
+        // The guarantee that one bad disk costs no write needs this setting.
+        if !self.shared.has_lasting_faults {
+            options = options.await_replicas(true);
         }
         if self.shared.uses_names {
             options = options.advertise(format!("{}:{HTTP_PORT}", name(self.number)));

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use clusterkit_core::lease::LeaseTiming;
+use clusterkit_core::lease::{LeaseTerms, LeaseTiming};
 
 use crate::schedule::crash;
 use crate::{Fault, FaultKind, FaultSchedule, Rng, ScheduleConfig, ScheduledFault, Side};
@@ -42,7 +42,7 @@ pub(super) fn draw_faults(
         joins_max: 2,
         duration: FAULTS_LAST,
         faults: u32::try_from(rng.within(1..=6)).unwrap_or(1),
-        drift_margin_ppm: LeaseTiming::FAST.tolerated_drift_ppm(),
+        drift_margin_ppm: LeaseTerms::SLEW_PPM,
         ..ScheduleConfig::default()
     };
     let config = config.without(unwanted);

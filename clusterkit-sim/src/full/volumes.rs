@@ -60,7 +60,7 @@ impl World {
         }
         Checker::LastCopyStays.ran();
         let is_unfounded = |kind| match kind {
-            AlarmKind::DataLoss => !self.durability.was_harmed,
+            AlarmKind::DataLoss => !self.durability.was_harmed && !self.lasting.was_awaited,
             AlarmKind::Divergence => self.durability.excuses(None).partitions() == 0,
             _ => false,
         };

@@ -293,8 +293,15 @@ impl Worker {
                 self.service(target, request)
             });
         match sent.await {
-            Ok(_) => Ending::Done(Answer::Written(None)),
+            Ok(_) => {
+                self.me.record_request(key, true);
+                Ending::Done(Answer::Written(None))
+            }
             Err(error) => {
+                // The timeouts of these clients are shorter than those that a node counts.
+                if let Some(HttpError::Status { status: 500.., .. }) = error.attempt_error() {
+                    self.me.record_request(key, false);
+                }
                 if let Some(response @ HttpError::Status { status: 504, .. }) =
                     error.attempt_error()
                 {

@@ -13,7 +13,7 @@ use std::time::Duration;
 use clusterkit::STOP_LIMIT;
 use clusterkit_core::event::Event;
 use clusterkit_core::id::{Incarnation, RaftId};
-use clusterkit_core::lease::LeaseTiming;
+use clusterkit_core::lease::LeaseTerms;
 
 use super::clock::WallShift;
 use super::durability::{DESTROY_DATA, Damage, Durability};
@@ -22,6 +22,7 @@ use super::fabric::Fabric;
 use super::faults::Change;
 use super::hooks::Notes;
 use super::keys::Keys;
+use super::liveness::{self, Lasting};
 use super::machine::{Machine, TURN};
 use super::net::{CLUSTER_NAME, client_host, host, name};
 use super::oracle::Oracle;
@@ -131,7 +132,7 @@ pub(super) struct World {
     pub(super) tokens: Tokens,
     turns: usize,
     pub(super) faults: FaultSchedule,
-    changes: BTreeMap<(Duration, u64), Change>,
+    pub(super) changes: BTreeMap<(Duration, u64), Change>,
     changes_made: u64,
     /// Every operator's command in progress holds a clone.
     pub(super) commands: Arc<()>,
@@ -144,6 +145,9 @@ pub(super) struct World {
     pub(super) first_voters: Option<Vec<RaftId>>,
     /// See [`Cast::has_store`].
     pub(super) has_store: bool,
+    /// Whether the application is one of ours. That of a user may have reasons for an unhealthy status.
+    pub(super) checks_status: bool,
+    pub(super) lasting: Lasting,
     pub(super) damage: Option<Damage>,
     /// Whether the store of a node was ever lost or replaced.
     pub(super) was_spoiled: bool,
@@ -200,12 +204,16 @@ impl World {
                 drawn =
                     etcd::draw_faults(&mut root.split("etcd faults"), count, cast.has_store, drawn);
             }
+            if cast.serves_records && cast.has_store {
+                drawn = liveness::draw(&mut root.split("lasting faults"), count, drawn);
+            }
             // A recovery of etcd needs an outage that is longer than a lease.
             if cast.has_accidents && !etcd::needs_recovery(&drawn) {
                 drawn = profiles::draw(&mut root.split("lan profile"), drawn);
             }
             drawn
         });
+        let checks_status = cast.has_accidents;
         let has_builds = cast.has_accidents && faults.has(FaultKind::MixedBuilds);
         let cast = if has_builds {
             builds::cast(&mut root.split("builds"), cast.is_on_etcd)
@@ -215,13 +223,7 @@ impl World {
         let platform = Platform::of(&faults).filter(|_| count >= 3);
         let fabric = Arc::new(Fabric::new(root.split("network")));
         let clocks_are_kept = faults.faults().iter().all(|scheduled| {
-            let timing = if faults.has(FaultKind::MixedProfiles) {
-                LeaseTiming::WAN
-            } else {
-                profiles::timing(&faults)
-            };
-            let margin = timing.tolerated_drift_ppm();
-            !matches!(scheduled.fault, Fault::Drift { ppm, .. } if ppm.unsigned_abs() > margin)
+            !matches!(scheduled.fault, Fault::Drift { ppm, .. } if ppm.unsigned_abs() > LeaseTerms::SLEW_PPM)
         });
         let shared = Arc::new(Shared {
             fabric: Arc::clone(&fabric),
@@ -241,6 +243,7 @@ impl World {
             platform,
             destroys_data: DESTROY_DATA.iter().any(|&kind| faults.has(kind)),
             has_latency: faults.has(FaultKind::Latency),
+            has_lasting_faults: cast.serves_records && faults.has(FaultKind::Stay),
             uses_names: faults.has(FaultKind::DnsOutage),
             notes: Mutex::default(),
         });
@@ -268,6 +271,8 @@ impl World {
             durability: Durability::new(cast.has_store),
             first_voters: None,
             has_store: cast.has_store,
+            checks_status,
+            lasting: Lasting::default(),
             damage: None,
             was_spoiled: false,
             without_disk: BTreeSet::new(),
@@ -415,6 +420,7 @@ impl World {
         while self.now < end || self.changes.values().any(goes_on) {
             self.turn()?;
         }
+        self.check_liveness()?;
         self.settle()
     }
 
@@ -426,7 +432,9 @@ impl World {
             && entry.key().0 <= self.now
         {
             let change = entry.remove();
-            self.change(change);
+            if let Some(change) = self.lasting.unless_deferred(change) {
+                self.change(change);
+            }
             // A resumed process has run already, and the other nodes are checked before it.
             for index in 0..self.nodes.len() {
                 self.look_at_leader(index);
@@ -445,11 +453,13 @@ impl World {
         }
         if !self.has_forked {
             self.watch_durability();
+            self.watch_awaited_replicas();
             self.check_last_copies()?;
         }
         if self.turns.is_multiple_of(TEND_EVERY) {
             self.give_up_lost_disks();
             self.reset_time_if_ahead();
+            self.check_failures_shown()?;
         }
         for client in &mut self.clients {
             client.drive(self.now);

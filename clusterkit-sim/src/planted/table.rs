@@ -6,6 +6,8 @@
 
 use clusterkit_sim::{Checker, Level};
 
+use super::scenes;
+
 /// One bug of the table.
 pub(super) struct Row {
     pub(super) name: &'static str,
@@ -25,49 +27,17 @@ pub(super) struct Row {
 }
 
 impl Row {
+    const fn with_scene(mut self, nodes: u32, faults: &'static str) -> Self {
+        self.scene = Some((nodes, faults));
+        self
+    }
+
     const fn with_known_seed(mut self, seed: u64) -> Self {
         assert!(seed <= self.limit);
         self.known_seed = Some(seed);
         self
     }
 }
-
-/// The leader decides to mark a crashed node down and is cut off before the decision is committed.
-/// The cut ends when another leader is elected that has not marked any node down yet.
-const CUT_OFF_WHILE_DECIDING: &str = "\
-    3s crash node=5 unsynced=kept operation=0 lasts=4s\n\
-    3.13s cut from=n1 to=n2 both=true lasts=0.3s\n\
-    3.13s cut from=n1 to=n3 both=true lasts=0.3s\n\
-    3.13s cut from=n1 to=n4 both=true lasts=0.3s\n\
-    3.13s cut from=n1 to=n5 both=true lasts=0.3s\n";
-
-/// A disk is lost during a rollout.
-const WIPE_DURING_ROLLOUT: &str = "\
-    2s mixed-builds\n\
-    2s restart node=1 older=false lasts=0.1s\n\
-    3s restart node=2 older=false lasts=0.1s\n\
-    4s crash node=3 unsynced=kept operation=0 lasts=0.5s\n\
-    5.5s wipe node=2 lasts=0.1s\n\
-    5.5s delay extra=0.001s lasts=1s\n";
-
-/// Two nodes are down for longer than any repair delay.
-const TWO_STAY_DOWN: &str = "\
-    2s crash node=4 unsynced=kept operation=0 lasts=20s\n\
-    2s crash node=5 unsynced=kept operation=0 lasts=20s\n";
-
-/// Two replicas crash with writes in flight, and the third loses its data. Raft would have no quorum.
-const LAST_REPLICA_IS_LOST: &str = "\
-    2s crash node=2 unsynced=lost operation=0 lasts=3s\n\
-    2s crash node=3 unsynced=lost operation=0 lasts=3s\n\
-    4.5s lose-store node=1 all=false lasts=0.5s\n";
-
-/// The only node loses its data, and is back before a lock has expired.
-const ONLY_STORE_IS_LOST: &str = "1s lose-store node=1 all=false lasts=0.01s";
-
-const FLIPPED_BITS: &str = "2.5s damage node=2 pages=false lasts=0.2s";
-
-/// Both followers are unreachable when the primary offers them a restored snapshot.
-const RESET_DURING_RESTORE: &str = "2.17s reset nodes=2,3 waits=true lasts=0.4s";
 
 const fn core(name: &'static str, check: Checker, limit: u64, breaks: &'static str) -> Row {
     let level = Level::Core;
@@ -173,24 +143,20 @@ pub(super) const TABLE: &[Row] = &[
         50,
         "a plan made for another topology is accepted",
     ),
-    Row {
-        scene: Some((5, TWO_STAY_DOWN)),
-        ..core(
-            "copy-while-protected",
-            Checker::ProtectedCopiesNothing,
-            50,
-            "transfers start while too many nodes are down",
-        )
-    },
-    Row {
-        scene: Some((5, TWO_STAY_DOWN)),
-        ..core(
-            "max-down-off-by-one",
-            Checker::ProtectedCopiesNothing,
-            50,
-            "transfers start while one node too many is down",
-        )
-    },
+    core(
+        "copy-while-protected",
+        Checker::ProtectedCopiesNothing,
+        50,
+        "transfers start while too many nodes are down",
+    )
+    .with_scene(5, scenes::TWO_STAY_DOWN),
+    core(
+        "max-down-off-by-one",
+        Checker::ProtectedCopiesNothing,
+        50,
+        "transfers start while one node too many is down",
+    )
+    .with_scene(5, scenes::TWO_STAY_DOWN),
     core(
         "ignore-pause",
         Checker::PausedWorkRests,
@@ -331,15 +297,13 @@ pub(super) const TABLE: &[Row] = &[
         500,
         "a node bootstraps a second cluster on its own",
     ),
-    Row {
-        scene: Some((5, CUT_OFF_WHILE_DECIDING)),
-        ..full(
-            "decision-outlives-term",
-            Checker::DecisionsBelongToTheirTerm,
-            20,
-            "a decision of the previous leader is committed",
-        )
-    },
+    full(
+        "decision-outlives-term",
+        Checker::DecisionsBelongToTheirTerm,
+        20,
+        "a decision of the previous leader is committed",
+    )
+    .with_scene(5, scenes::CUT_OFF_WHILE_DECIDING),
     core(
         "believe-late-goodbye",
         Checker::EveryNodeIsUp,
@@ -466,15 +430,13 @@ pub(super) const TABLE: &[Row] = &[
             "a scale-in loses partitions",
         )
     },
-    Row {
-        scene: Some((3, WIPE_DURING_ROLLOUT)),
-        ..full(
-            "halt-blocks-copy",
-            Checker::CallsEnd,
-            50,
-            "a rollout cannot end after a disk was lost",
-        )
-    },
+    full(
+        "halt-blocks-copy",
+        Checker::CallsEnd,
+        50,
+        "a rollout cannot end after a disk was lost",
+    )
+    .with_scene(3, scenes::WIPE_DURING_ROLLOUT),
     full(
         "two-bootstraps",
         Checker::OneCluster,
@@ -547,45 +509,37 @@ pub(super) const TABLE: &[Row] = &[
         "a stale replica overwrites one with acknowledged writes",
     )
     .with_known_seed(132),
-    Row {
-        scene: Some((3, LAST_REPLICA_IS_LOST)),
-        ..etcd(
-            "commit-below-minimum",
-            Checker::CursorsLast,
-            20,
-            "one lost disk undoes a write that was read",
-        )
-    },
-    Row {
-        scene: Some((3, FLIPPED_BITS)),
-        ..full(
-            "trust-stored-records",
-            Checker::ReplicasEndEqual,
-            500,
-            "a damaged record is served",
-        )
-        .with_known_seed(50)
-    },
-    Row {
-        scene: Some((3, FLIPPED_BITS)),
-        ..full(
-            "store-panic-is-skipped",
-            Checker::ReplicasEndEqual,
-            500,
-            "a damaged replica skips writes and stays in sync",
-        )
-        .with_known_seed(50)
-    },
-    Row {
-        scene: Some((3, RESET_DURING_RESTORE)),
-        ..full(
-            "stranded-replica-stays",
-            Checker::ClusterRecovers,
-            1_000,
-            "a restore never ends",
-        )
-        .with_known_seed(36)
-    },
+    etcd(
+        "commit-below-minimum",
+        Checker::CursorsLast,
+        20,
+        "one lost disk undoes a write that was read",
+    )
+    .with_scene(3, scenes::LAST_REPLICA_IS_LOST),
+    full(
+        "trust-stored-records",
+        Checker::ReplicasEndEqual,
+        500,
+        "a damaged record is served",
+    )
+    .with_known_seed(50)
+    .with_scene(3, scenes::FLIPPED_BITS),
+    full(
+        "store-panic-is-skipped",
+        Checker::ReplicasEndEqual,
+        500,
+        "a damaged replica skips writes and stays in sync",
+    )
+    .with_known_seed(50)
+    .with_scene(3, scenes::FLIPPED_BITS),
+    full(
+        "stranded-replica-stays",
+        Checker::ClusterRecovers,
+        1_000,
+        "a restore never ends",
+    )
+    .with_known_seed(36)
+    .with_scene(3, scenes::RESET_DURING_RESTORE),
     full(
         "ignore-ids-in-flight",
         Checker::RequestIds,
@@ -702,29 +656,73 @@ pub(super) const TABLE: &[Row] = &[
         500,
         "more nodes join with a token than it allows",
     ),
-    Row {
-        scene: Some((1, ONLY_STORE_IS_LOST)),
-        ..full(
-            "hide-alarms",
-            Checker::LossIsShown,
-            20,
-            "writes are lost without an alarm",
-        )
-    },
-    Row {
-        scene: Some((1, ONLY_STORE_IS_LOST)),
-        ..full(
-            "no-lock-grace",
-            Checker::LocksSurviveLoss,
-            100,
-            "a lock that was lost with its partition has two holders",
-        )
-    },
+    full(
+        "hide-alarms",
+        Checker::LossIsShown,
+        20,
+        "writes are lost without an alarm",
+    )
+    .with_scene(1, scenes::ONLY_STORE_IS_LOST),
+    full(
+        "no-lock-grace",
+        Checker::LocksSurviveLoss,
+        100,
+        "a lock that was lost with its partition has two holders",
+    )
+    .with_scene(1, scenes::ONLY_STORE_IS_LOST),
     full(
         "refuse-values",
         Checker::WritesResume,
         10,
         "a healthy cluster takes no writes",
+    ),
+    full(
+        "successor-is-unheard",
+        Checker::QuorumServes,
+        10,
+        "the leader changes without end",
+    )
+    .with_scene(3, scenes::HANDED_OVER_TO_DEAD),
+    full(
+        "eligible-stays-behind",
+        Checker::QuorumServes,
+        10,
+        "nodes with every write serve nothing",
+    )
+    .with_scene(3, scenes::STOPS_IN_TURN),
+    full(
+        "await-replica-forever",
+        Checker::QuorumServes,
+        10,
+        "an intact replica never serves",
+    )
+    .with_scene(3, scenes::POWER_FAILS_WHILE_BEHIND),
+    full(
+        "forward-without-relay",
+        Checker::QuorumServes,
+        10,
+        "one broken link fails writes",
+    )
+    .with_scene(3, scenes::LINK_STAYS_BROKEN),
+    full(
+        "status-ignores-requests",
+        Checker::StatusShowsFailures,
+        10,
+        "a healthy cluster fails writes",
+    )
+    .with_scene(3, scenes::LINK_STAYS_BROKEN),
+    full(
+        "notice-stays",
+        Checker::WarningsEnd,
+        10,
+        "the status names a repaired link",
+    )
+    .with_scene(3, scenes::LINK_STAYS_BROKEN),
+    core(
+        "lease-ignores-slew",
+        Checker::OneTokenAPartition,
+        2_000,
+        "two owners while a clock is slewed",
     ),
 ];
 

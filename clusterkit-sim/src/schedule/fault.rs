@@ -568,6 +568,9 @@ faults! {
     }
     /// The nodes have the default profile, `lan`, in place of `fast`, from the start of the run. Only at the level `full`.
     DefaultProfile = "default-profile" {}
+    /// The current faults stay until every partition serves, except for those of a quorum that has the data. So do the
+    /// settings of the operator. Only at the level `full`, with `kv`.
+    Stay = "stay" {}
 }
 
 impl Fault {

@@ -81,7 +81,8 @@ const RESTORES_PERMILLE: u32 = 40;
 /// Damaged files and reset connections, each with their own source of randomness.
 const DAMAGES: &[FaultKind] = &[FaultKind::Damage];
 /// The kinds that only the scenes of the full level draw.
-const STAGED: [FaultKind; 9] = [
+const STAGED: [FaultKind; 10] = [
+    FaultKind::Stay,
     FaultKind::DefaultProfile,
     FaultKind::Platform,
     FaultKind::Latency,
@@ -414,6 +415,7 @@ impl Drawing<'_> {
             | FaultKind::WrongClock
             | FaultKind::MixedProfiles
             | FaultKind::DefaultProfile
+            | FaultKind::Stay
             | FaultKind::MixedBuilds
             | FaultKind::Latency
             | FaultKind::Platform

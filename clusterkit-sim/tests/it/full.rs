@@ -320,3 +320,31 @@ fn a_node_that_loses_its_disk_during_a_rollout_gets_equal_replicas() {
         survives(seed, 3, faults);
     }
 }
+
+fn serves_while_faults_stay(seed: u64, faults: &str) {
+    let report = run(seed, 3, faults);
+    assert_passed(&report, &[Checker::ReachedIsNotMarkedDown]);
+    assert!(
+        report
+            .outcome
+            .checks
+            .passed
+            .contains(&Checker::QuorumServes)
+    );
+}
+
+/// In seed 2, the leaders have the profile `wan`.
+#[test]
+fn leaders_do_not_hand_over_to_a_dead_node() {
+    let faults = "0s mixed-profiles\n\
+         4s handover node=2 force=true lasts=3s\n\
+         4s handover node=3 force=true lasts=3s\n\
+         6s crash node=1 unsynced=lost operation=0 lasts=0.5s\n\
+         6.002s stay";
+    serves_while_faults_stay(2, faults);
+}
+
+#[test]
+fn every_node_takes_every_write_while_a_link_stays_broken() {
+    serves_while_faults_stay(1, "2s cut from=n2 to=n3 both=true lasts=0.5s\n2.002s stay");
+}

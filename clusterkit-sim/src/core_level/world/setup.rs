@@ -6,6 +6,7 @@ use std::time::Duration;
 use clusterkit_core::config::ClusterConfig;
 use clusterkit_core::detector::DetectorConfig;
 use clusterkit_core::hooks::Limits;
+use clusterkit_core::lease::LeaseTerms;
 use clusterkit_core::lease::LeaseTiming;
 
 use super::agenda::{Agenda, Event, Slot};
@@ -106,7 +107,11 @@ pub(crate) fn build(seed: u64, options: &RunOptions, has_external_log: bool) -> 
     settings.admits = root.split("admissions").chance(500);
     let lists = SeedLists::ALL;
     settings.seeds = lists[root.split("seed lists").index(lists.len())];
-    let tolerated = settings.detector.lease_timing().tolerated_drift_ppm();
+    let tolerated = settings
+        .detector
+        .lease_timing()
+        .tolerated_drift_ppm()
+        .max(LeaseTerms::SLEW_PPM);
     let drawn = if duels {
         let config = DuelConfig {
             nodes,

@@ -81,6 +81,12 @@ impl World {
             return Ok(());
         }
         node.seen = view.version;
+        if self.shared.has_lasting_faults {
+            let _entered = node.machine.enter();
+            self.lasting
+                .voters
+                .insert(index, cluster.metrics().log.voters);
+        }
         Checker::DisksStayReadable.ran_if(node.starts > 1);
         Checker::MembersKeepTheirLog.ran_if(node.starts > 1);
         let former = node.member.replace(me).filter(|former| *former != me);
@@ -193,6 +199,13 @@ impl World {
                 continue;
             };
             let (from, to) = (leader.place(), removed.place());
+            if [from.0, to.0]
+                .iter()
+                .any(|node| self.lasting.prolonged.contains(node))
+            {
+                Checker::ReachedIsNotMarkedDown.skip(Cause::Prolonged);
+                continue;
+            }
             Checker::ReachedIsNotMarkedDown.ran();
             let broken = self
                 .faults

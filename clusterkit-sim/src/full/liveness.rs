@@ -1,0 +1,272 @@
+//! Faults that stay, after TigerBeetle's liveness mode: a quorum that has the data must serve without the other nodes.
+//!
+//! At the fault `stay`, the world chooses that quorum. Its faults end as scheduled. Those of the other nodes, and the
+//! settings of the operator, last until every partition has taken a write through every ready node. The run then ends as
+//! usual, so the other checks see those nodes return.
+
+mod scenes;
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use clusterkit::alarm::AlarmKind;
+use clusterkit_core::id::RaftId;
+use clusterkit_core::pause::Work;
+use clusterkit_http::api::backup::RESTORE_KEY;
+use clusterkit_http::client::{ClientLimits, HttpClient, HttpRequest};
+use futures_util::future::join_all;
+
+pub(super) use self::scenes::draw;
+use super::ending::takers;
+use super::faults::Change;
+use super::status::{SHOWN_WITHIN, wording};
+use super::world::World;
+use crate::Violation;
+use crate::coverage::{Cause, Checker};
+
+/// How long after the repair of the quorum all writes must succeed.
+const SERVES_WITHIN: Duration = Duration::from_secs(60);
+
+/// The timeout of one write, and the pause between two rounds of them.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+const PROBE_PAUSE: Duration = Duration::from_millis(500);
+
+#[derive(Default)]
+pub(super) struct Lasting {
+    /// The machines outside the quorum with their addresses, while their faults stay.
+    outside: Option<BTreeMap<usize, IpAddr>>,
+    deferred: Vec<Change>,
+    /// The numbers of those nodes. The schedule does not say how long their faults last.
+    pub(super) prolonged: Vec<u32>,
+    /// The voters that each machine has known last.
+    pub(super) voters: BTreeMap<usize, Vec<RaftId>>,
+    /// Whether a primary has waited for a replica to compare its log with. It may give that one up, with an alarm.
+    pub(super) was_awaited: bool,
+}
+
+impl Lasting {
+    /// Returns `change`, unless it would end a fault that stays.
+    pub(super) fn unless_deferred(&mut self, change: Change) -> Option<Change> {
+        let Some(outside) = &self.outside else {
+            return Some(change);
+        };
+        let stays = match &change {
+            Change::Lift(_) => true,
+            Change::Mend(links) => links
+                .iter()
+                .all(|(from, to)| outside.values().any(|host| host == from || host == to)),
+            other => repaired_machine(other).is_some_and(|index| outside.contains_key(&index)),
+        };
+        if !stays {
+            return Some(change);
+        }
+        self.deferred.push(change);
+        None
+    }
+}
+
+/// Returns the machine whose fault `change` ends, if that fault can stay.
+const fn repaired_machine(change: &Change) -> Option<usize> {
+    match change {
+        Change::Start(index)
+        | Change::Resume(index)
+        | Change::Wake(index)
+        | Change::Room(index)
+        | Change::Heal(index) => Some(*index),
+        _ => None,
+    }
+}
+
+impl World {
+    /// Leaves as many machines with faults outside the quorum as it can spare, those whose faults end last first.
+    pub(super) fn keep_faults(&mut self) {
+        if !self.shared.has_lasting_faults {
+            return;
+        }
+        let mut faulty = Vec::new();
+        for (index, node) in self.nodes.iter().enumerate() {
+            let repairs = self.changes.iter().filter(|(_, change)| match change {
+                Change::Mend(links) => links
+                    .iter()
+                    .any(|(from, to)| [from, to].contains(&&node.host)),
+                other => repaired_machine(other) == Some(index),
+            });
+            let ends_at = repairs.map(|((at, _), _)| *at).chain(node.returns).max();
+            faulty.extend(ends_at.map(|at| (at, index)));
+        }
+        faulty.sort_unstable();
+        let impaired = Vec::from_iter(
+            faulty
+                .iter()
+                .filter_map(|(_, index)| self.nodes[*index].member),
+        );
+        let mut outside = BTreeMap::new();
+        for (_, index) in faulty.into_iter().rev() {
+            outside.insert(index, self.nodes[index].host);
+            if !self.can_spare(&outside, &impaired) {
+                outside.remove(&index);
+            }
+        }
+        let numbers = Vec::from_iter(outside.keys().map(|index| self.nodes[*index].number));
+        self.note(format_args!("the faults of the nodes {numbers:?} stay"));
+        (self.lasting.outside, self.lasting.prolonged) = (Some(outside), numbers);
+    }
+
+    /// Returns whether the other machines have a quorum, every acknowledged write, and room for `min_in_sync` replicas.
+    fn can_spare(&self, outside: &BTreeMap<usize, IpAddr>, impaired: &[RaftId]) -> bool {
+        let Some(state) = self.oracle.newest().filter(|state| state.is_placed()) else {
+            return false;
+        };
+        let inside = self
+            .nodes
+            .iter()
+            .enumerate()
+            .filter(|(index, _)| !outside.contains_key(index));
+        let inside = Vec::from_iter(inside.filter_map(|(_, node)| node.member));
+        let has_quorum = self.lasting.voters.values().all(|voters| {
+            voters.is_empty()
+                || voters.iter().filter(|voter| inside.contains(voter)).count() * 2 > voters.len()
+        });
+        let has_data = state.partitions_by_id().all(|(id, partition)| {
+            let eligible = state.eligible_replicas(id).iter().copied();
+            // The outside may still take writes without a member that has a fault of its own.
+            let others = partition
+                .members()
+                .filter(|node| !inside.contains(node) && state.is_live(*node));
+            let may_fall_behind = others.count() >= state.replicas_needed(partition);
+            let mut complete = partition.in_sync().chain(eligible);
+            complete.any(|node| {
+                inside.contains(&node) && !(may_fall_behind && impaired.contains(&node))
+            })
+        });
+        let takers = state
+            .nodes()
+            .filter(|node| inside.contains(&node.raft_id) && (node.takes_data() || node.evicted));
+        has_quorum && has_data && takers.count() >= state.config().min_in_sync as usize
+    }
+
+    pub(super) fn watch_awaited_replicas(&mut self) {
+        if let Some(state) = self
+            .oracle
+            .newest()
+            .filter(|_| self.shared.has_lasting_faults)
+        {
+            self.lasting.was_awaited |= state
+                .alarms()
+                .iter()
+                .any(|alarm| alarm.kind == AlarmKind::AwaitsReplica);
+        }
+    }
+
+    /// Waits until the cluster serves in spite of the faults that stay, and then ends them.
+    pub(super) fn check_liveness(&mut self) -> Result<(), Violation> {
+        let (checker, begun) = (Checker::QuorumServes, self.now);
+        let Some(outside) = self.lasting.outside.clone() else {
+            return Ok(());
+        };
+        self.spare_disks();
+        loop {
+            let Some(failure) = self.probe(&outside)? else {
+                checker.ran();
+                break;
+            };
+            // Even then, the status must have shown the failures.
+            if let Some(cause) = self
+                .exception()
+                .filter(|_| self.now > begun + SHOWN_WITHIN * 3 / 2)
+            {
+                checker.skip(cause);
+                break;
+            }
+            if self.now > begun + SERVES_WITHIN {
+                let status = self
+                    .statuses()
+                    .into_iter()
+                    .find(|(index, _)| !outside.contains_key(index));
+                let told = status
+                    .map(|(_, status)| wording(&status))
+                    .unwrap_or_default();
+                return Err(Violation::new(
+                    checker.name(),
+                    format!("{failure}; the status is {told}"),
+                    self.now,
+                ));
+            }
+            self.run_for(PROBE_PAUSE)?;
+        }
+        let took = self.now - begun;
+        self.note(format_args!("the faults that stayed end after {took:?}"));
+        self.lasting.outside = None;
+        for change in std::mem::take(&mut self.lasting.deferred) {
+            self.plan(self.now, change);
+        }
+        self.turn()
+    }
+
+    /// Returns the act of the operator because of which partitions need not serve. `docs/concepts/promises.md` lists them.
+    fn exception(&self) -> Option<Cause> {
+        let state = self.oracle.newest()?;
+        if state.is_paused(Work::Repair) {
+            Some(Cause::PausedRepair)
+        } else if state.data(RESTORE_KEY).is_some() {
+            Some(Cause::Restore)
+        } else {
+            let is_drained = state
+                .nodes()
+                .any(|node| node.status.is_live() && !node.takes_data());
+            (is_drained && takers(state) < state.config().min_in_sync as usize)
+                .then_some(Cause::TooFewNodes)
+        }
+    }
+
+    /// Writes to every partition through every ready node. Returns a failure, or a node of the quorum that is not ready.
+    fn probe(&mut self, outside: &BTreeMap<usize, IpAddr>) -> Result<Option<String>, Violation> {
+        let (mut writes, mut unready) = (Vec::new(), None);
+        for (index, node) in self.nodes.iter().enumerate() {
+            let _entered = node.machine.enter();
+            let Some(cluster) = node
+                .probe
+                .cluster()
+                .filter(|cluster| !node.machine.is_paused() && cluster.is_ready())
+            else {
+                if !outside.contains_key(&index) {
+                    unready = Some(format!("node-{} is not ready", node.number));
+                }
+                continue;
+            };
+            let topology = cluster.topology();
+            for partition in 0..topology.partition_count() {
+                let mut keys = (0..u32::MAX).map(|number| format!("probe{number}"));
+                let key = keys.find(|key| topology.partition(key.as_bytes()).0 == partition);
+                writes.extend(topology.this_node().cloned().zip(key));
+            }
+        }
+        let failed = self.run_client(|client| async move {
+            let (client, http) = (
+                &client,
+                &HttpClient::over(client.network(), ClientLimits::default()),
+            );
+            let mut sending = Vec::new();
+            for (node, key) in writes {
+                sending.push(async move {
+                    let (address, subject) = (
+                        client.service(&node, "kv"),
+                        format!("{key} through {}", node.id),
+                    );
+                    let request = HttpRequest::post(format!("/kv/set?key={key}"))
+                        .body("0")
+                        .within(PROBE_TIMEOUT);
+                    let result = http
+                        .send(address, request)
+                        .await
+                        .and_then(|response| response.require_success(address));
+                    client.record_request(&subject, result.is_ok());
+                    Some(format!("cannot write {subject}: {}", result.err()?))
+                });
+            }
+            join_all(sending).await.into_iter().flatten().next()
+        })?;
+        Ok(unready.or(failed))
+    }
+}

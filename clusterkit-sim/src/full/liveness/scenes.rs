@@ -1,0 +1,137 @@
+//! Draws the runs whose faults stay: random faults, or a sequence that independent draws would hardly ever make.
+
+use std::time::Duration;
+
+use clusterkit_core::pause::Work;
+
+use crate::full::durability::DESTROY_DATA;
+use crate::full::scenes::{FAULTS_BEGIN, LONG, millis};
+use crate::schedule::crash;
+use crate::{Fault, FaultKind, FaultSchedule, Rng, ScheduledFault, Side};
+
+/// Number of suitable runs in a thousand whose faults stay, and how many in a thousand of those get a scene.
+const STAY_PERMILLE: u32 = 300;
+const SCENE_PERMILLE: u32 = 400;
+
+/// With these faults, the world cannot tell at one moment which nodes will have the data and the votes.
+const UNSUITABLE: &[FaultKind] = &[
+    FaultKind::LoseCopy,
+    FaultKind::CopyDirectory,
+    FaultKind::WrongVolume,
+    FaultKind::Remove,
+    FaultKind::MixedProfiles,
+];
+
+/// The runs with these faults follow scripts of their own.
+const SCRIPTED: [FaultKind; 3] = [
+    FaultKind::RestoreMajority,
+    FaultKind::Platform,
+    FaultKind::MixedBuilds,
+];
+
+/// Returns `drawn`, or in some runs a schedule that ends with the fault `stay`.
+pub(in crate::full) fn draw(rng: &mut Rng, nodes: u32, drawn: FaultSchedule) -> FaultSchedule {
+    let is_unsuitable = |ScheduledFault { fault, .. }: &ScheduledFault| {
+        UNSUITABLE.contains(&fault.kind())
+            || DESTROY_DATA.contains(&fault.kind())
+            || matches!(
+                fault,
+                Fault::Drain { leave: true, .. } | Fault::Restart { older: true, .. }
+            )
+    };
+    let is_scripted = |ScheduledFault { fault, .. }: &ScheduledFault| {
+        SCRIPTED.contains(&fault.kind()) || fault.lasts() >= Some(LONG)
+    };
+    if nodes < 3 || drawn.faults().iter().any(is_scripted) || !rng.chance(STAY_PERMILLE) {
+        return drawn;
+    }
+    let mut faults = drawn.faults().to_vec();
+    faults.retain(|scheduled| !is_unsuitable(scheduled));
+    if faults.is_empty() || rng.chance(SCENE_PERMILLE) {
+        faults = scene(rng, nodes);
+    }
+    let last = faults
+        .iter()
+        .map(|scheduled| scheduled.at)
+        .max()
+        .unwrap_or_default();
+    faults.push(ScheduledFault {
+        at: last + Duration::from_millis(2),
+        fault: Fault::Stay {},
+    });
+    FaultSchedule::new(faults)
+}
+
+/// In each scene, the fault of the last node ends last, and so stays.
+fn scene(rng: &mut Rng, nodes: u32) -> Vec<ScheduledFault> {
+    let mut others = Vec::from_iter(1..=nodes);
+    rng.shuffle(&mut others);
+    let (last, first) = (others.remove(0), others[0]);
+    let (begin, gap) = (
+        FAULTS_BEGIN + millis(rng, 500, 1_000),
+        millis(rng, 300, 600),
+    );
+    let mut faults = Vec::new();
+    match rng.below(5) {
+        0 => {
+            let handover = |&node: &u32| {
+                (
+                    0,
+                    Fault::Handover {
+                        node,
+                        force: true,
+                        lasts: gap * 2,
+                    },
+                )
+            };
+            faults.extend(others.iter().map(handover));
+            faults.push((1, crash(last, gap)));
+        }
+        // The nodes stop in turn.
+        1 => {
+            for (turn, &node) in (0..).zip(others.iter().chain([&last])) {
+                let lasts = gap * (nodes + u32::from(node == last) - turn);
+                faults.push((
+                    turn,
+                    Fault::Restart {
+                        node,
+                        older: false,
+                        lasts,
+                    },
+                ));
+            }
+        }
+        2 => {
+            let (from, to) = (Side::Node(first), Side::Node(last));
+            faults.push((
+                0,
+                Fault::Cut {
+                    from,
+                    to,
+                    both: rng.chance(700),
+                    lasts: gap,
+                },
+            ));
+        }
+        // The power fails while a node is down.
+        choice => {
+            if choice == 3 {
+                faults.push((
+                    0,
+                    Fault::PauseMoves {
+                        work: Work::Repair,
+                        lasts: gap * 3,
+                    },
+                ));
+            }
+            faults.push((0, crash(first, gap * 3)));
+            faults.extend(others[1..].iter().map(|&node| (2, crash(node, gap))));
+            faults.push((2, crash(last, gap * 2)));
+        }
+    }
+    let scheduled = faults.into_iter().map(|(turn, fault)| ScheduledFault {
+        at: begin + gap * turn,
+        fault,
+    });
+    scheduled.collect()
+}

@@ -1,0 +1,65 @@
+//! The fixed fault schedules of the rows in `table`.
+
+/// The leader decides to mark a crashed node down and is cut off before the decision is committed.
+/// The cut ends when another leader is elected that has not marked any node down yet.
+pub(super) const CUT_OFF_WHILE_DECIDING: &str = "\
+    3s crash node=5 unsynced=kept operation=0 lasts=4s\n\
+    3.13s cut from=n1 to=n2 both=true lasts=0.3s\n\
+    3.13s cut from=n1 to=n3 both=true lasts=0.3s\n\
+    3.13s cut from=n1 to=n4 both=true lasts=0.3s\n\
+    3.13s cut from=n1 to=n5 both=true lasts=0.3s\n";
+
+/// A disk is lost during a rollout.
+pub(super) const WIPE_DURING_ROLLOUT: &str = "\
+    2s mixed-builds\n\
+    2s restart node=1 older=false lasts=0.1s\n\
+    3s restart node=2 older=false lasts=0.1s\n\
+    4s crash node=3 unsynced=kept operation=0 lasts=0.5s\n\
+    5.5s wipe node=2 lasts=0.1s\n\
+    5.5s delay extra=0.001s lasts=1s\n";
+
+/// Two nodes are down for longer than any repair delay.
+pub(super) const TWO_STAY_DOWN: &str = "\
+    2s crash node=4 unsynced=kept operation=0 lasts=20s\n\
+    2s crash node=5 unsynced=kept operation=0 lasts=20s\n";
+
+/// Two replicas crash with writes in flight, and the third loses its data. Raft would have no quorum.
+pub(super) const LAST_REPLICA_IS_LOST: &str = "\
+    2s crash node=2 unsynced=lost operation=0 lasts=3s\n\
+    2s crash node=3 unsynced=lost operation=0 lasts=3s\n\
+    4.5s lose-store node=1 all=false lasts=0.5s\n";
+
+/// The only node loses its data, and is back before a lock has expired.
+pub(super) const ONLY_STORE_IS_LOST: &str = "1s lose-store node=1 all=false lasts=0.01s";
+
+pub(super) const FLIPPED_BITS: &str = "2.5s damage node=2 pages=false lasts=0.2s";
+
+/// Both followers are unreachable when the primary offers them a restored snapshot.
+pub(super) const RESET_DURING_RESTORE: &str = "2.17s reset nodes=2,3 waits=true lasts=0.4s";
+
+/// Two nodes have handed over to the third, which dies. Only with `wan` is the failure detector slower than the elections.
+pub(super) const HANDED_OVER_TO_DEAD: &str = "\
+    0s mixed-profiles\n\
+    4s handover node=2 force=true lasts=3s\n\
+    4s handover node=3 force=true lasts=3s\n\
+    6s crash node=1 unsynced=lost operation=0 lasts=0.5s\n\
+    6.002s stay\n";
+
+/// Three nodes stop in turn, and the last one does not return.
+pub(super) const STOPS_IN_TURN: &str = "\
+    2s restart node=1 older=false lasts=1.5s\n\
+    2.5s restart node=2 older=false lasts=1s\n\
+    3s restart node=3 older=false lasts=1s\n\
+    3.002s stay\n";
+
+/// The power fails while a node is down, and another one does not return.
+pub(super) const POWER_FAILS_WHILE_BEHIND: &str = "\
+    2s crash node=1 unsynced=lost operation=0 lasts=1.5s\n\
+    3s crash node=2 unsynced=lost operation=0 lasts=0.5s\n\
+    3s crash node=3 unsynced=lost operation=0 lasts=1s\n\
+    3.002s stay\n";
+
+/// Two followers never reach each other.
+pub(super) const LINK_STAYS_BROKEN: &str = "\
+    2s cut from=n2 to=n3 both=true lasts=0.5s\n\
+    2.002s stay\n";
