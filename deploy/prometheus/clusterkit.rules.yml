@@ -57,6 +57,13 @@ groups:
         annotations:
           summary: "An operation of the kind {{ $labels.kind }} is overdue."
           description: To see what it waits for, run `clusterkit operations` and `clusterkit status`.
+      - alert: ClusterKitRequestsFail
+        expr: sum by (cluster) (increase(clusterkit_requests_failed_total[2m])) > 0
+        for: 5m
+        labels: { severity: page }
+        annotations:
+          summary: Requests keep failing because of the cluster.
+          description: To see the last error, run `clusterkit status`.
       - alert: ClusterKitHooksFail
         expr: sum by (cluster, instance) (increase(clusterkit_hooks_failed_total[10m]) + increase(clusterkit_hooks_panicked_total[10m])) > 0
         labels: { severity: ticket }

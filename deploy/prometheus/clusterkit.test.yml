@@ -113,6 +113,20 @@ tests:
               summary: An operation of the kind drain is overdue.
               description: To see what it waits for, run `clusterkit operations` and `clusterkit status`.
 
+  - name: requests fail in one failover, and later for long
+    interval: 1m
+    input_series:
+      - { series: 'clusterkit_requests_failed_total{cluster="main", instance="a"}', values: 0x5 40x14 41+1x20 }
+    alert_rule_test:
+      - { eval_time: 11m, alertname: ClusterKitRequestsFail }
+      - eval_time: 30m
+        alertname: ClusterKitRequestsFail
+        exp_alerts:
+          - exp_labels: { severity: page, cluster: main }
+            exp_annotations:
+              summary: Requests keep failing because of the cluster.
+              description: To see the last error, run `clusterkit status`.
+
   - name: a hook fails once
     interval: 1m
     input_series:
