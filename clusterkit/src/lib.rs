@@ -120,6 +120,8 @@ pub mod proxy {
 pub mod replica {
     pub use crate::node::replica_handle::ReplicaHandle;
     pub use crate::node::requests::{Attempt, WaitPermit};
+    pub use clusterkit_core::notice::Notice;
+    pub use clusterkit_http::api::v1::StatusDocument;
 }
 
 pub use admin::Admin;

@@ -4,8 +4,6 @@
 //! settings of the operator, last until every partition has taken a write through every ready node. The run then ends as
 //! usual, so the other checks see those nodes return.
 
-mod scenes;
-
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -17,7 +15,6 @@ use clusterkit_http::api::backup::RESTORE_KEY;
 use clusterkit_http::client::{ClientLimits, HttpClient, HttpRequest};
 use futures_util::future::join_all;
 
-pub(super) use self::scenes::draw;
 use super::ending::takers;
 use super::faults::Change;
 use super::status::{SHOWN_WITHIN, wording};
@@ -32,23 +29,22 @@ const SERVES_WITHIN: Duration = Duration::from_secs(60);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const PROBE_PAUSE: Duration = Duration::from_millis(500);
 
-#[derive(Default)]
-pub(super) struct Lasting {
-    /// The machines outside the quorum with their addresses, while their faults stay.
-    outside: Option<BTreeMap<usize, IpAddr>>,
-    deferred: Vec<Change>,
-    /// The numbers of those nodes. The schedule does not say how long their faults last.
-    pub(super) prolonged: Vec<u32>,
-    /// The voters that each machine has known last.
-    pub(super) voters: BTreeMap<usize, Vec<RaftId>>,
-    /// Whether a primary has waited for a replica to compare its log with. It may give that one up, with an alarm.
-    pub(super) was_awaited: bool,
+/// Returns the machine whose fault `change` ends, if that fault can stay.
+const fn repaired_machine(change: &Change) -> Option<usize> {
+    match change {
+        Change::Start(index)
+        | Change::Resume(index)
+        | Change::Wake(index)
+        | Change::Room(index)
+        | Change::Heal(index) => Some(*index),
+        _ => None,
+    }
 }
 
-impl Lasting {
+impl World {
     /// Returns `change`, unless it would end a fault that stays.
     pub(super) fn unless_deferred(&mut self, change: Change) -> Option<Change> {
-        let Some(outside) = &self.outside else {
+        let Some(outside) = &self.lasting.outside else {
             return Some(change);
         };
         let stays = match &change {
@@ -64,21 +60,7 @@ impl Lasting {
         self.deferred.push(change);
         None
     }
-}
 
-/// Returns the machine whose fault `change` ends, if that fault can stay.
-const fn repaired_machine(change: &Change) -> Option<usize> {
-    match change {
-        Change::Start(index)
-        | Change::Resume(index)
-        | Change::Wake(index)
-        | Change::Room(index)
-        | Change::Heal(index) => Some(*index),
-        _ => None,
-    }
-}
-
-impl World {
     /// Leaves as many machines with faults outside the quorum as it can spare, those whose faults end last first.
     pub(super) fn keep_faults(&mut self) {
         if !self.shared.has_lasting_faults {
@@ -198,7 +180,7 @@ impl World {
         let took = self.now - begun;
         self.note(format_args!("the faults that stayed end after {took:?}"));
         self.lasting.outside = None;
-        for change in std::mem::take(&mut self.lasting.deferred) {
+        for change in std::mem::take(&mut self.deferred) {
             self.plan(self.now, change);
         }
         self.turn()

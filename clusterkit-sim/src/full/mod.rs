@@ -49,6 +49,7 @@ mod keyholders;
 mod keys;
 #[cfg(feature = "kv")]
 mod kv;
+mod lasting;
 mod liveness;
 mod losses;
 mod machine;

@@ -22,7 +22,7 @@ use super::fabric::Fabric;
 use super::faults::Change;
 use super::hooks::Notes;
 use super::keys::Keys;
-use super::liveness::{self, Lasting};
+use super::lasting::{self, Lasting};
 use super::machine::{Machine, TURN};
 use super::net::{CLUSTER_NAME, client_host, host, name};
 use super::oracle::Oracle;
@@ -148,6 +148,8 @@ pub(super) struct World {
     /// Whether the application is one of ours. That of a user may have reasons for an unhealthy status.
     pub(super) checks_status: bool,
     pub(super) lasting: Lasting,
+    /// The changes that would end the faults which stay.
+    pub(super) deferred: Vec<Change>,
     pub(super) damage: Option<Damage>,
     /// Whether the store of a node was ever lost or replaced.
     pub(super) was_spoiled: bool,
@@ -205,7 +207,7 @@ impl World {
                     etcd::draw_faults(&mut root.split("etcd faults"), count, cast.has_store, drawn);
             }
             if cast.serves_records && cast.has_store {
-                drawn = liveness::draw(&mut root.split("lasting faults"), count, drawn);
+                drawn = lasting::draw(&mut root.split("lasting faults"), count, drawn);
             }
             // A recovery of etcd needs an outage that is longer than a lease.
             if cast.has_accidents && !etcd::needs_recovery(&drawn) {
@@ -273,6 +275,7 @@ impl World {
             has_store: cast.has_store,
             checks_status,
             lasting: Lasting::default(),
+            deferred: Vec::new(),
             damage: None,
             was_spoiled: false,
             without_disk: BTreeSet::new(),
@@ -432,7 +435,7 @@ impl World {
             && entry.key().0 <= self.now
         {
             let change = entry.remove();
-            if let Some(change) = self.lasting.unless_deferred(change) {
+            if let Some(change) = self.unless_deferred(change) {
                 self.change(change);
             }
             // A resumed process has run already, and the other nodes are checked before it.

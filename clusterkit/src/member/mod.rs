@@ -9,6 +9,7 @@ pub(crate) mod local;
 pub(crate) mod peer_addresses;
 pub(crate) mod periods;
 pub(crate) mod raft;
+pub(crate) mod relay_table;
 pub(crate) mod round_trips;
 pub(crate) mod store_label;
 pub(crate) mod takeover;

@@ -1,12 +1,11 @@
-//! [`Relays`]: the third member through which this node reaches another one while their link is broken. Forwarding,
-//! replication and the messages of the agent share this table.
+//! Finds relays around broken links, and sends messages through them. `member/relay_table.rs` has the routes.
 //!
 //! Both ends of such a link stay up as long as the leader reaches them, so a path exists. A request that fails or is slow
 //! starts a search for one. The direct link is preferred, and probed until it works again.
 //!
 //! The target trusts the relay about who the sender is, so each [`Answerer`](crate::Answerer) says whether it accepts that.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,25 +14,21 @@ use clusterkit_core::id::RaftId;
 use clusterkit_core::level::{ELIGIBLE_REPLICAS, LIVENESS};
 use clusterkit_core::notice::Notice;
 use clusterkit_core::planted;
-use clusterkit_core::time::UnixMillis;
 use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport as _, TransportError};
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesOrdered;
 use serde::{Deserialize, Serialize};
-use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::member::codec::{decode, encode, write_message};
+use crate::member::relay_table::{Route, SUSPECT_AFTER};
 use crate::node::ClusterKit;
 use crate::node::inner::Inner;
 use crate::node::messaging::AskError;
 
 pub(crate) const PROTOCOL: &str = "clusterkit-relay-1";
 const KIND: RpcKind = RpcKind::Program;
-
-/// How long a request may take before its route is probed.
-const SUSPECT_AFTER: Duration = Duration::from_millis(400);
 
 /// How long a probe may take.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -75,66 +70,6 @@ pub(crate) enum Outcome {
     Unanswered(String),
 }
 
-#[derive(Debug, Default)]
-pub(crate) struct Relays {
-    /// The route to each member that is not reached directly.
-    routes: watch::Sender<BTreeMap<RaftId, Route>>,
-    /// The members whose routes are to be probed.
-    suspected: watch::Sender<BTreeSet<RaftId>>,
-}
-
-#[derive(Clone, Copy, Debug)]
-struct Route {
-    through: RaftId,
-    since: UnixMillis,
-}
-
-impl Relays {
-    /// Returns the relay for `to`, `None` for the direct link.
-    pub(crate) fn get(&self, to: RaftId) -> Option<RaftId> {
-        Some(self.routes.borrow().get(&to)?.through)
-    }
-
-    pub(crate) fn suspect(&self, member: RaftId) {
-        self.suspected
-            .send_if_modified(|suspected| suspected.insert(member));
-    }
-
-    /// Runs beside a request to `to` over `relay`. Completes when that route has proven broken, and another one works.
-    pub(crate) async fn bypassed(&self, to: RaftId, relay: Option<RaftId>) {
-        sleep(SUSPECT_AFTER).await;
-        self.suspect(to);
-        let mut routes = self.routes.subscribe();
-        // A relay keeps working when the direct link is repaired. The sender lives as long as `self`.
-        drop(
-            routes
-                .wait_for(|routes| {
-                    routes
-                        .get(&to)
-                        .is_some_and(|route| Some(route.through) != relay)
-                })
-                .await,
-        );
-    }
-
-    /// Runs `send` with the relay for `to`. Fails as soon as a better route is found.
-    pub(crate) async fn send<F>(
-        &self,
-        to: RaftId,
-        send: impl FnOnce(Option<RaftId>) -> F,
-    ) -> Result<Bytes, AskError>
-    where
-        F: Future<Output = Result<Bytes, AskError>>,
-    {
-        let relay = self.get(to);
-        tokio::select! {
-            biased;
-            response = send(relay) => response.inspect_err(|_| self.suspect(to)),
-            () = self.bypassed(to, relay) => Err(AskError::Unanswered("the route has changed".into())),
-        }
-    }
-}
-
 impl ClusterKit {
     /// As [`Self::ask`], but through another member while the link is broken.
     ///
@@ -173,11 +108,28 @@ impl ClusterKit {
                 Err(error) => Err(AskError::Unanswered(error.to_string())),
             }
         };
-        inner.relays.send(to, send).await
+        inner.on_route(to, send).await
     }
 }
 
 impl Inner {
+    /// Runs `send` with the relay for `to`. Fails as soon as a better route is found.
+    pub(super) async fn on_route<F>(
+        &self,
+        to: RaftId,
+        send: impl FnOnce(Option<RaftId>) -> F,
+    ) -> Result<Bytes, AskError>
+    where
+        F: Future<Output = Result<Bytes, AskError>>,
+    {
+        let relay = self.relays.get(to);
+        tokio::select! {
+            biased;
+            response = send(relay) => response.inspect_err(|_| self.relays.suspect(to)),
+            () = self.relays.bypassed(to, relay) => Err(AskError::Unanswered("the route has changed".into())),
+        }
+    }
+
     /// Passes `request` on to the member `to`.
     pub(crate) async fn relay(
         &self,

@@ -86,7 +86,7 @@ impl ReplicaHandle {
     where
         F: Future<Output = Result<Bytes, AskError>>,
     {
-        self.0.inner.relays.send(to, send).await
+        self.0.inner.on_route(to, send).await
     }
 
     /// Returns how long a primary waits for a replica to compare its log with, `None` if there is no limit.

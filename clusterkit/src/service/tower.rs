@@ -16,6 +16,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use bytes::Bytes;
 use clusterkit_core::id::PartitionId;
@@ -46,6 +47,9 @@ const PORT_IS_OPEN: &str = "the port of `OwnerLayer::service` is not secured: a 
 
 /// The maximum body of a request to the service of [`ClusterKit::serve`].
 const BODY_MAX_BYTES: usize = 16 << 20;
+
+/// The longest delay before forwarding is retried. Most responses come sooner.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// A lookup by a string would parse the name for each request.
 static FORWARDED_NAME: HeaderName = HeaderName::from_static(FORWARDED);

@@ -175,18 +175,19 @@ async fn waiters_leave_connections_for_the_holder_of_a_lock() {
 async fn two_of_five_clocks_that_drift_together_are_outvoted() {
     let mut site = Site::form(5, Medium::Memory, |options| options).await;
     // Between two comparisons, they gain less than the tolerance.
-    let drifting = async {
-        loop {
-            tokio::time::sleep(Duration::from_millis(100)).await;
+    let begun = site.node().cluster().now();
+    let status = site
+        .status(|status| {
+            let gained = site.node().cluster().now().saturating_since(begun) / 3;
             for machine in &site.machines[3..] {
-                machine.clock.error_ms.fetch_add(33, Ordering::SeqCst);
+                machine
+                    .clock
+                    .error_ms
+                    .store(gained.as_millis().try_into().unwrap(), Ordering::SeqCst);
             }
-        }
-    };
-    let status = tokio::select! {
-        status = site.status(|status| status.alarms.len() == 2) => status,
-        never = drifting => never,
-    };
+            status.alarms.len() == 2
+        })
+        .await;
     for node in ["node-3", "node-4"] {
         assert!(
             status

@@ -20,7 +20,7 @@ use http::request::Parts;
 use http_body_util::Either;
 use tokio::time::{sleep, timeout};
 
-use super::{OwnerLayer, RELAY_NAME, client_address, original_uri, restore_prefix};
+use super::{OwnerLayer, RELAY_NAME, RETRY_PAUSE, client_address, original_uri, restore_prefix};
 use crate::node::requests::Attempt;
 
 /// How long a forwarded stream may go on after its owner has changed, or this node has stopped. The owner's last bytes
@@ -30,9 +30,8 @@ const STREAM_GRACE: Duration = Duration::from_secs(1);
 /// How long a request waits for a reachable owner.
 const OWNER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The first and the longest delay before forwarding is retried.
+/// The first delay before forwarding is retried.
 const RETRY_PAUSE_MIN: Duration = Duration::from_millis(5);
-pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// After how many leases without a renewal a node stops waiting for forwarded requests.
 const CUT_OFF_LEASES: u32 = 3;

@@ -11,7 +11,7 @@ use futures_util::FutureExt;
 use futures_util::future::maybe_done;
 use tokio::time::sleep;
 
-use super::forward::RETRY_PAUSE;
+use super::RETRY_PAUSE;
 use crate::ownership::lease::OwnershipManager;
 use crate::ownership::work::Owned;
 use crate::rt::tasks::TaskSet;

@@ -1,11 +1,15 @@
 //! Draws the runs whose faults stay: random faults, or a sequence that independent draws would hardly ever make.
+//! `liveness` runs and checks them.
 
+use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::time::Duration;
 
+use clusterkit_core::id::RaftId;
 use clusterkit_core::pause::Work;
 
-use crate::full::durability::DESTROY_DATA;
-use crate::full::scenes::{FAULTS_BEGIN, LONG, millis};
+use super::durability::DESTROY_DATA;
+use super::scenes::{FAULTS_BEGIN, LONG, millis};
 use crate::schedule::crash;
 use crate::{Fault, FaultKind, FaultSchedule, Rng, ScheduledFault, Side};
 
@@ -29,8 +33,21 @@ const SCRIPTED: [FaultKind; 3] = [
     FaultKind::MixedBuilds,
 ];
 
+/// What the world knows about the faults that stay.
+#[derive(Default)]
+pub(super) struct Lasting {
+    /// The machines outside the quorum with their addresses, while their faults stay.
+    pub(super) outside: Option<BTreeMap<usize, IpAddr>>,
+    /// The numbers of those nodes. The schedule does not say how long their faults last.
+    pub(super) prolonged: Vec<u32>,
+    /// The voters that each machine has known last.
+    pub(super) voters: BTreeMap<usize, Vec<RaftId>>,
+    /// Whether a primary has waited for a replica to compare its log with. It may give that one up, with an alarm.
+    pub(super) was_awaited: bool,
+}
+
 /// Returns `drawn`, or in some runs a schedule that ends with the fault `stay`.
-pub(in crate::full) fn draw(rng: &mut Rng, nodes: u32, drawn: FaultSchedule) -> FaultSchedule {
+pub(super) fn draw(rng: &mut Rng, nodes: u32, drawn: FaultSchedule) -> FaultSchedule {
     let is_unsuitable = |ScheduledFault { fault, .. }: &ScheduledFault| {
         UNSUITABLE.contains(&fault.kind())
             || DESTROY_DATA.contains(&fault.kind())
