@@ -150,14 +150,15 @@ def test_the_application_gets_no_token_of_the_cluster_and_cannot_write_its_keys(
 
 
 def test_the_status_warns_of_hooks_that_are_not_found(cluster):
-    def warns(node, text):
-        return text in json.dumps(node.admin("/v1/status")[1])
+    def warned(node, text):
+        notices = node.admin("/v1/status")[1].get("notices", [])
+        return {reporter for notice in notices if text in notice["text"] for reporter in notice["nodes"]}
 
     (first,) = cluster.start(MIRROR)
-    eventually(lambda: warns(first, "404 to every hook"))
+    eventually(lambda: first.id in warned(first, "404 to every hook"))
     second, third = cluster.start(MIRROR, recorder("hooks"))
-    assert warns(second, "404 to the hook `copy`")
-    assert not warns(third, "404 to")
+    eventually(lambda: second.id in warned(third, "404 to the hook `copy`"))
+    assert third.id not in warned(third, "404 to")
 
 
 def test_a_join_ends_only_the_streams_and_polls_of_keys_that_move(cluster):
