@@ -38,6 +38,9 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 /// The delay after a failed `accept`, which would fail again at once.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
+/// How often a full port reports its limit. The status shows a limit only while it is reached again and again.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+
 /// A client that overflows the listen backlog retries only after a second.
 const BACKLOG: u16 = 4_096;
 
@@ -109,11 +112,16 @@ impl Server {
     async fn accept(self, listener: TcpListener, connections: usize, runtimes: Vec<Handle>) {
         let slots = Arc::new(Semaphore::new(connections));
         for runtime in runtimes.iter().cycle() {
-            if slots.available_permits() == 0 {
-                ProcessLimit::CONNECTIONS.report(format_args!(
-                    "clients wait at {}: it has {connections} connections, a quarter of the open-file limit (ulimit -n)", self.address));
-            }
-            let slot = Arc::clone(&slots).acquire_owned().await;
+            let slot = loop {
+                if slots.available_permits() == 0 {
+                    ProcessLimit::CONNECTIONS.report(format_args!(
+                        "clients wait at {}: it has {connections} connections, a quarter of the open-file limit (ulimit -n)", self.address));
+                }
+                if let Ok(slot) = timeout(REPORT_INTERVAL, Arc::clone(&slots).acquire_owned()).await
+                {
+                    break slot;
+                }
+            };
             match listener.accept().await {
                 Ok((stream, client)) => {
                     let server = self.clone();

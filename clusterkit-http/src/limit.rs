@@ -1,4 +1,4 @@
-//! `ProcessLimit`: reports that clients have reached a limit of this process, in the log and in `GET /metrics`.
+//! `ProcessLimit`: reports that clients have reached a limit of this process, in the log, the metrics and the status.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -23,6 +23,7 @@ pub struct ProcessLimit(&'static str);
 #[derive(Default)]
 struct Reached {
     count: u64,
+    last_message: String,
     quiet_until: Option<Instant>,
 }
 
@@ -45,7 +46,10 @@ impl ProcessLimit {
 
     /// Counts that this limit was reached, and logs `message` at most once a minute.
     pub fn report(self, message: impl Display) {
-        let should_warn = reached().entry(self).or_default().record();
+        let should_warn = reached()
+            .entry(self)
+            .or_default()
+            .record(message.to_string());
         if should_warn {
             tracing::warn!(limit = self.0, "{message}");
         }
@@ -76,9 +80,30 @@ impl ProcessLimit {
     }
 }
 
+/// Tells one reader about the limits that are reached.
+///
+/// Unstable: only for the crates of ClusterKit.
+#[doc(hidden)]
+#[derive(Debug, Default)]
+pub struct LimitWatch(BTreeMap<ProcessLimit, u64>);
+
+impl LimitWatch {
+    /// Returns the message of a limit that was reached since the last call.
+    pub fn newly_reached(&mut self) -> Option<String> {
+        let mut message = None;
+        for (limit, reached) in reached().iter() {
+            if self.0.insert(*limit, reached.count).unwrap_or(0) < reached.count {
+                message = Some(reached.last_message.clone());
+            }
+        }
+        message
+    }
+}
+
 impl Reached {
     /// Returns whether a warning is due.
-    fn record(&mut self) -> bool {
+    fn record(&mut self, message: String) -> bool {
+        self.last_message = message;
         self.count += 1;
         let is_due = self.quiet_until.is_none_or(|until| until <= clock::now());
         if is_due {
@@ -99,9 +124,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_warning_is_repeated_after_a_minute() {
         let mut reached = Reached::default();
-        assert!(reached.record() && !reached.record());
+        assert!(reached.record(String::new()) && !reached.record(String::new()));
         tokio::time::advance(WARNING_INTERVAL).await;
-        assert!(reached.record() && !reached.record());
+        assert!(reached.record(String::new()) && !reached.record(String::new()));
         assert_eq!(reached.count, 4);
     }
 }

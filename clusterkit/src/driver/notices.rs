@@ -1,12 +1,13 @@
-//! The task that watches the elections, and releases the notices of this node for the log.
+//! The task that watches the elections and the resources of the process, and releases the notices of this node for the log.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clusterkit_core::notice::Notice;
+use clusterkit_core::notice::{Notice, Severity};
 use clusterkit_core::state::ClusterState;
 use clusterkit_core::time::Instant;
+use clusterkit_http::limit::LimitWatch;
 
 use crate::node::inner::Inner;
 
@@ -44,6 +45,9 @@ impl Inner {
     /// Never returns.
     pub(super) async fn release_notices(&self) {
         let (mut elections, mut refresh_at) = (Elections::default(), Instant::ZERO);
+        let mut limits = LimitWatch::default();
+        // Earlier refusals were those of another node in this process.
+        limits.newly_reached();
         loop {
             tokio::time::sleep(TICK).await;
             let (view, now) = (self.view(), self.clock.now());
@@ -54,6 +58,14 @@ impl Inner {
                 let notice = Notice::new("elections", "the leader keeps changing")
                     .with_next("check the network, the disks and the CPU of the voters, or set CLUSTERKIT_PROFILE=wan");
                 self.notices.show(notice, since..now + STABLE_AFTER);
+            }
+            if let Some(message) = limits.newly_reached() {
+                let notice = Notice::new("limit", "clients keep reaching a limit")
+                    .with_severity(Severity::Degraded)
+                    .with_error(&message)
+                    .with_next("raise the limit (for connections, ulimit -n), or spread the clients over more nodes");
+                self.notices
+                    .record_failure(notice, now..now, Duration::ZERO);
             }
             let notices = self.own_notices(&view.state);
             let refresh = REFRESH.max(Duration::from_secs(view.state.nodes().len() as u64));

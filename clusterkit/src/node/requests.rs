@@ -124,12 +124,6 @@ impl ClusterKit {
             2 * limit
         );
         ProcessLimit::CONNECTIONS.report(&text);
-        let notice = Notice::new("waiters", &*text).with_next(
-            "raise the open-file limit (ulimit -n), or spread the clients over more nodes",
-        );
-        self.inner
-            .notices
-            .record_failure(notice, self.now()..self.now(), Duration::ZERO);
         Err(text)
     }
 }

@@ -167,7 +167,14 @@ async fn waiters_leave_connections_for_the_holder_of_a_lock() {
     }
     let renewal = post("/locks/acquire?name=job&holder=holder&ttl_ms=60000".into());
     assert_eq!(renewal.await.status(), 200);
+    until("the status shows the refusals", async || {
+        wait(slots).await;
+        let status = site.status_of(0);
+        status.state == "degraded" && status.text.contains("too many requests wait")
+    })
+    .await;
     drop(waiters);
+    site.healthy().await;
     site.stop(&[0]).await;
 }
 
