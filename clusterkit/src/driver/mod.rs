@@ -405,6 +405,10 @@ impl<'a> Driver<'a> {
                 }
                 if matches!(note, Note::Leads(_) | Note::LeadsNoMore) {
                     inner.leads.notify_one();
+                    show_unheard(&[], view, &inner);
+                }
+                if let Note::SeenByOthers(nodes) = &note {
+                    show_unheard(nodes, view, &inner);
                 }
                 log(&note, view, self.inner);
             }
@@ -486,11 +490,6 @@ fn show_unheard(nodes: &[RaftId], view: &View, inner: &Inner) {
 }
 
 fn log(note: &Note, view: &View, inner: &Inner) {
-    match note {
-        Note::SeenByOthers(nodes) => show_unheard(nodes, view, inner),
-        Note::Leads(_) | Note::LeadsNoMore => show_unheard(&[], view, inner),
-        _ => {}
-    }
     match note {
         Note::Leads(term) => {
             inner.measured.leads();

@@ -10,6 +10,7 @@ use clusterkit_core::time::Instant;
 use clusterkit_http::limit::LimitWatch;
 
 use crate::node::inner::Inner;
+use crate::telemetry::notices::earlier;
 
 const TICK: Duration = Duration::from_millis(500);
 
@@ -23,6 +24,9 @@ const ELECTION_WINDOW: Duration = Duration::from_secs(60);
 
 /// That notice ends when a leader has lasted for so long.
 const STABLE_AFTER: Duration = Duration::from_secs(12);
+
+/// A single stall is forgotten sooner, and is not worth an entry in the log.
+const STARVED_SHOWN_AFTER: Duration = Duration::from_secs(10);
 
 impl Inner {
     /// Returns all that this node has to report.
@@ -42,10 +46,19 @@ impl Inner {
         notices
     }
 
+    fn show_starvation(&self, age: Duration) {
+        let notice = (age >= STARVED_SHOWN_AFTER).then(|| {
+            Notice::new("cpu", format!("{} is starved of CPU", self.local.spec.id))
+                .since(earlier(self.clock.wall(), age))
+                .with_next("reserve cores for it, or raise its CPU limit")
+        });
+        self.notices.set("cpu", notice);
+    }
+
     /// Never returns.
     pub(super) async fn release_notices(&self) {
         let (mut elections, mut refresh_at) = (Elections::default(), Instant::ZERO);
-        let mut limits = LimitWatch::default();
+        let (mut limits, mut starved_since) = (LimitWatch::default(), None);
         // Earlier refusals were those of another node in this process.
         limits.newly_reached();
         loop {
@@ -67,6 +80,8 @@ impl Inner {
                 self.notices
                     .record_failure(notice, now..now, Duration::ZERO);
             }
+            starved_since = self.is_starved().then(|| starved_since.unwrap_or(now));
+            self.show_starvation(now.saturating_since(starved_since.unwrap_or(now)));
             let notices = self.own_notices(&view.state);
             let refresh = REFRESH.max(Duration::from_secs(view.state.nodes().len() as u64));
             self.alarms.notices.send_if_modified(|released| {

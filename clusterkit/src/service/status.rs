@@ -90,14 +90,6 @@ impl Inner {
                 false => format!("repair {name}: the nodes then continue by themselves"),
             });
         }
-        if self.is_starved() {
-            let starved = format!(
-                "{} is starved of CPU: reserve cores for it, or raise its CPU limit",
-                self.local.spec.id
-            );
-            let next = status.next.map(|next| format!("{starved}; {next}"));
-            status.next = next.or(Some(starved));
-        }
         StatusDocument::new(status, &votes, view).on_control_plane(name, outage)
     }
 }
