@@ -294,7 +294,7 @@ impl Status {
         }
         status.next = status.next.map(|next| flapping::qualify(next, state, now));
         status.show_alarms(state, votes, &outages);
-        status.show_notices(state, local, now);
+        status.show_notices(state, votes, local, now);
         status
     }
 

@@ -8,7 +8,7 @@ use core::cmp::Reverse;
 use core::time::Duration;
 
 use super::text::{are_down, names, rounded};
-use super::{LocalFacts, Status, Verdict, flapping};
+use super::{LocalFacts, Status, Verdict, Votes, flapping};
 use crate::load::PARTITIONS_PER_NODE_MIN;
 use crate::node::NodeStatus;
 use crate::notice::{Notice, Severity, ShownNotice};
@@ -25,11 +25,13 @@ impl Status {
     pub(super) fn show_notices(
         &mut self,
         state: &ClusterState,
+        votes: &Votes,
         local: &LocalFacts,
         now: UnixMillis,
     ) {
         let settings = warnings(state)
             .into_iter()
+            .chain(self.no_spare_replica(state, votes))
             .map(|text| Notice::new("setting", text));
         let derived = settings
             .chain(flapping::crash_loops(state, now))
@@ -59,6 +61,26 @@ impl Status {
             (self.text, self.next) = (summary, notice.next.as_deref().map(String::from));
         }
         self.notices = notices;
+    }
+
+    /// Returns a warning if the control plane survives the stop of a node, but `min_in_sync` then refuses writes.
+    fn no_spare_replica(&self, state: &ClusterState, votes: &Votes) -> Option<String> {
+        let (replicas, minimum) = (self.wanted, state.config().min_in_sync as usize);
+        let has_spare_vote = !(1..3).contains(&(votes.voters.len() + votes.standbys.len()));
+        let applies =
+            self.verdict == Verdict::Healthy && state.enforces_min_in_sync() && has_spare_vote;
+        (applies && (2..=minimum).contains(&replicas)).then(|| {
+            let more = if replicas < state.config().replication_factor as usize {
+                "add a node"
+            } else {
+                "raise the replication factor"
+            };
+            format!(
+                "writes fail while any node is down, because min_in_sync is {minimum} with {replicas} replicas: {more}, \
+                 or accept fewer copies with `clusterkit config min_in_sync={}`",
+                replicas - 1
+            )
+        })
     }
 }
 

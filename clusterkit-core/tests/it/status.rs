@@ -346,3 +346,24 @@ fn the_notices_of_all_nodes_are_shown_until_their_processes_end() {
         "{warnings:?}"
     );
 }
+
+#[test]
+fn a_minimum_that_lets_no_replica_fail_is_a_warning() {
+    let mut world = World::placed(3, 4, &[1, 2, 3]);
+    world.ok(Command::EnforceMinInSync { at: AT });
+    for (minimum, warns) in [(3, true), (2, false)] {
+        world.configure(ConfigChange {
+            min_in_sync: Some(minimum),
+            ..ConfigChange::default()
+        });
+        let status = judge(&world, true, Duration::ZERO);
+        assert_eq!(
+            status
+                .warnings
+                .concat()
+                .contains("`clusterkit config min_in_sync=2`"),
+            warns,
+            "{status:?}"
+        );
+    }
+}

@@ -24,6 +24,7 @@ use clusterkit_raft::storage::{Identity, RedbStorage, Storage, StorageError};
 use crate::config::address::{self, HostPort};
 use crate::config::environment::Environment;
 use crate::config::options::Settings;
+use crate::config::profile::Profile;
 use crate::error::StartError;
 use crate::lifecycle::aside::{report_aside, set_aside};
 use crate::lifecycle::identity::{claim_for_control_plane, forget_member};
@@ -216,7 +217,7 @@ async fn open(
     }
 }
 
-/// Puts the settings into the status with which data can be lost while the cluster is healthy.
+/// Puts the settings into the status with which a healthy cluster can lose data, or stop serving.
 fn warn_of_unsafe_settings(inner: &Inner) {
     let settings = &inner.settings;
     let copies = settings.hooks.handles(HookKind::PartitionChange);
@@ -225,6 +226,9 @@ fn warn_of_unsafe_settings(inner: &Inner) {
     }
     if !copies && inner.local.spec.has_durable_store() {
         inner.notices.warn("the application has a store, but no hook `on_partition_change`: partitions move without their data");
+    }
+    if settings.engine.is_some() && settings.timing.leases == Profile::Fast.timing().leases {
+        inner.notices.warn("the profile `fast` has leases that are shorter than an election of the control plane, so each election stops all primaries: set CLUSTERKIT_PROFILE=lan");
     }
     if settings.engine.is_some() && settings.fixed.cluster_name.is_none() {
         inner.notices.warn("the cluster has the default name: a second deployment with the same control plane and prefix joins it, unless that one sets CLUSTERKIT_CLUSTER_NAME");
