@@ -3,6 +3,7 @@
 //! With another `--key`, two nodes would serve one key. With other `--hooks`, or without `--state`, a node would count
 //! as in sync although it has copied nothing.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
@@ -26,6 +27,10 @@ const STATE_FILE: &str = "agent.state";
 const STATE_IS_MISSING: &str =
     "--state is missing: this cluster has objects, so each of its agents needs the flag";
 
+const OTHER_KEYS: &str = "the newest agent has another --key, --sticky or --state, so two nodes may serve one key: stop all agents, and start them with the same flags";
+const OTHER_HOOKS: &str = "the newest agent has other --hooks, so a node may count as in sync without any data: restart the agents with the same flags";
+const OTHER_LOCAL: &str = "the newest agent has other --local paths, so requests for them may fail: restart the agents with the same flags";
+
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
 /// A leave without data needs only a few commits.
@@ -35,6 +40,9 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(20);
 pub(crate) struct Flags {
     keys: Vec<String>,
     hooks: Option<String>,
+    /// A rolling restart may change these.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    local: BTreeSet<String>,
 }
 
 impl Flags {
@@ -44,6 +52,7 @@ impl Flags {
         Self {
             keys: keys.chain(args.state.then(|| STATE.to_owned())).collect(),
             hooks: routes.hooks,
+            local: routes.local.into_iter().collect(),
         }
     }
 
@@ -71,7 +80,7 @@ impl Flags {
         Ok(())
     }
 
-    /// Waits for a quorum. Fails if the cluster has other flags; records these if it has none, or only lacks hooks.
+    /// Waits for a quorum. Fails if the cluster has other flags; records these if it has none, lacks hooks or has other local paths.
     pub(crate) async fn agree(&self, node: &ClusterKit) -> anyhow::Result<()> {
         let remedy = format!(
             "To change the flags, run `clusterkit data delete {RECORD}`, and stop all agents before you start one"
@@ -87,9 +96,6 @@ impl Flags {
                         return Ok(());
                     }
                     self.check(&recorded, &remedy)?;
-                    tracing::warn!(
-                        "--hooks is new in this cluster: a node without it counts as in sync without any data, so restart all"
-                    );
                 }
                 let (version, value) = (found.map(|it| it.version), serde_json::to_vec(self)?);
                 let recording = async {
@@ -109,6 +115,25 @@ impl Flags {
         }
     }
 
+    /// Warns in the status while a later agent has recorded other flags. Returns when the node has left.
+    pub(crate) async fn show_differences(&self, node: &ClusterKit) {
+        let mut record = node.watch_data(RECORD);
+        while let Ok(found) = record.next().await {
+            let recorded: Option<Self> =
+                found.and_then(|found| serde_json::from_slice(&found.value).ok());
+            let recorded = recorded.as_ref().unwrap_or(self);
+            for (warning, applies) in [
+                (OTHER_KEYS, recorded.keys != self.keys),
+                (OTHER_HOOKS, recorded.hooks != self.hooks),
+                (OTHER_LOCAL, recorded.local != self.local),
+            ] {
+                if node.set_warning(warning, applies) && applies {
+                    tracing::warn!("{warning}");
+                }
+            }
+        }
+    }
+
     fn check(&self, recorded: &Self, remedy: &str) -> anyhow::Result<()> {
         ensure!(self.has_state() || !recorded.has_state(), STATE_IS_MISSING);
         ensure!(
@@ -123,7 +148,7 @@ impl Flags {
         );
         let [ours, theirs] = [self, recorded].map(|it| it.hooks.as_deref().unwrap_or("not set"));
         ensure!(
-            recorded.hooks.is_none(),
+            recorded.hooks.is_none() || recorded.hooks == self.hooks,
             "--hooks is {ours}, must be as in its cluster: {theirs}. {remedy}"
         );
         Ok(())

@@ -128,9 +128,10 @@ async fn run(args: Args) -> anyhow::Result<ExitCode> {
     if let Some(node) = node {
         let agreeing = async {
             flags.agree(&node).await?;
-            flags
-                .mark_directory(&*directory)
-                .map(|()| agent.agreed.cancel())
+            flags.mark_directory(&*directory)?;
+            agent.agreed.cancel();
+            flags.show_differences(&node).await;
+            anyhow::Ok(())
         };
         stopped = tokio::select! {
             stopped = node.run_until_signal() => stopped.context("the node has failed"),

@@ -99,6 +99,23 @@ def test_hooks_can_be_added_but_are_removed_only_on_purpose(cluster):
     restart(without)
 
 
+def test_the_status_names_an_agent_that_a_change_of_flags_has_left_out(cluster):
+    with_hooks, cluster.flags = cluster.flags, ["--key", "segment:1"]
+    (old,) = cluster.start(recorder("hooks"))
+    cluster.flags = [*with_hooks, "--local", "/static/*"]
+    (new,) = cluster.start(recorder("hooks"))
+
+    def named():
+        notices = new.admin("/v1/status")[1]["notices"]
+        return [notice["nodes"] for notice in notices if "the newest agent has other" in notice["text"]]
+
+    eventually(lambda: named() == [[old.id]] * 2)
+    old.stop()
+    old.start()
+    cluster.settle()
+    eventually(lambda: not named())
+
+
 def test_a_request_to_a_paused_application_ends_with_the_ownership(cluster):
     cluster.flags += ["--health-timeout", "1s"]
     node, *_ = cluster.start(*[recorder("hooks")] * 3)
