@@ -184,10 +184,10 @@ class Cluster(ExitStack):
         recent = (it for it in self._records if it["at"] >= since and it["event"] in events)
         return [it for it in recent if fields.items() <= it.items()]
 
-    def cut(self, node):
-        """Holds back all bytes between `node` and the other nodes or etcd. `None` restores the links."""
+    def cut(self, node, peer=None):
+        """Holds back all bytes between `node` and `peer`, or all other nodes and etcd. `None` restores the links."""
         self._healed.clear() if node else self._healed.set()
-        self._cut = node
+        self._cut = {node, peer} - {None}
 
     def _relay(self, port, target):
         server = self.enter_context(socket.create_server(("127.0.0.1", free_port())))
@@ -195,7 +195,7 @@ class Cluster(ExitStack):
         def pump(source, sink, ends):
             with suppress(OSError):
                 while data := source.recv(1 << 16):
-                    if (cut := self._cut) and cut in ends():
+                    if (cut := self._cut) and cut.issubset(ends()):
                         self._healed.wait()
                     sink.sendall(data)
             for end in (source, sink):

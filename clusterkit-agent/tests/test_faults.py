@@ -129,3 +129,19 @@ def test_a_rolling_restart_fails_no_request(cluster):
     assert [it for it in failures if it["message"] != "the node has not started yet"] == []
     assert {it["node"] for it in responses} == {it.id for it in nodes}
     assert violations(cluster) == []
+
+
+def test_requests_bypass_a_broken_link_and_the_status_names_it(cluster):
+    nodes = cluster.start(*[recorder("hooks")] * 3, relayed=True)
+    leader = nodes[0].admin("/v1/status")[1]["leader"]
+    entry, owner, relay = sorted(nodes, key=lambda node: node.id == leader)
+    cluster.cut(entry, owner)
+    cluster.callback(cluster.cut, None)
+
+    def reaches_owner():
+        responses = [request(entry.listen, f"/keys/{key}", timeout=5) for key in owner.keys(1)]
+        return any(status == 200 and body["node"] == owner.id for status, body in responses)
+
+    eventually(reaches_owner)
+    link = f"{entry.id} cannot reach {owner.id}, and relays through {relay.id}"
+    eventually(lambda: link in [notice["text"] for notice in relay.admin("/v1/status")[1]["notices"]])
