@@ -17,6 +17,9 @@ const ENDPOINTS_MAX: usize = 64;
 /// The longest prefix. Every key begins with it.
 const PREFIX_MAX_BYTES: usize = 512;
 
+/// Returns the current client certificate, if it can be read.
+type Renewal = Arc<dyn Fn() -> Option<OwnCertificate> + Send + Sync>;
+
 /// The endpoints of an etcd cluster, the credentials for it, and the prefix of the keys.
 ///
 /// The settings are checked when they are used, or by [`validate`](Self::validate).
@@ -36,6 +39,7 @@ pub struct Etcd {
     prefix: Option<String>,
     ca: Option<Vec<u8>>,
     certificate: Option<Result<OwnCertificate, KeyError>>,
+    renewal: Option<Renewal>,
     credentials: Option<Credentials>,
     network: Arc<dyn Network>,
 }
@@ -60,6 +64,7 @@ impl Etcd {
             prefix: None,
             ca: None,
             certificate: None,
+            renewal: None,
             credentials: None,
             network: TcpNetwork::shared(),
         }
@@ -82,6 +87,19 @@ impl Etcd {
     /// Sets the client certificate chain and its private key, both in PEM. One text that has both can be passed twice.
     pub fn client_certificate(mut self, chain: impl AsRef<[u8]>, key: impl AsRef<[u8]>) -> Self {
         self.certificate = Some(OwnCertificate::read(chain.as_ref(), key.as_ref()));
+        self
+    }
+
+    /// Makes each new connection call `read` for the current certificate chain and key, in PEM. If it returns no valid
+    /// pair, as during a renewal, the connection presents the [`client_certificate`](Self::client_certificate).
+    pub fn reload_client_certificate(
+        mut self,
+        read: impl Fn() -> Option<(Vec<u8>, Vec<u8>)> + Send + Sync + 'static,
+    ) -> Self {
+        self.renewal = Some(Arc::new(move || {
+            let (chain, key) = read()?;
+            OwnCertificate::read(&chain, &key).ok()
+        }));
         self
     }
 
@@ -173,10 +191,14 @@ impl Etcd {
                 let limit = "set, because a client certificate needs TLS";
                 Err(ConfigError::new("etcd_ca", "", limit))
             }
-            (Some(ca), certificate) => match TlsClient::over(network, ca, certificate) {
-                Ok(network) => Ok(Arc::new(network)),
-                Err(error) => Err(refused("etcd_ca", error)),
-            },
+            (Some(ca), certificate) => {
+                let mut tls = TlsClient::over(network, ca, certificate)
+                    .map_err(|error| refused("etcd_ca", error))?;
+                if let Some(renewal) = self.renewal.clone() {
+                    tls = tls.renewing(move || renewal());
+                }
+                Ok(Arc::new(tls))
+            }
         }
     }
 }

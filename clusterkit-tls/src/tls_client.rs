@@ -7,8 +7,9 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use clusterkit_http::net::{BoxStream, Destination, Expect, Listener, Network, Proof};
-use rustls::sign::SingleCertAndKey;
-use rustls::{ClientConfig, RootCertStore};
+use rustls::client::{ResolvesClientCert, Resumption};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{ClientConfig, RootCertStore, SignatureScheme};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, ServerName};
 use tokio_rustls::TlsConnector;
@@ -75,6 +76,27 @@ impl TlsClient {
         })
     }
 
+    /// Presents what `renewed` returns at each handshake, or else the first certificate.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn renewing(
+        mut self,
+        renewed: impl Fn() -> Option<OwnCertificate> + Send + Sync + 'static,
+    ) -> Self {
+        let first = Arc::clone(&self.connector.config().client_auth_cert_resolver);
+        let resolver: Arc<dyn ResolvesClientCert> = Arc::new(Renewing { first, renewed });
+        for connector in [&mut self.connector, &mut self.http2_connector] {
+            let mut config = ClientConfig::clone(connector.config());
+            config.client_auth_cert_resolver = Arc::clone(&resolver);
+            // A resumed session would continue with the expired certificate.
+            config.resumption = Resumption::disabled();
+            *connector = Arc::new(config).into();
+        }
+        self
+    }
+
     async fn open(
         &self,
         to: &Destination<'_>,
@@ -123,5 +145,28 @@ impl Network for TlsClient {
 
     fn open_file_limit(&self) -> Option<usize> {
         self.network.open_file_limit()
+    }
+}
+
+struct Renewing<F> {
+    first: Arc<dyn ResolvesClientCert>,
+    renewed: F,
+}
+
+impl<F> Debug for Renewing<F> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Renewing").finish_non_exhaustive()
+    }
+}
+
+impl<F: Fn() -> Option<OwnCertificate> + Send + Sync> ResolvesClientCert for Renewing<F> {
+    fn resolve(&self, issuers: &[&[u8]], schemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
+        (self.renewed)()
+            .map(|own| own.0)
+            .or_else(|| self.first.resolve(issuers, schemes))
+    }
+
+    fn has_certs(&self) -> bool {
+        true
     }
 }

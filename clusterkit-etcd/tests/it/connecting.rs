@@ -114,7 +114,21 @@ async fn tls_verifies_the_ca_and_the_host_name_and_presents_the_client_certifica
     publish(&server, &topology(2, &[]));
     reaches(&client, 2).await;
 
-    let [other_ca, ..] = certificates();
+    let [other_ca, outdated, outdated_key] = certificates();
+    let renewed = (certificate.into_bytes(), key.into_bytes());
+    let outdated = at("127.0.0.1")
+        .ca(&ca)
+        .client_certificate(outdated, outdated_key);
+    refusal(&outdated, "test").await;
+    connect(&outdated.reload_client_certificate(move || Some(renewed.clone()))).await;
+    let half_written = || Some((b"-----BEGIN".to_vec(), Vec::new()));
+    connect(
+        &with_certificate("127.0.0.1")
+            .ca(&ca)
+            .reload_client_certificate(half_written),
+    )
+    .await;
+
     for (etcd, expected) in [
         (
             with_certificate("127.0.0.1").ca(other_ca),

@@ -2,6 +2,7 @@
 
 pub(crate) mod address;
 pub(crate) mod environment;
+pub(crate) mod files;
 pub(crate) mod handlers;
 pub(crate) mod options;
 pub(crate) mod profile;

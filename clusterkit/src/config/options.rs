@@ -45,7 +45,7 @@ mod versions;
 
 #[cfg(feature = "clap")]
 pub use flags::NodeArgs;
-pub(crate) use protection::{KEYS, has_keys, read_file};
+pub(crate) use protection::{KEYS, has_keys};
 pub use settings::Settings;
 use settings::{Fixed, Reception, Requested};
 pub(crate) use settings::{Protection, RAFT};

@@ -7,7 +7,8 @@ use std::time::Duration;
 use clusterkit_core::config::ConfigError;
 use clusterkit_tls::OwnCertificate;
 
-use crate::config::options::{Settings, read_file};
+use crate::config::files::read_file;
+use crate::config::options::Settings;
 use crate::security::credentials::Credentials;
 use crate::security::manager::SecurityManager;
 

@@ -1,5 +1,6 @@
 //! [`EtcdVariables`]: etcd as the control plane, from the environment. `variables.rs` reads the values.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use clusterkit_core::config::ConfigError;
@@ -14,6 +15,7 @@ pub(super) struct EtcdVariables {
     pub(super) prefix: Option<String>,
     pub(super) ca: Option<Vec<u8>>,
     pub(super) certificate: Option<(Vec<u8>, Vec<u8>)>,
+    pub(super) certificate_files: Option<(PathBuf, PathBuf)>,
     pub(super) user: Option<String>,
     pub(super) password: Option<String>,
 }
@@ -50,6 +52,13 @@ impl EtcdVariables {
         }
         if let Some((chain, key)) = &self.certificate {
             etcd = etcd.client_certificate(chain, key);
+        }
+        if let Some((chain, key)) = self.certificate_files.clone() {
+            etcd = etcd.reload_client_certificate(move || {
+                let [chain, key] =
+                    [&chain, &key].map(|file| crate::config::files::read_file(file).ok());
+                chain.zip(key)
+            });
         }
         if self.user.is_some() || self.password.is_some() {
             let user = self.user.as_deref().unwrap_or_default();

@@ -6,12 +6,13 @@ use std::sync::Arc;
 use clusterkit_core::config::ConfigError;
 use clusterkit_core::security::Grant;
 use clusterkit_http::input;
-use clusterkit_raft::disk::{Directory, OsDirectory};
+use clusterkit_raft::disk::Directory;
 use clusterkit_raft::storage::{Identity, RedbStorage, Storage, StorageError};
 use clusterkit_tls::Token;
 
 use super::Options;
 use super::settings::{Protection, Reception};
+use crate::config::files::read_file;
 
 /// The name under which the storage has the keys of a secured node.
 pub(crate) const KEYS: &str = "keys";
@@ -191,13 +192,4 @@ pub(crate) fn has_keys(
 ) -> Result<bool, StorageError> {
     // Keys without a cluster are from a start that failed.
     Ok(identity.is_some_and(|it| it.cluster.is_some()) && storage.meta(KEYS)?.is_some())
-}
-
-/// Reads a file that the operator has named. The error says what is wrong with it.
-pub(crate) fn read_file(file: &Path) -> Result<Vec<u8>, String> {
-    let directory = OsDirectory::new(file.parent().unwrap_or_else(|| Path::new("")));
-    let name = file.file_name().and_then(|name| name.to_str());
-    let found = directory.read(name.unwrap_or_default());
-    let found = found.map_err(|error| format!("a file that can be opened: {error}"))?;
-    found.ok_or_else(|| String::from("an existing file"))
 }

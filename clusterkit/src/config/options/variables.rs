@@ -13,8 +13,9 @@ use clusterkit_core::hash::HashAlgorithm;
 use clusterkit_http::input;
 use clusterkit_http::transport::PeerTransport;
 
+use super::Options;
 use super::etcd::EtcdVariables;
-use super::{Options, read_file};
+use crate::config::files::read_file;
 use crate::config::profile::Profile;
 
 /// An option that has a variable.
@@ -220,7 +221,7 @@ variables! {
     "CLUSTERKIT_ETCD_CA" "FILE" "CA certificate of etcd, in PEM. Turns TLS on",
         |it, value| it.with_etcd(|etcd| Ok(EtcdVariables { ca: Some(value.read(&value.parse(input::path)?)?), ..etcd }))?;
     "CLUSTERKIT_ETCD_CERTIFICATE" "FILE,FILE" "Client certificate for etcd, and its key, in PEM",
-        |it, value| it.with_etcd(|etcd| Ok(EtcdVariables { certificate: Some(value.read_pair()?), ..etcd }))?;
+        |it, value| it.with_etcd(|etcd| Ok(EtcdVariables { certificate: Some(value.read_pair()?), certificate_files: Some(value.pair()?), ..etcd }))?;
     "CLUSTERKIT_ETCD_USER" "TEXT" "Name of the etcd user",
         |it, value| it.with_etcd(|etcd| Ok(EtcdVariables { user: Some(value.text.into()), ..etcd }))?;
     "CLUSTERKIT_ETCD_PASSWORD_FILE" "FILE" "File with the password of this user",
