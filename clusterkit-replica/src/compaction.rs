@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clusterkit::PartitionId;
+use clusterkit_core::level::LIVENESS;
 
 use crate::host::Host;
 use crate::machine::Machine;
@@ -139,10 +140,18 @@ impl Compactor {
             Ok(None) => return Ok(0),
             Err(error) => Err(error),
         };
+        let logs_last_write = self.host.view().has_level(LIVENESS);
         self.partitions.update(partition, |local| {
             if let Ok(seq) = written {
                 local.replica.persist_again_after(seq);
                 self.disk.submit(partition, &mut local.replica, None);
+                if logs_last_write && let Some(write) = local.replica.last_known_write() {
+                    self.disk.stage(
+                        partition,
+                        &mut local.replica,
+                        Some(Change::LastWrite(partition, write)),
+                    );
+                }
             }
             local.replica.retain_log_after(None);
         });

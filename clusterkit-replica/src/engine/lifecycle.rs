@@ -213,15 +213,13 @@ impl Engine {
 
     /// Compacts the WAL, so that the next build of the application replays nothing.
     async fn compact_last(&self, disk: &Disk) {
-        // A compaction would wait for the commit of a quorum write. And it would hide the operations that must be set aside
-        // if an eligible replica takes over.
+        // A compaction would wait for the commit of a quorum write.
         let is_settled = |partition| {
             let mut is_settled = true;
             self.partitions.try_peek(partition, |local| {
                 is_settled = !local
                     .replica
-                    .is_applied_uncommitted(local.replica.applied().seq)
-                    && !local.replica.may_have_sole_writes();
+                    .is_applied_uncommitted(local.replica.applied().seq);
             });
             is_settled
         };

@@ -49,6 +49,7 @@ pub(crate) struct Indexed {
     pub(super) log_bytes: usize,
     pub(super) quorum: Option<Quorum>,
     pub(super) checkpoint: Option<Checkpoint>,
+    pub(super) last_write: Option<Position>,
     pub(super) results: VecDeque<Results>,
 }
 
@@ -110,6 +111,11 @@ impl Index {
             Change::Results(partition, results) => {
                 if let Some(replica) = self.replicas.get_mut(&partition) {
                     replica.results.push_back(results);
+                }
+            }
+            Change::LastWrite(partition, position) => {
+                if let Some(replica) = self.replicas.get_mut(&partition) {
+                    replica.last_write = Some(position);
                 }
             }
             Change::Owner(owner) => {

@@ -42,6 +42,8 @@ pub(crate) enum Change {
     Answer(PartitionId, Position, Bytes),
     /// Written from feature level 9 on.
     Results(PartitionId, Results),
+    /// The last operation in the snapshot of a compaction, or a later applied one. Written from feature level 10 on.
+    LastWrite(PartitionId, Position),
 }
 
 /// Where the data of a snapshot is. The log has at least the entries up to every position here.
@@ -103,7 +105,11 @@ impl Change {
             | Self::Mixed(partition, ..) => {
                 space.replaced(*partition, self.size());
             }
-            Self::Owner(_) | Self::Quorum(..) | Self::Checkpoint(..) | Self::Results(..) => {}
+            Self::Owner(_)
+            | Self::Quorum(..)
+            | Self::Checkpoint(..)
+            | Self::Results(..)
+            | Self::LastWrite(..) => {}
         }
     }
 }

@@ -295,6 +295,8 @@ impl Replay {
         let mut replica = ReplicaState::from_wal(base, self.log.slice(base.seq, usize::MAX));
         replica.advance_time(self.log.time());
         replica.set_applied(self.applied);
+        let compacted_write = self.index.last_write.filter(|write| *write <= base);
+        replica.restore_trimmed_write(self.log.trimmed_write.or(compacted_write));
         replica.set_quorum(self.index.quorum);
         replica.restore_checkpoint(self.index.checkpoint);
         Ok(replica)

@@ -335,3 +335,20 @@ fn a_crash_during_the_installation_of_a_snapshot_leaves_the_old_replica_or_the_n
         }
     }
 }
+
+#[test]
+fn a_snapshot_keeps_the_position_of_its_last_write_until_it_is_replaced() {
+    let fixture = Fixture::new();
+    let last_write = || open(&fixture.1, InMemory::<Letters>::default()).1[&P].last_known_write();
+    let compacted = [
+        Change::Again(P, at(3), TIME, pages("ab")),
+        Change::LastWrite(P, at(2)),
+    ];
+    fixture.open().write(&compacted).unwrap();
+    assert_eq!(last_write(), Some(at(2)));
+    fixture
+        .open()
+        .write(&[Change::Data(P, at(5), TIME, pages("x"))])
+        .unwrap();
+    assert_eq!(last_write(), None);
+}

@@ -174,6 +174,7 @@ fn files_of_every_level_are_read() {
                 checksum: 2,
             },
         ),
+        Change::LastWrite(P, AT),
     ];
     check("change", &changes);
 }

@@ -53,6 +53,8 @@ pub(crate) struct Log {
     base: Position,
     /// The last positions of the epochs before that of `base`, as far as they are known.
     epoch_ends: VecDeque<Position>,
+    /// The last operation that is known to be at `base` or before it. `base` itself may be a no-op entry.
+    pub(crate) trimmed_write: Option<Position>,
     entries: VecDeque<Entry>,
     bytes: usize,
     /// The last entry that [`Self::take_unpersisted`] has returned.
@@ -196,7 +198,16 @@ impl Log {
                 epoch: entry.epoch(),
                 seq,
             };
+            if entry.op().is_some() {
+                self.trimmed_write = Some(self.base);
+            }
         }
+    }
+
+    /// Returns the last entry up to `seq` that is in the log and has an operation.
+    pub(super) fn last_write_until(&self, seq: u64) -> Option<Position> {
+        let is_write = |seq: &u64| self.entry(*seq).is_some_and(|entry| entry.op().is_some());
+        self.position((self.base.seq + 1..=seq).rfind(is_write)?)
     }
 
     /// Returns whether the entry at `position` is part of the history of this log, or `None` if that is no longer known.

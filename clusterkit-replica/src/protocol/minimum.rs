@@ -26,13 +26,7 @@ impl ReplicaState {
         if let Some(primary) = &mut self.primary {
             primary.may_be_lost.insert(self.log.last().seq);
         }
-        self.has_primary_writes = true;
         self.advance_commit();
-    }
-
-    /// Returns whether this replica may have committed operations that the eligible replicas lack.
-    pub(crate) const fn may_have_sole_writes(&self) -> bool {
-        self.has_primary_writes && self.is_below_minimum()
     }
 
     /// Returns whether an operation waits for the ISR to grow. So would every later one.

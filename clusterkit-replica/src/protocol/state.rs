@@ -33,8 +33,6 @@ pub(crate) struct ReplicaState {
     pub(super) may_be_stale: bool,
     /// Whether the WAL may have lost its end: see `unclean`.
     pub(super) is_unclean: bool,
-    /// Whether this process has taken a write with `Ack::Primary`.
-    pub(super) has_primary_writes: bool,
     /// The number of snapshots from a backup that keep this replica from acting as primary: see `replace`.
     pub(super) suspensions: u32,
     /// The last checkpoint in the WAL.
@@ -250,9 +248,16 @@ impl ReplicaState {
         self.last_write_until(self.last())
     }
 
-    /// Returns whether the entry `seq` is in the log, and not only in a snapshot.
-    pub(crate) fn has_entry(&self, seq: u64) -> bool {
-        self.log.entry(seq).is_some()
+    /// As [`Self::last_write`], but never a snapshot that may end with a no-op entry.
+    pub(crate) fn last_known_write(&self) -> Option<Position> {
+        self.log
+            .last_write_until(self.applied.seq)
+            .or(self.log.trimmed_write)
+    }
+
+    /// Sets the last operation before the log, as the WAL had it at startup.
+    pub(crate) const fn restore_trimmed_write(&mut self, write: Option<Position>) {
+        self.log.trimmed_write = write;
     }
 
     /// Counts the whole log as committed, so that it can be set aside. Returns its end.
@@ -262,14 +267,8 @@ impl ReplicaState {
     }
 
     fn last_write_until(&self, end: Position) -> Option<Position> {
-        let base = self.log.base().seq;
-        let is_write = |seq: &u64| {
-            self.log
-                .entry(*seq)
-                .is_some_and(|entry| entry.op().is_some())
-        };
-        let seq = (base + 1..=end.seq).rfind(is_write).unwrap_or(base);
-        self.log.position(seq).filter(|_| seq > 0)
+        let snapshot = Some(self.log.base()).filter(|base| base.seq > 0);
+        self.log.last_write_until(end.seq).or(snapshot)
     }
 
     /// Returns about `max_bytes` of the entries after `position`, or `None` if the log does not contain `position`.

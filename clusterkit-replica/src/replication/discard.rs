@@ -127,20 +127,19 @@ impl Replication {
             // Without a loss, an uncommitted write that the primary lacks was never acknowledged.
             let is_before_loss =
                 |write: &Position| loss.is_some_and(|loss| write.epoch < loss.epoch);
-            let write = local
-                .replica
+            let replica = &local.replica;
+            let applied = match replica.last_write() {
+                // A snapshot may end with the no-op entry of a primary that was alone, which its successor lacks.
+                Some(write) if Some(write.epoch) < takeover && !is_before_loss(&write) => {
+                    replica.last_known_write()
+                }
+                write => write,
+            };
+            let write = replica
                 .last_logged_write()
                 .filter(is_before_loss)
-                .or_else(|| local.replica.last_write());
-            // A snapshot may end with the no-op entry of a primary that was alone, which its successor lacks.
-            let may_be_noop = |write: &Position| {
-                Some(write.epoch) < takeover
-                    && !is_before_loss(write)
-                    && !local.replica.has_entry(write.seq)
-            };
-            write.filter(|write| {
-                write.has_primary() && !may_be_noop(write) && !local.condition().needs_snapshot()
-            })
+                .or(applied);
+            write.filter(|write| write.has_primary() && !local.condition().needs_snapshot())
         });
         let Some(position) = last_write.flatten() else {
             return Ok(());

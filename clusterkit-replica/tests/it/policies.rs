@@ -3,6 +3,8 @@
 use std::path::Path;
 use std::time::Duration;
 
+use clusterkit::alarm::AlarmKind;
+use clusterkit::testing::ReservedPort;
 use clusterkit_replica::{Ack, Error, Fresh, InMemory, Options, Replica, State, Write};
 use serde::{Deserialize, Serialize};
 
@@ -39,7 +41,7 @@ async fn start(id: usize, seed: Option<&Node>, directory: &Path) -> Node {
 }
 
 /// Calls `request` for one node after the other until it succeeds.
-async fn any<T>(nodes: &[Node], request: impl AsyncFn(&Node) -> Result<T, Error>) -> T {
+async fn any<N, T>(nodes: &[N], request: impl AsyncFn(&N) -> Result<T, Error>) -> T {
     let asking = async {
         let mut pace = tokio::time::interval(Duration::from_millis(2));
         for node in nodes.iter().cycle() {
@@ -148,6 +150,92 @@ async fn reads_see_what_only_the_primary_has_acknowledged_or_say_that_there_is_n
         }
     }
     assert_eq!(without, 1);
+    for node in nodes {
+        node.shutdown().await;
+    }
+}
+
+/// The last text that was written to one partition.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Text(String);
+
+impl State for Text {
+    type Op = String;
+    type Answer = ();
+
+    fn apply(&mut self, write: Write<String>) {
+        self.0 = write.op;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_compacted_write_of_a_lone_primary_is_set_aside_after_a_takeover() {
+    let (directory, ports) = (
+        tempfile::tempdir().unwrap(),
+        [(); 3].map(|()| ReservedPort::any()),
+    );
+    let start = async |id: usize| {
+        let options = Options::new(id.to_string(), ports[id].address())
+            .data_dir(directory.path().join(id.to_string()))
+            .join(ports[0].address())
+            .expect(3)
+            .replication_factor(2)
+            .min_in_sync(2)
+            .partitions(1);
+        Replica::start(options, InMemory::<Text>::default())
+            .await
+            .unwrap()
+    };
+    let mut nodes = futures_util::future::join_all((0..3).map(&start)).await;
+    nodes[0].cluster().wait_settled(TIMEOUT).await.unwrap();
+    let (partition, topology) = (nodes[0].partition(b"a"), nodes[0].cluster().topology());
+    let primary: usize = topology
+        .primary(partition)
+        .unwrap()
+        .id
+        .as_str()
+        .parse()
+        .unwrap();
+    let mut members = topology
+        .members(partition)
+        .map(|node| node.id.as_str().parse::<usize>().unwrap());
+    let follower = members.find(|member| *member != primary).unwrap();
+
+    nodes[follower].shutdown().await;
+    // It is too long for the tail of the log that a start keeps.
+    let text = "x".repeat(100_000);
+    any(&nodes, async |node| {
+        node.write_with(partition, text.clone(), Ack::Primary).await
+    })
+    .await;
+    any(&nodes, async |node| {
+        node.read(partition, Fresh::Latest, |_| ()).await
+    })
+    .await;
+    nodes[primary].shutdown().await;
+    nodes[follower] = start(follower).await;
+    let found = any(&nodes, async |node| {
+        node.read(partition, Fresh::Latest, |text| text.0.len())
+            .await
+    });
+    assert_eq!(found.await, 0);
+
+    nodes[primary] = start(primary).await;
+    any(&nodes, async |node| {
+        node.write(partition, String::new()).await
+    })
+    .await;
+    let alarms = nodes[primary].cluster().log_view().state.alarms();
+    assert!(
+        alarms.iter().any(|alarm| alarm.kind == AlarmKind::DataLoss),
+        "{alarms:?}"
+    );
+    assert!(
+        directory
+            .path()
+            .join(format!("{primary}/aside-1.partition-00000"))
+            .exists()
+    );
     for node in nodes {
         node.shutdown().await;
     }
