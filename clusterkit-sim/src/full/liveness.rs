@@ -29,6 +29,9 @@ const SERVES_WITHIN: Duration = Duration::from_secs(60);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const PROBE_PAUSE: Duration = Duration::from_millis(500);
 
+/// How long each fsync takes on a disk that keeps hanging.
+const HUNG_FSYNC: Duration = Duration::from_secs(8);
+
 /// Returns the machine whose fault `change` ends, if that fault can stay.
 const fn repaired_machine(change: &Change) -> Option<usize> {
     match change {
@@ -36,6 +39,8 @@ const fn repaired_machine(change: &Change) -> Option<usize> {
         | Change::Resume(index)
         | Change::Wake(index)
         | Change::Room(index)
+        | Change::Fast(index)
+        | Change::Hang(index, _)
         | Change::Heal(index) => Some(*index),
         _ => None,
     }
@@ -56,6 +61,9 @@ impl World {
         };
         if !stays {
             return Some(change);
+        }
+        if let Change::Hang(index, _) = change {
+            self.nodes[index].disk.hang(HUNG_FSYNC);
         }
         self.deferred.push(change);
         None
