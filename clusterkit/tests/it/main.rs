@@ -41,6 +41,7 @@ mod load;
 mod logs;
 mod metrics;
 mod nginx;
+mod notices;
 mod observers;
 mod openapi;
 mod operations;
