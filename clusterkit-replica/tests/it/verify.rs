@@ -90,5 +90,10 @@ async fn a_state_without_a_canonical_form_is_not_called_equal() {
         .unwrap();
     let error = describe(&node.cluster().admin().verify().await.unwrap_err());
     assert!(error.contains("implement `State::canonical`"), "{error}");
+    let warnings = || node.cluster().status_document().warnings.concat();
+    until("the status warns", async || {
+        warnings().contains("the scrub cannot compare")
+    })
+    .await;
     node.shutdown().await;
 }
