@@ -148,7 +148,7 @@ impl Feeds {
         Arc::new(Segment { key, parent, text })
     }
 
-    /// Sends `segment` to its holders. Returns whether another node has its chain, or this one is the only holder.
+    /// Sends `segment` to its holders. Returns whether another node has its chain, or this one is enough.
     async fn replicate_base(&self, segment: &Arc<Segment>) -> bool {
         let (topology, home) = (self.host.node().topology(), segment.key.home);
         let send = async |node| {
@@ -161,7 +161,13 @@ impl Feeds {
         let sending = join_all(self.other_holders(home).into_iter().map(send));
         // In this order, because `send` needs the segment in memory.
         let (_, kept) = tokio::join!(biased; self.keep_bases(vec![Arc::clone(segment)]), sending);
-        kept.contains(&Some(true)) || (kept.is_empty() && topology.is_primary(home))
+        // Below `min_in_sync`, an eligible replica may take over without ever hearing from this node.
+        let may_be_alone = self
+            .host
+            .view()
+            .partition(home)
+            .is_some_and(|record| !record.is_below_min_in_sync());
+        kept.contains(&Some(true)) || (kept.is_empty() && topology.is_primary(home) && may_be_alone)
     }
 
     fn other_holders(&self, home: PartitionId) -> Vec<RaftId> {

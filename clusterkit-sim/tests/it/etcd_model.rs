@@ -61,3 +61,20 @@ fn a_leader_that_cannot_resign_stops_within_its_limit() {
 fn nodes_that_start_together_at_new_addresses_settle_on_a_leader() {
     survives(2, "2s readdress nodes=1,2,3 lasts=0.3s", &[]);
 }
+
+#[test]
+fn bookmarks_survive_when_the_node_that_stopped_last_stays_down() {
+    let faults = "1.886s restart node=2 older=false lasts=2.865s\n\
+         2.459s restart node=5 older=false lasts=2.292s\n\
+         3.032s restart node=3 older=false lasts=1.719s\n\
+         3.605s restart node=4 older=false lasts=1.146s\n\
+         4.178s restart node=1 older=false lasts=1.146s\n\
+         4.18s stay";
+    let options = RunOptions {
+        faults: Some(faults.parse().unwrap()),
+        ..RunOptions::default()
+    };
+    let report = full::run_on_etcd(782, &options);
+    assert_passed(&report, &[]);
+    assert!(report.outcome.checks.passed.contains(&Checker::CursorsLast));
+}
