@@ -179,7 +179,12 @@ impl Feeds {
     /// Returns the result of [`Self::keep_bases`] on `node`, if it has responded.
     async fn send_bases(&self, node: RaftId, segments: Vec<Arc<Segment>>) -> Option<bool> {
         let query = Query::KeepBases(segments);
-        let reply = self.peers.query(node, &query, FETCH_TIMEOUT).await?;
+        // A dead node must not delay the other holders: this node may be about to leave.
+        let reply = tokio::select! {
+            biased;
+            reply = self.peers.query(node, &query, FETCH_TIMEOUT) => reply?,
+            () = self.host.wait_until(|view| !view.is_live(node)) => return None,
+        };
         Some(matches!(reply, QueryReply::Kept(true)))
     }
 
