@@ -182,6 +182,8 @@ bugs! {
         StatusIgnoresRequests = "status-ignores-requests",
         /// The notice about a broken link outlasts its repair.
         NoticeStays = "notice-stays",
+        /// A dead node is evicted although fewer than `min_in_sync` nodes remain.
+        EvictBelowMinimum = "evict-below-minimum",
         /// A holder uses the whole lease, which a slewed clock makes too long.
         LeaseIgnoresSlew = "lease-ignores-slew",
         /// A voter takes the lost end of its WAL for never written.

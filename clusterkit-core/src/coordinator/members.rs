@@ -16,6 +16,7 @@ use crate::id::RaftId;
 use crate::level::ACTIVATIONS_BATCHED;
 use crate::node::{Node, NodeStatus};
 use crate::pause::Work;
+use crate::planted;
 use crate::state::ClusterState;
 use crate::time::{Instant, UnixMillis};
 
@@ -198,10 +199,10 @@ impl Coordinator {
             // A node that stopped in good order gets the full delay, even if few copies remain.
             let urgent = urgent.get_or_insert_with(|| members_of_scarce(state));
             let scarce = !departure.is_graceful() && urgent.contains(&node.raft_id);
-            if due <= now || scarce {
-                nodes.push(node.raft_id);
-            } else {
+            if due > now && !scarce {
                 decision.next = decision.next.min(due);
+            } else if !is_needed_for_minimum(state, node, &nodes) {
+                nodes.push(node.raft_id);
             }
         }
         if !nodes.is_empty() {
@@ -327,4 +328,17 @@ fn members_of_scarce(state: &ClusterState) -> BTreeSet<RaftId> {
     let unsettled = state.partitions().unsettled().map(|(_, it)| it);
     let scarce = unsettled.filter(|it| too_few.contains(&state.usable_replicas(it)));
     scarce.flat_map(|partition| partition.members()).collect()
+}
+
+/// Returns whether evicting `node` besides `evicted` would leave fewer nodes than `min_in_sync`. The partitions would
+/// shrink to those nodes, and acknowledge writes on them alone. Only an operator may accept that, unless the node cannot return.
+fn is_needed_for_minimum(state: &ClusterState, node: &Node, evicted: &[RaftId]) -> bool {
+    planted!(EvictBelowMinimum => return false);
+    let takers = state
+        .nodes()
+        .filter(|other| other.takes_data() && !evicted.contains(&other.raft_id));
+    state.enforces_min_in_sync()
+        && node.takes_data()
+        && state.departure(node).may_return()
+        && (2..=state.config().min_in_sync as usize).contains(&takers.count())
 }

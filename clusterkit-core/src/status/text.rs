@@ -19,9 +19,15 @@ pub(super) fn repair(state: &ClusterState, down: &[&Arc<Node>], now: UnixMillis)
     let live = state.nodes().filter(|node| state.is_live(node.raft_id));
     let live = live.filter(|node| node.takes_data()).count();
     if live < state.config().replication_factor as usize {
-        return String::from(
-            "no other node can take the missing replicas: start it again, or add a node",
+        let drained = state.nodes().find(|node| {
+            let departure = state.departure(node);
+            node.status.is_live() && departure.is_drained() && !departure.is_leaving()
+        });
+        let more = drained.map_or_else(
+            || String::from("add a node"),
+            |node| format!("run `clusterkit drain {} --cancel`", node.id),
         );
+        return format!("no other node can take the missing replicas: start it again, or {more}");
     }
     let waited_for = down
         .iter()

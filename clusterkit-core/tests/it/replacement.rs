@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use clusterkit_core::command::Command;
 use clusterkit_core::config::ClusterConfig;
 use clusterkit_core::coordinator::FORGET_DELAY;
 use clusterkit_core::status::{Status, Votes};
@@ -109,4 +110,36 @@ fn a_node_that_may_have_the_last_replica_on_its_disk_is_never_forgotten() {
     world.join("new-1");
     world.run(FORGET_DELAY + Duration::from_secs(60));
     assert!(world.state.holds_anything(world.nth(4)));
+}
+
+#[test]
+fn failures_in_turn_never_shrink_a_partition_below_min_in_sync() {
+    let mut world = Cluster::with(ClusterConfig {
+        partition_count: 12,
+        min_in_sync: 2,
+        repair_delay_ms: 5_000,
+        ..ClusterConfig::default()
+    });
+    for number in 2..=4 {
+        world.join(&format!("node-{number}"));
+    }
+    world
+        .apply(&Command::EnforceMinInSync { at: world.wall() })
+        .unwrap();
+    world.run(Duration::from_secs(2));
+    for node in [4, 3, 2] {
+        kill(&mut world, &[node]);
+        world.run(Duration::from_secs(30));
+    }
+    assert_eq!(world.state.nodes().filter(|node| node.evicted).count(), 2);
+    assert!(
+        world
+            .state
+            .partitions()
+            .iter()
+            .all(|partition| world.state.is_below_min_in_sync(partition))
+    );
+    world.join("new-1");
+    world.run(Duration::from_secs(5));
+    assert!(!world.state.holds_anything(world.nth(2)));
 }

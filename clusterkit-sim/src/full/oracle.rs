@@ -184,6 +184,9 @@ impl Oracle {
             }
             Some(_) => Checker::ReplicasAgree.ran(),
             None => {
+                if let Some((_, (_, earlier))) = self.states.range(..index).next_back() {
+                    check_evictions(earlier, state, at)?;
+                }
                 self.states.insert(index, (node, Arc::clone(state)));
                 if self.states.len() > STATES_KEPT {
                     self.states.pop_first();
@@ -211,4 +214,32 @@ impl Oracle {
         }
         Ok(())
     }
+}
+
+/// Checks that no failure has left fewer nodes that take data than `min_in_sync`: writes would then need fewer disks.
+fn check_evictions(
+    earlier: &ClusterState,
+    state: &ClusterState,
+    at: Duration,
+) -> Result<(), Violation> {
+    let takers = || earlier.nodes().filter(|node| node.takes_data());
+    let evicted = takers().filter(|node| {
+        earlier
+            .application_report(node.raft_id)
+            .is_none_or(|report| !report.is_ephemeral)
+            && state.node(node.raft_id).is_some_and(|node| node.evicted)
+    });
+    let (before, evicted) = (takers().count(), evicted.count());
+    let left = (before - evicted).max(state.nodes().filter(|node| node.takes_data()).count());
+    if earlier.enforces_min_in_sync()
+        && evicted > 0
+        && (1..before.min(earlier.config().min_in_sync as usize)).contains(&left)
+    {
+        let detail = format!(
+            "the eviction before index {} leaves {left} nodes, fewer than min_in_sync",
+            state.applied()
+        );
+        return Err(Violation::new(Checker::LastCopyStays.name(), detail, at));
+    }
+    Ok(())
 }

@@ -63,3 +63,8 @@ pub(super) const POWER_FAILS_WHILE_BEHIND: &str = "\
 pub(super) const LINK_STAYS_BROKEN: &str = "\
     2s cut from=n2 to=n3 both=true lasts=0.5s\n\
     2.002s stay\n";
+
+/// One of the two nodes that still take data crashes.
+pub(super) const CRASH_AFTER_DRAIN: &str = "\
+    2s drain node=2 on=true leave=false\n\
+    3s crash node=3 unsynced=kept operation=0 lasts=1s\n";

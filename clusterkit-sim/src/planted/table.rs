@@ -718,6 +718,13 @@ pub(super) const TABLE: &[Row] = &[
         "the status names a repaired link",
     )
     .with_scene(3, scenes::LINK_STAYS_BROKEN),
+    full(
+        "evict-below-minimum",
+        Checker::LastCopyStays,
+        10,
+        "writes are acknowledged on one disk",
+    )
+    .with_scene(3, scenes::CRASH_AFTER_DRAIN),
     core(
         "lease-ignores-slew",
         Checker::OneTokenAPartition,
