@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clusterkit::net::{BoxStream, Listener, Network};
+use clusterkit_http::limit::ProcessLimit;
 use clusterkit_replica::{InMemory, PartitionId, Replica};
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
@@ -44,6 +45,9 @@ pub(super) async fn serve(
         };
         while connections.try_join_next().is_some() {}
         if connections.len() >= limit {
+            ProcessLimit::CONNECTIONS.report(format_args!(
+                "refusing Valkey clients at the limit of {limit} connections"
+            ));
             let refusal = b"-ERR max number of clients reached\r\n";
             drop(stream.write_all(refusal).await);
             continue;
