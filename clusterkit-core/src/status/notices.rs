@@ -20,6 +20,9 @@ use crate::time::UnixMillis;
 /// A shorter operation is ordinary work.
 const OPERATION_SHOWN_AFTER: Duration = Duration::from_secs(10);
 
+/// `clusterkit nodes` shows all of them.
+const UNHEALTHY_SHOWN_MAX: usize = 5;
+
 impl Status {
     /// Makes the worst notice the summary, unless something as bad is going on. The others become warnings.
     pub(super) fn show_notices(
@@ -34,6 +37,7 @@ impl Status {
             .chain(self.no_spare_replica(state, votes))
             .map(|text| Notice::new("setting", text));
         let derived = settings
+            .chain(self.unnamed_unhealthy(state))
             .chain(flapping::crash_loops(state, now))
             .chain(long_operations(&local.operations, now));
         let mut notices = Vec::from_iter(derived.map(|notice| ShownNotice {
@@ -61,6 +65,17 @@ impl Status {
             (self.text, self.next) = (summary, notice.next.as_deref().map(String::from));
         }
         self.notices = notices;
+    }
+
+    /// Returns the reports of unhealthy nodes that a worse problem keeps out of the summary.
+    fn unnamed_unhealthy(&self, state: &ClusterState) -> impl Iterator<Item = Notice> {
+        let live = state.nodes().filter(|node| node.status.is_live());
+        let notices = live.filter_map(|node| {
+            let report = state.unhealthy_report(node.raft_id)?;
+            let text = format!("{} is unhealthy: {}", node.id, report.reason);
+            (text != self.text).then(|| Notice::new("unhealthy", text).since(report.since))
+        });
+        notices.take(UNHEALTHY_SHOWN_MAX)
     }
 
     /// Returns a warning if the control plane survives the stop of a node, but `min_in_sync` then refuses writes.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use clusterkit_core::command::Command;
 use clusterkit_core::config::ConfigChange;
 use clusterkit_core::event::LeaveReason;
-use clusterkit_core::health::ApplicationReport;
+use clusterkit_core::health::{ApplicationReport, Health, HealthReport};
 use clusterkit_core::id::RaftId;
 use clusterkit_core::notice::{Notice, Severity};
 use clusterkit_core::operation::unsettled;
@@ -366,4 +366,22 @@ fn a_minimum_that_lets_no_replica_fail_is_a_warning() {
             "{status:?}"
         );
     }
+}
+
+#[test]
+fn a_dead_node_does_not_hide_a_full_disk() {
+    let mut world = World::placed(3, 4, &[1, 2, 3]);
+    world.ok(Command::SetHealth {
+        node: RaftId(1),
+        incarnation: world.state.node(RaftId(1)).unwrap().incarnation,
+        report: HealthReport::new(Health::Unhealthy, "disk full: 0 bytes").unwrap(),
+        promotions: Vec::new(),
+        at: AT,
+    });
+    world.down(&[3]);
+    let warnings = judge(&world, true, Duration::ZERO).warnings.concat();
+    assert!(
+        warnings.contains("n1 is unhealthy: disk full"),
+        "{warnings}"
+    );
 }
