@@ -176,6 +176,10 @@ impl Host {
         self.handle().warn_in_status(text);
     }
 
+    pub(crate) fn record_failure(&self, notice: Notice, backoff: Duration) {
+        self.handle().record_failure(notice, backoff);
+    }
+
     pub(crate) fn set_notices(&self, source: &'static str, notices: Vec<Notice>) {
         self.handle().set_notices(source, notices);
     }

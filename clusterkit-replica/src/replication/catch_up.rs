@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use clusterkit::{Copying, Epoch, PartitionId, RaftId, StageId};
+use clusterkit_core::notice::Notice;
 
 use crate::machine::pages::is_unlogged;
 use crate::net::envelope::{Request, Response};
@@ -35,6 +36,9 @@ const EPOCH_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a replica waits for entries or its admission before it starts over. The primary may have dropped it.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// For so long, a copy may just be waiting for its turn at the primary.
+const ORDINARY_RETRIES: Duration = Duration::from_secs(4);
+
 const REPLACED: &str = "another node has become the primary";
 
 #[derive(Debug, thiserror::Error)]
@@ -45,10 +49,17 @@ impl Replication {
     /// Catches up under the stage of `copying`, until the replica is admitted or no longer needed.
     pub(crate) async fn catch_up(self: Arc<Self>, copying: Copying) {
         let (partition, stage) = (copying.partition(), copying.stage());
-        let mut has_warned = false;
+        let (mut has_warned, begun) = (false, self.host.now());
         let epoch = loop {
-            let reason = tokio::select! {
+            // A request to a paused primary would only end with its timeout.
+            let primary = self.host.primary(partition);
+            let source_down = self
+                .host
+                .wait_until(|view| primary.is_some_and(|primary| !view.is_live(primary)));
+            let reason: StoreError = tokio::select! {
+                biased;
                 () = copying.ended() => return,
+                () = source_down => REPLACED.into(),
                 followed = self.follow(partition, stage) => match followed {
                     Ok(epoch) => break epoch,
                     Err(reason) => reason,
@@ -64,6 +75,15 @@ impl Replication {
             } else {
                 RETRY_BACKOFF
             };
+            if lacks_space || self.host.now() >= begun + ORDINARY_RETRIES {
+                let notice = Notice::new(
+                    "copy",
+                    format!("the copy of partition {partition} keeps failing"),
+                )
+                .with_error(&reason)
+                .with_next("it is retried until it succeeds");
+                self.host.record_failure(notice, backoff);
+            }
             tokio::time::sleep(backoff).await;
         };
         if let Err(error) = copying.admitted(epoch).await {

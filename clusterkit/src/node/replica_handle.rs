@@ -68,6 +68,15 @@ impl ReplicaHandle {
         self.0.inner.notices.set(source, notices);
     }
 
+    /// Records a failure that is retried after `backoff`. The status shows `notice` while such failures go on.
+    pub fn record_failure(&self, notice: Notice, backoff: Duration) {
+        let now = self.0.now();
+        self.0
+            .inner
+            .notices
+            .record_failure(notice, now..now, backoff);
+    }
+
     /// Tracks a request that has arrived at `begun`.
     #[must_use]
     pub fn attempt(&self, begun: Instant) -> Attempt<'_> {
