@@ -45,6 +45,25 @@ pub(super) const HANDED_OVER_TO_DEAD: &str = "\
     6s crash node=1 unsynced=lost operation=0 lasts=0.5s\n\
     6.002s stay\n";
 
+/// Several heartbeats in a row get lost, but hardly ever those of a whole lease.
+pub(super) const LOSSY_NETWORK: &str = "3s loss permille=300 lasts=10s\n";
+
+/// Three of seven nodes start without their volumes.
+pub(super) const EMPTY_VOLUMES: &str = "2s wrong-volume nodes=5,6,7 lasts=6s\n";
+
+/// Two nodes crash in turn, and a third one loses its store. The one with the older data returns first.
+pub(super) const CASCADE: &str = "\
+    2s crash node=3 unsynced=lost operation=0 lasts=2s\n\
+    2.8s crash node=4 unsynced=lost operation=0 lasts=4s\n\
+    3.8s lose-store node=5 all=false lasts=0.4s\n";
+
+/// A node gets its primaries back with another profile, and is then cut off.
+pub(super) const ISOLATED_WITH_OTHER_PROFILE: &str = "\
+    2s mixed-profiles\n\
+    2s restart node=3 older=false lasts=0.2s\n\
+    5s cut from=n3 to=n1 both=true lasts=3s\n\
+    5s cut from=n3 to=n2 both=true lasts=3s\n";
+
 /// Three nodes stop in turn, and the last one does not return.
 pub(super) const STOPS_IN_TURN: &str = "\
     2s restart node=1 older=false lasts=1.5s\n\

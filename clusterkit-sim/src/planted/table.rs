@@ -193,7 +193,8 @@ pub(super) const TABLE: &[Row] = &[
         Checker::HeardIsNotMarkedDown,
         20,
         "a node that sent a heartbeat within its lease is marked down",
-    ),
+    )
+    .with_scene(3, scenes::LOSSY_NETWORK),
     core(
         "mark-down-despite-sighting",
         Checker::SeenIsNotMarkedDown,
@@ -226,7 +227,7 @@ pub(super) const TABLE: &[Row] = &[
     ),
     core(
         "grant-on-deposed-leader",
-        Checker::OneJobAPartition,
+        Checker::OneTokenAPartition,
         200,
         "two processes hold a token of one partition",
     ),
@@ -359,17 +360,18 @@ pub(super) const TABLE: &[Row] = &[
     full(
         "replace-last-holder",
         Checker::LastCopyStays,
-        300,
+        10,
         "empty nodes expel those with the data",
     )
-    .with_known_seed(34),
+    .with_scene(7, scenes::EMPTY_VOLUMES),
     full(
         "lease-length-is-local",
         Checker::OneTokenAPartition,
-        500,
+        30,
         "two processes hold a token of one partition",
     )
-    .with_known_seed(19),
+    .with_scene(3, scenes::ISOLATED_WITH_OTHER_PROFILE)
+    .with_known_seed(3),
     full(
         "trust-raft-wal-end",
         Checker::ReplicasAgree,
@@ -504,11 +506,12 @@ pub(super) const TABLE: &[Row] = &[
     .with_known_seed(625),
     full(
         "prefer-live-replica",
-        Checker::RequestIds,
-        1_000,
+        Checker::NoWriteIsLost,
+        60,
         "a stale replica overwrites one with acknowledged writes",
     )
-    .with_known_seed(132),
+    .with_scene(5, scenes::CASCADE)
+    .with_known_seed(6),
     etcd(
         "commit-below-minimum",
         Checker::CursorsLast,
