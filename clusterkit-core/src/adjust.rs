@@ -13,7 +13,7 @@ use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
 use crate::command::{Command, Rejected};
-use crate::config::ConfigChange;
+use crate::config::{ConfigChange, WritePolicy};
 use crate::id::{Epoch, LogIndex, NodeId};
 use crate::intent::Intent;
 use crate::level::STOPS_RESERVED;
@@ -91,6 +91,8 @@ pub enum Adjustment {
     /// Unstable: only for the crates of ClusterKit.
     #[doc(hidden)]
     RecordBackup,
+    /// Changes the write policy, together with the settings of [`Self::Config`].
+    Policy(WritePolicy, ConfigChange),
 }
 
 impl Adjustment {
@@ -103,6 +105,7 @@ impl Adjustment {
             | Self::Intent { node, .. }
             | Self::ReserveStop { node, .. } => Some(node),
             Self::Config(_)
+            | Self::Policy(..)
             | Self::Pause { .. }
             | Self::Resume { .. }
             | Self::RaiseEpochs { .. }
@@ -127,6 +130,12 @@ impl Adjustment {
             },
             &Self::Config(change) => Command::UpdateConfig {
                 change,
+                at,
+                by: None,
+            },
+            Self::Policy(policy, change) => Command::UpdatePolicy {
+                policy: policy.clone(),
+                change: *change,
                 at,
                 by: None,
             },

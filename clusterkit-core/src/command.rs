@@ -14,7 +14,7 @@ use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
 use crate::alarm::Alarm;
-use crate::config::{ClusterConfig, ConfigChange};
+use crate::config::{ClusterConfig, ConfigChange, WritePolicy};
 use crate::event::{Event, LeaveReason, PlanTrigger};
 use crate::health::{ApplicationReport, HealthReport};
 use crate::id::{
@@ -572,6 +572,24 @@ pub enum Command {
         partitions: Vec<(PartitionId, Epoch)>,
         at: UnixMillis,
     },
+    /// Changes the write policy, together with the settings of [`Self::UpdateConfig`].
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    UpdatePolicy {
+        policy: WritePolicy,
+        change: ConfigChange,
+        at: UnixMillis,
+        by: Option<Arc<str>>,
+    },
+    /// Records that the primaries of these epochs have found too few replicas to be sure of all quorum writes.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    LoseQuorumWrites {
+        partitions: Vec<(PartitionId, Epoch)>,
+        at: UnixMillis,
+    },
 }
 
 /// The longest operator name in [`Command::by`], in bytes.
@@ -587,6 +605,7 @@ impl Command {
             | Self::Drain { by, .. }
             | Self::Remove { by, .. }
             | Self::UpdateConfig { by, .. }
+            | Self::UpdatePolicy { by, .. }
             | Self::Plan { by, .. }
             | Self::Revert { by, .. }
             | Self::SetData { by, .. }
@@ -634,6 +653,7 @@ impl Command {
             | Self::RaiseEpochs { .. }
             | Self::RecordBackup { .. }
             | Self::GiveUpReplicas { .. }
+            | Self::LoseQuorumWrites { .. }
             | Self::Lead { .. } => None,
         }
     }
@@ -665,6 +685,7 @@ impl Command {
             | Self::Drain { by, .. }
             | Self::Remove { by, .. }
             | Self::UpdateConfig { by, .. }
+            | Self::UpdatePolicy { by, .. }
             | Self::Plan { by, .. }
             | Self::Revert { by, .. }
             | Self::SetData { by, .. }

@@ -5,6 +5,7 @@
 
 mod error;
 mod limits;
+mod policy;
 
 use alloc::format;
 use alloc::string::String;
@@ -21,6 +22,7 @@ pub use limits::{
     DEADLINE_MIN_MS, EVENTS_KEPT_MAX, NODES_MAX, PARTITIONS_MAX, REPLICATION_FACTOR_MAX,
     SERVICES_MAX,
 };
+pub use policy::{AckMode, WritePolicy};
 
 /// The settings that all nodes of a cluster share.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -18,6 +18,7 @@ mod kept_primaries;
 mod members;
 mod node_index;
 mod paused_balance;
+mod primary_zones;
 mod replacement;
 mod report;
 mod request;

@@ -184,6 +184,8 @@ bugs! {
         NoticeStays = "notice-stays",
         /// A dead node is evicted although fewer than `min_in_sync` nodes remain.
         EvictBelowMinimum = "evict-below-minimum",
+        /// All zones are equally good for a primary.
+        IgnorePrimaryZones = "ignore-primary-zones",
         /// A holder uses the whole lease, which a slewed clock makes too long.
         LeaseIgnoresSlew = "lease-ignores-slew",
         /// A voter takes the lost end of its WAL for never written.

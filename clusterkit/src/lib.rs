@@ -97,6 +97,12 @@ pub mod load {
     pub use crate::node::load::Load;
 }
 
+pub mod policy {
+    //! Where the primaries are, and what their writes wait for.
+
+    pub use clusterkit_core::config::{AckMode, WritePolicy};
+}
+
 pub mod metrics {
     //! The application's own metrics in `GET /metrics`, through [`register_metrics`](crate::ClusterKit::register_metrics).
     //!

@@ -111,7 +111,7 @@ pub(crate) enum Command {
     Config {
         /// The changes, such as `replication_factor=3`.
         #[arg(value_name = "NAME=VALUE", value_parser = setting)]
-        changes: Vec<(String, u64)>,
+        changes: Vec<(String, serde_json::Value)>,
         /// Only show what would move.
         #[arg(long, requires = "changes")]
         dry_run: bool,

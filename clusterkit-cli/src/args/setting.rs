@@ -1,11 +1,12 @@
 //! The argument of `clusterkit config`.
 
+use clusterkit_core::config::AckMode;
 use clusterkit_http::api::v1::ConfigChangeDocument;
 use clusterkit_http::input;
-use serde_json::Map;
+use serde_json::{Map, Value};
 
 /// Parses `NAME=VALUE`. The name may also be written as its variable or its flag.
-pub(crate) fn setting(text: &str) -> Result<(String, u64), String> {
+pub(crate) fn setting(text: &str) -> Result<(String, Value), String> {
     let (name, value) = input::clean(text)
         .split_once('=')
         .ok_or("write a setting like `replication_factor=3`")?;
@@ -17,7 +18,8 @@ pub(crate) fn setting(text: &str) -> Result<(String, u64), String> {
             .as_object()
             .into_iter()
             .flat_map(Map::keys)
-            .map(String::as_str),
+            .map(String::as_str)
+            .chain(["ack", "primary_zones"]),
     );
     if !names.contains(&name) {
         return Err(format!(
@@ -25,7 +27,20 @@ pub(crate) fn setting(text: &str) -> Result<(String, u64), String> {
             names.join(", ")
         ));
     }
-    let value = match input::clean(value).parse() {
+    let value = match name {
+        "ack" => value
+            .parse::<AckMode>()
+            .map_err(|error| error.to_string())?
+            .as_str()
+            .into(),
+        "primary_zones" => input::list(input::clean(value)).collect(),
+        _ => number(name, value)?.into(),
+    };
+    Ok((name.to_owned(), value))
+}
+
+fn number(name: &str, value: &str) -> Result<u64, String> {
+    Ok(match input::clean(value).parse() {
         Ok(number) => number,
         Err(_) if name.ends_with("_ms") => {
             let duration =
@@ -38,8 +53,7 @@ pub(crate) fn setting(text: &str) -> Result<(String, u64), String> {
                 u32::MAX
             ));
         }
-    };
-    Ok((name.to_owned(), value))
+    })
 }
 
 #[cfg(test)]
@@ -53,9 +67,22 @@ mod tests {
             " Replication-Factor = 3 ",
             "CLUSTERKIT_REPLICATION_FACTOR=3",
         ] {
-            assert_eq!(setting(text), Ok((String::from("replication_factor"), 3)));
+            assert_eq!(
+                setting(text),
+                Ok((String::from("replication_factor"), 3.into()))
+            );
         }
         assert!(setting("partitions=3").unwrap_err().contains("min_in_sync"));
+        assert_eq!(setting("CLUSTERKIT_ACK= Quorum").unwrap().1, "quorum");
+        assert!(setting("ack=2").unwrap_err().contains("all or quorum"));
+        assert_eq!(
+            setting("primary-zones=a, b").unwrap().1,
+            Value::from(["a", "b"])
+        );
+        assert_eq!(
+            setting("primary_zones=").unwrap().1,
+            Value::Array(Vec::new())
+        );
         assert_eq!(setting("repair_delay_ms=5m").unwrap().1, 300_000);
         assert!(
             setting("min_in_sync=5m")

@@ -14,19 +14,12 @@ use crate::output::table;
 
 pub(crate) async fn config(
     cluster: &Cluster,
-    changes: Vec<(String, u64)>,
+    changes: Vec<(String, Value)>,
     dry_run: bool,
 ) -> Result<Answer, Failure> {
     if changes.is_empty() {
         let found: Document<Map<String, Value>> = cluster.get("/v1/config").await?;
         cluster.show(&found, |settings| {
-            let text = |value: &Value| {
-                escaped(
-                    &value
-                        .as_str()
-                        .map_or_else(|| value.to_string(), String::from),
-                )
-            };
             let rows = settings
                 .iter()
                 .map(|(name, value)| vec![escaped(name), text(value)]);
@@ -51,4 +44,13 @@ pub(crate) async fn config(
         &format!("the settings are changed: {cost}"),
     )
     .await
+}
+
+/// Returns `value` as it would be typed.
+fn text(value: &Value) -> String {
+    match value {
+        Value::String(word) => escaped(word),
+        Value::Array(items) => Vec::from_iter(items.iter().map(text)).join(","),
+        other => escaped(&other.to_string()),
+    }
 }

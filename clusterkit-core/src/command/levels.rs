@@ -14,7 +14,9 @@ impl Command {
     #[must_use]
     pub const fn needs_level(&self) -> u32 {
         match self {
-            Self::GiveUpReplicas { .. } => LIVENESS,
+            Self::GiveUpReplicas { .. }
+            | Self::UpdatePolicy { .. }
+            | Self::LoseQuorumWrites { .. } => LIVENESS,
             Self::ReportApplication { report, .. }
                 if !report.notices.is_empty() || report.awaits_replicas.is_some() =>
             {

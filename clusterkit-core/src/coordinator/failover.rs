@@ -41,8 +41,22 @@ pub(super) fn promotions(
     let shown: Vec<_> = state.partitions_by_id().filter(is_shown).collect();
     let mut rows = Rows::new();
     for (_, partition) in &shown {
+        let best_rank = if state.primary_zones().is_empty() {
+            None
+        } else {
+            let able = partition
+                .in_sync()
+                .filter(|&id| stays(id) && state.may_be_primary(id));
+            able.map(|id| state.zone_rank(id, at)).min()
+        };
+        let is_preferred = |id| {
+            partition.primary == Some(id)
+                || best_rank.is_none_or(|best| state.zone_rank(id, at) <= best)
+        };
         // A copy that is behind cannot be promoted.
-        node_index.push_members(&mut rows, partition, |id| !partition.is_behind(id));
+        node_index.push_members(&mut rows, partition, |id| {
+            !partition.is_behind(id) && is_preferred(id)
+        });
     }
     let config = state.config();
     let placed = state.nodes().map(|node| {

@@ -11,6 +11,7 @@ use super::home_primaries::restore_primaries;
 use super::kept_primaries::keep_primaries;
 use super::node_index::NodeIndex;
 use super::paused_balance::keep_members;
+use super::primary_zones::fall_back_by_zone;
 use crate::command::Command;
 use crate::event::PlanTrigger;
 use crate::id::{Epoch, LogIndex, PartitionId, RaftId};
@@ -55,15 +56,18 @@ pub fn plan_request(state: &ClusterState, basis: u64, at: UnixMillis) -> Option<
     let mut nodes = Vec::new();
     // If no node may be primary, ignore this restriction: the partitions still need primaries.
     let any_eligible = state.nodes().any(|node| state.may_be_primary(node.raft_id));
+    let best_rank = state.best_zone_rank(at);
     for node in state.nodes() {
+        let rank = state.zone_rank(node.raft_id, at);
         let fit = state.may_be_primary(node.raft_id) || !any_eligible;
         let reluctance = state.primary_share_halvings(node.raft_id, at);
         let is_nearly_full = state.is_nearly_full(node.raft_id);
         let mut node = placement_node(node);
         node.is_nearly_full = is_nearly_full;
         let may_be_primary = node.may_be_primary && fit;
+        node.fallback_rank = (may_be_primary && rank > best_rank).then_some(rank);
         nodes.push(
-            node.with_may_be_primary(may_be_primary)
+            node.with_may_be_primary(may_be_primary && rank <= best_rank)
                 .with_reluctance(reluctance),
         );
     }
@@ -160,7 +164,9 @@ impl PlanRequest {
         let nodes = &self.input.nodes;
         let is_live = |node: u16| {
             let record = nodes.get(usize::from(node));
-            record.is_some_and(|record| record.may_be_primary && record.is_eligible())
+            record.is_some_and(|record| {
+                (record.may_be_primary || record.fallback_rank.is_some()) && record.is_eligible()
+            })
         };
         let rows = &placement.rows;
         let unserved = |&partition: &usize| {
@@ -241,6 +247,9 @@ pub(crate) fn compute(
             true => restore_primaries(input, placement),
             false => keep_primaries(input, placement),
         };
+    }
+    if input.nodes.iter().any(|node| node.fallback_rank.is_some()) {
+        placement = fall_back_by_zone(input, placement);
     }
     Ok((placement, refuted))
 }

@@ -361,7 +361,7 @@ impl fmt::Display for Reason {
             ),
             Self::MayNotBePrimary { node } => write!(
                 f,
-                "{node} may not be primary now: it is down, unhealthy or about to stop."
+                "{node} may not be primary now: it is down, unhealthy, about to stop or outside the best of primary_zones."
             ),
             Self::UnderReplicated { wanted, nodes } => write!(
                 f,

@@ -77,8 +77,11 @@ impl Table {
             is_measured: samples().all(|it| it.nodes.contains_key(&id)),
             primaries: Vec::new(),
         };
+        let best_rank = state.best_zone_rank(at);
         let nodes = state.nodes().map(|it| {
-            let is_fit = it.takes_data() && state.may_be_primary(it.raft_id);
+            let is_fit = it.takes_data()
+                && state.may_be_primary(it.raft_id)
+                && state.zone_rank(it.raft_id, at) <= best_rank;
             holder(it.raft_id, if is_fit { it.weight } else { 0 })
         });
         let mut nodes: Vec<Holder> = nodes.collect();

@@ -65,6 +65,9 @@ pub struct PlacementNode {
     /// to the result.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub is_nearly_full: bool,
+    /// The rank of its zone, if only that keeps the node from being primary: see `coordinator/primary_zones.rs`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) fallback_rank: Option<usize>,
 }
 
 impl PlacementNode {
@@ -79,6 +82,7 @@ impl PlacementNode {
             may_be_primary: true,
             reluctance: 0,
             is_nearly_full: false,
+            fallback_rank: None,
         }
     }
 

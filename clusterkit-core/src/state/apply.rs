@@ -112,6 +112,11 @@ impl ClusterState {
             } => {
                 self.update_config(*settings, &mut change)?;
             }
+            Command::UpdatePolicy {
+                policy,
+                change: settings,
+                ..
+            } => self.update_policy(policy, *settings, &mut change)?,
             Command::Plan {
                 base,
                 eligibility_changed_at,
@@ -237,6 +242,9 @@ impl ClusterState {
             Command::GiveUpReplicas { partitions, .. } => {
                 self.give_up_replicas(partitions, &mut change)
             }
+            Command::LoseQuorumWrites { partitions, .. } => {
+                self.lose_quorum_writes(partitions, &mut change)
+            }
             Command::EnforceMinInSync { .. } => self.enforces_min_in_sync = true,
             Command::ExpireLinks { until, .. } => self.expire_links(*until),
             Command::CondenseEvents { .. } => self.condense_events(self.events.len()),
@@ -276,7 +284,13 @@ impl ClusterState {
             self.revise_handovers(affected(command), &mut change);
         }
         if let Some(before) = before {
-            self.revise_eligible(&before, matches!(command, Command::UpdateConfig { .. }));
+            self.revise_eligible(
+                &before,
+                matches!(
+                    command,
+                    Command::UpdateConfig { .. } | Command::UpdatePolicy { .. }
+                ),
+            );
         }
         if change.published {
             // A node with an older build may have left or been upgraded.
@@ -345,7 +359,7 @@ impl ClusterState {
         self.lease_terms = Some((terms, shortened_at));
     }
 
-    fn update_config(
+    pub(super) fn update_config(
         &mut self,
         settings: ConfigChange,
         change: &mut Change,
@@ -483,6 +497,8 @@ fn command_time(command: &Command) -> UnixMillis {
         | Command::RaiseEpochs { at, .. }
         | Command::RecordBackup { at }
         | Command::GiveUpReplicas { at, .. }
+        | Command::UpdatePolicy { at, .. }
+        | Command::LoseQuorumWrites { at, .. }
         | Command::ExpireIntents { at } => *at,
         Command::SetData { .. } | Command::DeleteData { .. } => UnixMillis(0),
     }

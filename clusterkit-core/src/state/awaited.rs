@@ -10,6 +10,7 @@ use super::ClusterState;
 use super::change::Change;
 use crate::event::{EventKind, PartitionLost};
 use crate::id::{Epoch, PartitionId};
+use crate::partition::Partition;
 use crate::pause::Work;
 use crate::planted;
 
@@ -39,26 +40,51 @@ impl ClusterState {
             return;
         }
         for &(id, epoch) in partitions {
-            let current = self
-                .partition(id)
-                .filter(|partition| partition.epoch == epoch && partition.primary.is_some());
-            let Some(mut partition) = current.cloned() else {
+            let Some(mut partition) = self.led_in(id, epoch) else {
                 continue;
             };
             for behind in &mut partition.behind {
                 behind.diverged |= !self.is_live(behind.node);
             }
-            if partition == self.partitions[id.index()] {
-                continue;
+            if partition != self.partitions[id.index()] {
+                self.continue_after_loss(id, partition, change);
             }
-            // Only the writes of earlier epochs count as lost.
-            partition.epoch = change.next;
-            change.published = true;
-            change.emit(EventKind::PartitionLost(PartitionLost {
-                partition: id,
-                recovered_from: partition.primary,
-            }));
-            self.partitions[id.index()] = partition;
         }
+    }
+
+    /// Records a loss in `partitions`. The state cannot tell that itself: with quorum writes, an in-sync replica may lack some.
+    pub(super) fn lose_quorum_writes(
+        &mut self,
+        partitions: &[(PartitionId, Epoch)],
+        change: &mut Change,
+    ) {
+        for &(id, epoch) in partitions {
+            if let Some(partition) = self.led_in(id, epoch) {
+                self.continue_after_loss(id, partition, change);
+            }
+        }
+    }
+
+    /// Returns the partition `id`, if it still has the primary of `epoch`.
+    fn led_in(&self, id: PartitionId, epoch: Epoch) -> Option<Partition> {
+        self.partition(id)
+            .filter(|partition| partition.epoch == epoch && partition.primary.is_some())
+            .cloned()
+    }
+
+    fn continue_after_loss(
+        &mut self,
+        id: PartitionId,
+        mut partition: Partition,
+        change: &mut Change,
+    ) {
+        // Only the writes of earlier epochs count as lost.
+        partition.epoch = change.next;
+        change.published = true;
+        change.emit(EventKind::PartitionLost(PartitionLost {
+            partition: id,
+            recovered_from: partition.primary,
+        }));
+        self.partitions[id.index()] = partition;
     }
 }

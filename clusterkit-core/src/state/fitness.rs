@@ -106,13 +106,18 @@ impl ClusterState {
     }
 
     /// Returns a rank for choosing a primary at `now`; lower is better. Unhealthy nodes are chosen last, before
-    /// them nodes that stop soon, before them flapping nodes.
-    pub(super) fn reluctance(&self, node: RaftId, now: UnixMillis) -> (bool, bool, bool) {
+    /// them nodes that stop soon, then those in worse zones, and then flapping nodes.
+    pub(super) fn reluctance(&self, node: RaftId, now: UnixMillis) -> (bool, bool, usize, bool) {
         let outages = self
             .outages(node)
             .map_or(0, |outages| outages.remembered(now));
         let is_unhealthy = self.unhealthy.contains_key(&node);
-        (is_unhealthy, self.hands_over_primaries(node), outages > 1)
+        (
+            is_unhealthy,
+            self.hands_over_primaries(node),
+            self.zone_rank(node, now),
+            outages > 1,
+        )
     }
 
     /// Records that `change` changes which nodes may become primary. The leader then makes a new plan, and

@@ -82,6 +82,7 @@ impl ClusterState {
                 && row.iter().all(|it| pinned.contains(it))
                 && row.iter().all(takes_data)
                 && row.first().is_some_and(|it| self.may_be_primary(*it))
+                && !self.has_outranked_primary(&row)
         };
         let pins = self.load.pins.iter();
         pins.filter(move |(id, (row, until))| at < *until && holds(**id, row))
@@ -126,7 +127,20 @@ impl ClusterState {
             _ if !partition.is_in_sync(step.to) => return refuse(format!("{to} is not in sync")),
             Some(_) => row.sort_by_key(|it| *it != step.to),
         }
+        if self.has_outranked_primary(&row) {
+            return refuse(format!(
+                "primary_zones prefers another replica to {}",
+                self.name_of(row[0])
+            ));
+        }
         Ok(row)
+    }
+
+    /// Returns whether a member of `row` could be its primary in a better zone.
+    fn has_outranked_primary(&self, row: &[RaftId]) -> bool {
+        let rank = |node: RaftId| self.zone_rank(node, self.planned_at);
+        row.iter()
+            .any(|&node| rank(node) < rank(row[0]) && self.may_be_primary(node))
     }
 
     pub(super) fn set_balancing(

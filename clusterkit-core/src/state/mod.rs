@@ -25,6 +25,7 @@ mod moves;
 mod partitions;
 mod pauses;
 mod plan;
+mod policy;
 mod recall;
 mod records;
 mod removals;
@@ -44,7 +45,7 @@ use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
-use crate::config::ClusterConfig;
+use crate::config::{ClusterConfig, WritePolicy};
 use crate::event::{ClusterHealth, Event};
 use crate::health::UnhealthyReport;
 use crate::id::{ClusterId, Epoch, EventSeq, LogIndex, NodeId, PartitionId, PlanId, RaftId};
@@ -162,6 +163,8 @@ pub struct ClusterState {
     /// What applies unless a node says otherwise: see `awaited`. False in a cluster that began below feature level 10.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     gives_up_replicas: bool,
+    #[serde(default, skip_serializing_if = "WritePolicy::is_empty")]
+    policy: WritePolicy,
 }
 
 impl ClusterState {

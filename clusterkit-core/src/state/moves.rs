@@ -430,6 +430,7 @@ impl ClusterState {
                 self.is_halted(node, id),
                 !self.may_be_primary(node),
                 target.first() != Some(&node),
+                self.zone_rank(node, self.planned_at),
                 partition.primary != Some(node),
             )
         };

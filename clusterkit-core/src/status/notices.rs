@@ -14,7 +14,7 @@ use crate::node::NodeStatus;
 use crate::notice::{Notice, Severity, ShownNotice};
 use crate::operation::{Operation, OperationKind, OperationState};
 use crate::state::ClusterState;
-use crate::text::counted;
+use crate::text::{clean, counted};
 use crate::time::UnixMillis;
 
 /// A shorter operation is ordinary work.
@@ -177,6 +177,11 @@ fn warnings(state: &ClusterState) -> Vec<String> {
         ));
     }
     warnings.extend(replaced_names(state));
+    for zone in state.primary_zones() {
+        if !state.nodes().any(|node| clean(&node.zone) == zone) {
+            warnings.push(format!("primary_zones has {zone:?}, but no node is in that zone: `clusterkit nodes` shows the zones"));
+        }
+    }
     let partitions = state.partitions().len();
     if partitions < takers * PARTITIONS_PER_NODE_MIN {
         warnings.push(format!(

@@ -23,6 +23,7 @@ mod pauses;
 mod placement;
 mod plan_history;
 mod platform;
+mod primary_zones;
 mod replacement;
 mod replan;
 mod scenarios;

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit_core::config::ConfigChange;
 use clusterkit_core::config::ConfigError;
 use clusterkit_core::event::{
     ChangeReason, Event, EventKind, LeaveReason, PartitionLost, PlanTrigger, Role,
@@ -218,6 +219,9 @@ fn sentence(event: &Event, state: &ClusterState) -> String {
             format!("{} is draining{leaves}", name(it.node))
         }
         EventKind::DrainCancelled(it) => format!("{} accepts data again", name(it.node)),
+        EventKind::ConfigChanged(change) if *change == ConfigChange::default() => {
+            String::from("settings changed: ack or primary_zones")
+        }
         EventKind::ConfigChanged(it) => format!("settings changed: {it}"),
         EventKind::WorkPaused(it) => match &*it.reason {
             "" => format!("{} was paused", it.work),

@@ -3,7 +3,7 @@
 //! Reasons, limits (placement constraints) and loads are values of `clusterkit_core::explain`. Reasons and limits are
 //! sent together with their text.
 
-use clusterkit_core::config::{ClusterConfig, ConfigChange};
+use clusterkit_core::config::{ClusterConfig, ConfigChange, WritePolicy};
 use clusterkit_core::event::{PlanTrigger, Role};
 use clusterkit_core::explain::{
     Explanation, Limit, NodeLoad, Outcome, Placed, PlanRecord, Preview, PreviewId, PrimaryChange,
@@ -356,6 +356,19 @@ pub struct ConfigChangeDocument {
     pub change: ConfigChange,
 }
 
+/// `POST /v1/config`: the settings to change. Missing fields are not changed.
+// `ConfigChangeDocument` is `Copy`, so it cannot have the zones.
+#[cfg(feature = "server")]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+#[derive(Default, PartialEq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct SettingsChangeDocument {
+    #[serde(flatten)]
+    pub(crate) change: ConfigChange,
+    #[serde(flatten)]
+    pub(crate) policy: WritePolicy,
+}
+
 /// `GET /v1/config`: the settings that all nodes share.
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -370,6 +383,9 @@ pub struct ConfigDocument {
     /// The settings that `POST /v1/config` changes. In JSON, their fields are next to those above.
     #[serde(flatten)]
     pub changeable: ConfigChange,
+    /// Further settings that it changes. A backup does not have them.
+    #[serde(flatten)]
+    pub policy: WritePolicy,
 }
 
 impl From<&ClusterConfig> for ConfigDocument {
@@ -379,6 +395,7 @@ impl From<&ClusterConfig> for ConfigDocument {
             partition_count: config.partition_count,
             strict_lease: config.strict_lease,
             changeable: config.into(),
+            policy: WritePolicy::default(),
         }
     }
 }

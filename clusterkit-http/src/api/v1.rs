@@ -14,6 +14,8 @@ pub use super::operations::{
     OperationsDocument, PauseDocument, PauseRequest, PausesDocument, PrestopDocument,
     RecoveryDocument, RecoveryRequest, SettledDocument, StopRiskDocument, UnhealthyDocument,
 };
+#[cfg(feature = "server")]
+pub(crate) use super::placement::SettingsChangeDocument;
 pub use super::placement::{
     ConfigChangeDocument, ConfigDocument, ExplainDocument, ExplanationDocument, LimitDocument,
     MoveDocument, NodeChangeDocument, PlacedDocument, PlanDocument, PlansDocument, ReasonDocument,

@@ -18,12 +18,12 @@ use crate::api::compat::{
 };
 use crate::api::load::{BalancingRequest, LoadDocument, LoadPlanDocument};
 use crate::api::v1::{
-    ChangedDocument, ConfigChangeDocument, ConfigDocument, DataListDocument, EventsDocument,
-    ExplainDocument, LocateDocument, MayStopDocument, NodeChangeDocument, NodeDetailDocument,
-    NodeListDocument, OperationDocument, OperationsDocument, PauseRequest, PausesDocument,
-    PlansDocument, PrestopDocument, RebalanceDocument, RecoveryDocument, RecoveryRequest,
-    RotationDocument, RotationRequest, SettledDocument, StatusDocument, TokenMade, TokenRequest,
-    TokensDocument,
+    ChangedDocument, ConfigDocument, DataListDocument, EventsDocument, ExplainDocument,
+    LocateDocument, MayStopDocument, NodeChangeDocument, NodeDetailDocument, NodeListDocument,
+    OperationDocument, OperationsDocument, PauseRequest, PausesDocument, PlansDocument,
+    PrestopDocument, RebalanceDocument, RecoveryDocument, RecoveryRequest, RotationDocument,
+    RotationRequest, SettingsChangeDocument, SettledDocument, StatusDocument, TokenMade,
+    TokenRequest, TokensDocument,
 };
 use crate::api::verify::VerifyDocument;
 use crate::api::{Problem, TopologyDocument};
@@ -400,7 +400,7 @@ fn describe(endpoint: &Endpoint, method: Method, schemas: &mut SchemaGenerator) 
     };
     let body = match endpoint {
         Endpoint::Node(_) if posts => Some((JSON, body::<NodeChangeDocument>())),
-        Endpoint::Config if posts => Some((JSON, body::<ConfigChangeDocument>())),
+        Endpoint::Config if posts => Some((JSON, body::<SettingsChangeDocument>())),
         Endpoint::Balancing if posts => Some((JSON, body::<BalancingRequest>())),
         Endpoint::Pause(_) if sends => Some((JSON, body::<PauseRequest>())),
         Endpoint::Recovery => Some((JSON, body::<RecoveryRequest>())),

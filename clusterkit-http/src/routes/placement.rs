@@ -14,7 +14,7 @@ use super::{ClusterApi, RouteResult, params};
 use crate::Method;
 use crate::api::Problem;
 use crate::api::load::StepDocument;
-use crate::api::v1::{ConfigChangeDocument, ConfigDocument, LocateDocument, NodeChangeDocument};
+use crate::api::v1::{ConfigDocument, LocateDocument, NodeChangeDocument, SettingsChangeDocument};
 use crate::input;
 use crate::server::{Request, Response};
 
@@ -112,17 +112,25 @@ impl ClusterApi {
     /// `GET` and `POST /v1/config`.
     pub(super) async fn config(&self, request: &Request) -> RouteResult {
         if request.method() != Method::Post {
-            let document = ConfigDocument::from(self.formed()?.view.state.config());
+            let state = &self.formed()?.view.state;
+            let mut document = ConfigDocument::from(state.config());
+            document.policy.ack = Some(state.ack_mode());
+            document.policy.primary_zones = Some(state.primary_zones().to_vec());
             return Ok(Response::json(200, &document));
         }
-        let change: ConfigChangeDocument = params::json(request)?;
-        if change == ConfigChangeDocument::default() {
+        let change: SettingsChangeDocument = params::json(request)?;
+        if change == SettingsChangeDocument::default() {
             let limit = "at least one setting, such as replication_factor";
             return Err(Problem::invalid("body", "{}", limit));
         }
         self.formed()?;
-        self.adjust(request, &Adjustment::Config(change.change))
-            .await
+        // The policy needs a higher feature level.
+        let adjustment = if change.policy.is_empty() {
+            Adjustment::Config(change.change)
+        } else {
+            Adjustment::Policy(change.policy, change.change)
+        };
+        self.adjust(request, &adjustment).await
     }
 
     /// Applies `adjustment`. With `dry_run`, only returns the moves that it would cause.

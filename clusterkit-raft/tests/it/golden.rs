@@ -8,7 +8,7 @@ use std::sync::Arc;
 use clusterkit_core::adjust::may_stop;
 use clusterkit_core::alarm::{Alarm, AlarmKind};
 use clusterkit_core::command::{Applied, Command, Expected, MoveStart, Rejected};
-use clusterkit_core::config::{ClusterConfig, ConfigChange, ConfigError};
+use clusterkit_core::config::{AckMode, ClusterConfig, ConfigChange, ConfigError, WritePolicy};
 use clusterkit_core::event::{LeaveReason, PlanTrigger};
 use clusterkit_core::health::{Health, HealthReport};
 use clusterkit_core::id::{
@@ -382,6 +382,8 @@ fn liveness_commands() -> Vec<Command> {
         .map(|severity| notice.clone().with_severity(severity))
         .into();
     report.awaits_replicas = Some(true);
+    let mut policy = WritePolicy::default();
+    (policy.ack, policy.primary_zones) = (Some(AckMode::Quorum), Some(vec!["east".into()]));
     vec![
         Command::ReportApplication {
             node: RaftId(1),
@@ -390,6 +392,16 @@ fn liveness_commands() -> Vec<Command> {
             at: AT,
         },
         Command::GiveUpReplicas {
+            partitions: vec![(PartitionId(2), Epoch(7))],
+            at: AT,
+        },
+        Command::UpdatePolicy {
+            policy,
+            change: ConfigChange::default(),
+            at: AT,
+            by: None,
+        },
+        Command::LoseQuorumWrites {
             partitions: vec![(PartitionId(2), Epoch(7))],
             at: AT,
         },

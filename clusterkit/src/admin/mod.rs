@@ -12,7 +12,7 @@ use crate::error::NodeError;
 use crate::node::ClusterKit;
 use crate::security::ca::Overlap;
 use clusterkit_core::adjust::{Adjustment, MayStop};
-use clusterkit_core::config::ConfigChange;
+use clusterkit_core::config::{ConfigChange, WritePolicy};
 use clusterkit_core::explain::{PlanRecord, PreviewId};
 use clusterkit_core::id::{NodeId, PartitionId};
 use clusterkit_core::security::Grant;
@@ -251,6 +251,22 @@ impl Admin<'_> {
         let adjustment = Adjustment::Config(change);
         let adjusted = self.node.inner.adjust(&adjustment, self.operator);
         adjusted.await.map(|_| ())
+    }
+
+    /// Changes what writes wait for, or the zones of the primaries.
+    ///
+    /// # Errors
+    /// [`NodeError`] if the zones are invalid, or the cluster is below feature level 10.
+    ///
+    /// # Cancel safety
+    /// Dropping the future leaves the outcome unknown.
+    pub async fn set_write_policy(self, policy: WritePolicy) -> Result<(), NodeError> {
+        let adjustment = Adjustment::Policy(policy, ConfigChange::default());
+        self.node
+            .inner
+            .adjust(&adjustment, self.operator)
+            .await
+            .map(drop)
     }
 
     /// Creates a token, records its public part in the Raft log, and returns it. The cluster does not keep the secret.

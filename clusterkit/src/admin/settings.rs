@@ -55,7 +55,7 @@ impl Inner {
         let Some(me) = self.local.raft_id().and_then(|me| state.node(me)) else {
             return Vec::new();
         };
-        let (id, requested, config) = (&me.id, self.settings.requested, state.config());
+        let (id, requested, config) = (&me.id, &self.settings.requested, state.config());
         let mut warnings = Vec::new();
         let mut warn = |options: &str, command: Option<String>| {
             let advice = command.map_or_else(
@@ -84,6 +84,16 @@ impl Inner {
                     options.replace(" = ", "=").replace(',', "")
                 )),
             );
+        }
+        if let Some(ack) = requested.policy.ack.filter(|ack| *ack != state.ack_mode()) {
+            let setting = format!("ack={}", ack.as_str());
+            warn(&setting, Some(format!("config {setting}")));
+        }
+        if let Some(zones) = &requested.policy.primary_zones
+            && zones != state.primary_zones()
+        {
+            let setting = format!("primary_zones={:?}", zones.join(","));
+            warn(&setting, Some(format!("config {setting}")));
         }
         let zone = &self.local.spec.zone;
         if !zone.is_empty() && **zone != *clean(&me.zone) && !self.lacks_zone(state) {

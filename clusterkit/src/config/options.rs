@@ -35,6 +35,7 @@ mod flags;
 mod key_hasher;
 mod load;
 mod platform;
+mod policy;
 mod protection;
 mod settings;
 #[cfg(test)]

@@ -124,6 +124,17 @@ impl ReplicaHandle {
         }
     }
 
+    /// Records that the primaries of these epochs may lack quorum writes. The state shows whether that has succeeded.
+    pub async fn lose_quorum_writes(&self, partitions: Vec<(PartitionId, Epoch)>) {
+        let command = Command::LoseQuorumWrites {
+            partitions,
+            at: self.0.wall(),
+        };
+        if let Err(error) = self.0.inner.raft.propose(command).await {
+            tracing::debug!(%error, "could not record the loss yet");
+        }
+    }
+
     /// Tells the cluster which replicas on this node must not be primaries.
     pub fn report_halted(&self, partitions: BTreeSet<PartitionId>) {
         self.0.inner.alarms.halted.send_replace(partitions);

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clusterkit_core::config::{ClusterConfig, ConfigChange};
+use clusterkit_core::config::{ClusterConfig, ConfigChange, WritePolicy};
 use clusterkit_core::hash::HashAlgorithm;
 use clusterkit_core::health::ApplicationReport;
 use clusterkit_core::id::NodeId;
@@ -98,8 +98,9 @@ pub(crate) struct Fixed {
 }
 
 /// Settings that the application set explicitly, and that a running cluster does not take from a node.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Requested {
+    pub(crate) policy: WritePolicy,
     pub(crate) config: ConfigChange,
     pub(crate) strict_lease: Option<bool>,
     pub(crate) events_kept: Option<u32>,

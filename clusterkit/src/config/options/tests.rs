@@ -185,6 +185,7 @@ fn every_variable_ignores_white_space_and_quotes_and_is_unset_when_blank() {
             (_, "true|false") => "true",
             (_, "HOST:PORT" | "HOST:PORT,..") => "host:1",
             (_, "NAME=HOST:PORT,..") => "api=host:1",
+            (_, "all|quorum") => "quorum",
             (_, "lan|fast|wan") => "wan",
             (_, "off|primaries|all") => "all",
             (_, "requests|units|time") => "units",

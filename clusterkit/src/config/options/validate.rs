@@ -43,6 +43,7 @@ impl Options {
     }
 
     fn to_settings(&self, reads_directory: bool) -> Result<Settings, ConfigError> {
+        self.requested.policy.validate()?;
         let generates_id = self.application.is_ephemeral && clean(&self.id).is_empty();
         let id = NodeId::new(if generates_id {
             "node"
@@ -143,7 +144,7 @@ impl Options {
             fixed,
             services,
             zone: clean(&self.zone).to_owned(),
-            requested: self.requested,
+            requested: self.requested.clone(),
             feature_level: self.feature_level,
             engine: self.engine()?,
             max_voters: self.max_voters,

@@ -184,6 +184,10 @@ variables! {
         |it, value| it.strict_lease(value.is_true()?);
     "CLUSTERKIT_REPAIR_DELAY_MS" "MS" "How long a node may be down before its replicas are replaced. Default: 300000",
         |it, value| it.repair_delay(value.millis()?);
+    "CLUSTERKIT_ACK" "all|quorum" "Whether a replicated write waits for all in-sync replicas, or for a majority. Default: all",
+        |options, value| options.ack(value.text.parse().map_err(|_| value.refuse("all or quorum"))?);
+    "CLUSTERKIT_PRIMARY_ZONES" "ZONE,.." "Zones that should have the primaries, the best one first",
+        |options, value| options.primary_zones(input::list(value.text));
     "CLUSTERKIT_EPHEMERAL" "true|false" "Whether the node will not return: it leaves the cluster on SIGTERM, and is replaced at once after a crash",
         |options, value| options.ephemeral(value.is_true()?);
     "CLUSTERKIT_AWAIT_REPLICAS" "true|false" "Whether a primary that may have lost writes in a crash waits for another replica beyond the repair delay. Default: false in a new cluster",

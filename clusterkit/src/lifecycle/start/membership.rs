@@ -9,9 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clusterkit_core::command::{Command, Rejected};
+use clusterkit_core::config::ConfigChange;
 use clusterkit_core::coordinator::Coordinator;
 use clusterkit_core::id::{ClusterId, DiskId, RaftId};
-use clusterkit_core::level::ALARMS;
+use clusterkit_core::level::{ALARMS, LIVENESS};
 use clusterkit_core::member::joining::Next;
 use clusterkit_core::member::{IDENTIFY_LIMIT, Input, Member, MemberSettings, RETURN_LIMIT};
 use clusterkit_core::state::ClusterState;
@@ -332,7 +333,7 @@ async fn bootstrap(inner: &Inner) -> Result<(), StartError> {
     record_bootstrap(inner).await
 }
 
-/// Records the application's versions in the log of a new cluster. If it is secured, also the CA and the first token.
+/// Records the application's versions and the write policy in the log of a new cluster. If it is secured, also the CA and the first token.
 pub(super) async fn record_bootstrap(inner: &Inner) -> Result<(), StartError> {
     let mut report = inner.settings.application.clone();
     if !report.versions.is_empty() && inner.view().state.feature_level() >= ALARMS {
@@ -345,6 +346,16 @@ pub(super) async fn record_bootstrap(inner: &Inner) -> Result<(), StartError> {
             incarnation: inner.local.spec.incarnation,
             report,
             at: inner.clock.wall(),
+        };
+        inner.raft.propose(command).await.map_err(control_error)?;
+    }
+    let policy = &inner.settings.requested.policy;
+    if !policy.is_empty() && inner.view().state.feature_level() >= LIVENESS {
+        let command = Command::UpdatePolicy {
+            policy: policy.clone(),
+            change: ConfigChange::default(),
+            at: inner.clock.wall(),
+            by: None,
         };
         inner.raft.propose(command).await.map_err(control_error)?;
     }

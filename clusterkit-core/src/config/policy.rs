@@ -1,0 +1,89 @@
+//! [`WritePolicy`]: the settings of a cluster that decide where a write goes, and what it waits for.
+//!
+//! They are not part of [`ClusterConfig`](super::ClusterConfig), whose fields are fixed. `state/policy.rs` applies them.
+
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+use super::ConfigError;
+use crate::text::clean;
+
+const ZONES_MAX: usize = 16;
+const ZONE_MAX_BYTES: usize = 256;
+
+/// What the writes of `clusterkit-replica` wait for, unless they choose a level themselves.
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum AckMode {
+    /// Every in-sync replica.
+    #[default]
+    All,
+    /// A majority of the replicas, so that a slow, far or dead one delays no write.
+    Quorum,
+}
+
+impl AckMode {
+    /// Returns the name: `all` or `quorum`.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::All => "all",
+            Self::Quorum => "quorum",
+        }
+    }
+}
+
+impl FromStr for AckMode {
+    type Err = ConfigError;
+
+    fn from_str(text: &str) -> Result<Self, ConfigError> {
+        let named = [Self::All, Self::Quorum]
+            .into_iter()
+            .find(|mode| mode.as_str().eq_ignore_ascii_case(clean(text)));
+        named.ok_or_else(|| ConfigError::new("ack", text, "all or quorum"))
+    }
+}
+
+/// A change to where the primaries are, and to what their writes wait for. `None` keeps the current value.
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct WritePolicy {
+    /// What a write waits for. Default `all`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ack: Option<AckMode>,
+    /// Each primary is in the first of these zones that has an in-sync replica. Default: none; at most 16.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub primary_zones: Option<Vec<String>>,
+}
+
+impl WritePolicy {
+    /// Returns whether no field is set.
+    #[must_use]
+    pub const fn is_empty(&self) -> bool {
+        self.ack.is_none() && self.primary_zones.is_none()
+    }
+
+    /// Checks the limits of the zones.
+    ///
+    /// # Errors
+    /// [`ConfigError`] if there are too many, or if a name is empty or too long.
+    pub fn validate(&self) -> Result<(), ConfigError> {
+        let zones = self.primary_zones.as_deref().unwrap_or_default();
+        if zones.len() > ZONES_MAX
+            || zones
+                .iter()
+                .any(|zone| !(1..=ZONE_MAX_BYTES).contains(&clean(zone).len()))
+        {
+            let limit =
+                format_args!("at most {ZONES_MAX} zones, each of 1 to {ZONE_MAX_BYTES} bytes");
+            return Err(ConfigError::new("primary_zones", zones.join(","), limit));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,25 @@
+//! The options for the write policy of a new cluster: see `docs/guides/operations/latency.md`.
+
+use clusterkit_core::config::AckMode;
+use clusterkit_core::text::clean;
+
+use super::Options;
+
+impl Options {
+    /// Sets what the writes of `clusterkit-replica` wait for in a new cluster. Default [`AckMode::All`].
+    /// [`Admin::set_write_policy`](crate::Admin::set_write_policy) changes a running one.
+    pub const fn ack(mut self, mode: AckMode) -> Self {
+        self.requested.policy.ack = Some(mode);
+        self
+    }
+
+    /// Makes a new cluster keep each primary in the first of these zones that has an in-sync replica. Default: none.
+    /// [`Admin::set_write_policy`](crate::Admin::set_write_policy) changes a running one.
+    pub fn primary_zones(mut self, zones: impl IntoIterator<Item: AsRef<str>>) -> Self {
+        let zones = zones
+            .into_iter()
+            .map(|zone| clean(zone.as_ref()).to_owned());
+        self.requested.policy.primary_zones = Some(zones.collect());
+        self
+    }
+}
