@@ -186,6 +186,8 @@ bugs! {
         EvictBelowMinimum = "evict-below-minimum",
         /// All zones are equally good for a primary.
         IgnorePrimaryZones = "ignore-primary-zones",
+        /// A primary continues without an alarm although the holders of a quorum write have lost their data.
+        QuorumLossIsSilent = "quorum-loss-is-silent",
         /// A holder uses the whole lease, which a slewed clock makes too long.
         LeaseIgnoresSlew = "lease-ignores-slew",
         /// A voter takes the lost end of its WAL for never written.

@@ -105,7 +105,8 @@ impl<S: Store> Replica<S> {
         self.cluster().partition(key)
     }
 
-    /// Writes `op` to `partition`, and returns the result of `apply` once every in-sync replica has the operation.
+    /// Writes `op` to `partition`, and returns the result of `apply` once every in-sync replica has the operation, or
+    /// a majority if the cluster [is set to that](clusterkit::Options::ack).
     ///
     /// # Errors
     /// [`Error`]. Only after [`Error::Unknown`] may the operation have been written.
@@ -119,7 +120,7 @@ impl<S: Store> Replica<S> {
     ) -> Result<Written<S::Answer>, Error> {
         let op = self.encode(&op, None)?;
         self.guarded(partition, async |epoch| {
-            let written = self.0.engine.submit(partition, epoch, op, Ack::All).await;
+            let written = self.0.engine.submit(partition, epoch, op, None).await;
             written.map(typed)
         })
         .await
@@ -154,7 +155,7 @@ impl<S: Store> Replica<S> {
         }
         let op = self.encode(&op, id.into().map(|it| it.0))?;
         self.guarded(partition, async |epoch| {
-            let written = self.0.engine.submit(partition, epoch, op, Ack::All).await?;
+            let written = self.0.engine.submit(partition, epoch, op, None).await?;
             let position = written.position;
             let Some(FirstAnswer(first)) = written.answer.downcast_ref() else {
                 return Ok(typed(written));
@@ -193,7 +194,11 @@ impl<S: Store> Replica<S> {
                     .await?;
                 return Ok(Written::new(position, None));
             }
-            let written = self.0.engine.submit(partition, epoch, op, ack).await?;
+            let written = self
+                .0
+                .engine
+                .submit(partition, epoch, op, Some(ack))
+                .await?;
             let Written { position, answer } = typed(written);
             Ok(Written::new(position, Some(answer)))
         })

@@ -26,13 +26,14 @@ pub(crate) struct FirstAnswer(pub(crate) Bytes);
 type Appended = (Position, Option<oneshot::Receiver<AnyAnswer>>);
 
 impl Engine {
-    /// Appends an operation as the primary of `epoch`, and waits until it is applied.
+    /// Appends an operation as the primary of `epoch`, and waits until it is applied. Without an `ack`, the setting of
+    /// the cluster applies.
     pub(crate) async fn submit(
         &self,
         partition: PartitionId,
         epoch: Epoch,
         op: Encoded,
-        ack: Ack,
+        ack: Option<Ack>,
     ) -> Result<Written<AnyAnswer>, Error> {
         let id = op.id;
         let (position, answer) = self.append(partition, epoch, op, ack).await?;
@@ -63,7 +64,9 @@ impl Engine {
         epoch: Epoch,
         op: Encoded,
     ) -> Result<Position, Error> {
-        let (position, _) = self.append(partition, epoch, op, Ack::Primary).await?;
+        let (position, _) = self
+            .append(partition, epoch, op, Some(Ack::Primary))
+            .await?;
         let durable = self.partitions.wait_for(partition, WAIT_TIMEOUT, |local| {
             let is_primary = local.replica.is_primary_in(epoch);
             (!is_primary || local.replica.is_durable(position)).then_some(is_primary)
@@ -83,7 +86,7 @@ impl Engine {
         partition: PartitionId,
         epoch: Epoch,
         op: Encoded,
-        ack: Ack,
+        ack: Option<Ack>,
     ) -> Result<Appended, Error> {
         let mut appended = self.try_append(partition, epoch, &op, ack, None);
         // Another thread may have finished the reconciliation since the rejection.
@@ -132,7 +135,7 @@ impl Engine {
         partition: PartitionId,
         epoch: Epoch,
         op: &Encoded,
-        ack: Ack,
+        ack: Option<Ack>,
         reserved: Option<OwnedSemaphorePermit>,
     ) -> Result<Appended, Error> {
         let wall = self.host.node().wall();
@@ -149,7 +152,7 @@ impl Engine {
         partition: PartitionId,
         local: &mut LocalPartition,
         (epoch, wall): (Epoch, UnixMillis),
-        (op, ack): (&Encoded, Ack),
+        (op, ack): (&Encoded, Option<Ack>),
         reserved: Option<OwnedSemaphorePermit>,
     ) -> Result<Appended, Error> {
         if local.awaits_restore {
@@ -163,7 +166,8 @@ impl Engine {
             return Err(Error::Damaged { partition });
         }
         local.check_may_lead()?;
-        let waits_as = match ack {
+        // The setting of the cluster only shortens the wait: it never demands a larger ISR.
+        let waits_as = match ack.unwrap_or(Ack::All) {
             Ack::Primary if local.replica.is_held_back() => Ack::All,
             ack => ack,
         };
@@ -239,7 +243,7 @@ impl Engine {
     /// Admits the operations of timers as it does other writes.
     pub(super) async fn submit_timers(self: Arc<Self>) {
         let firing = self.partitions.run_timers(|partition, local, at, op| {
-            let appended = self.append_to(partition, local, at, (op, Ack::All), None);
+            let appended = self.append_to(partition, local, at, (op, None), None);
             appended.is_ok()
         });
         firing.await;

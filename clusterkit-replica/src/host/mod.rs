@@ -225,6 +225,10 @@ impl Host {
         self.handle().replica_wait_limit()
     }
 
+    pub(crate) async fn lose_quorum_writes(&self, partitions: Vec<(PartitionId, Epoch)>) {
+        self.handle().lose_quorum_writes(partitions).await;
+    }
+
     pub(crate) async fn give_up_replicas(&self, partitions: Vec<(PartitionId, Epoch)>) {
         self.handle().give_up_replicas(partitions).await;
     }

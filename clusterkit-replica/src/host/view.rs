@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use clusterkit::policy::AckMode;
 use clusterkit::{
     ClusterKit, ClusterState, Epoch, Node, PartitionId, RaftId, Reduction, UnixMillis, View,
 };
@@ -136,6 +137,10 @@ impl<'a> ClusterView<'a> {
         self.state().enforces_min_in_sync()
     }
 
+    pub(crate) fn acks_quorum(&self) -> bool {
+        self.state().ack_mode() == AckMode::Quorum
+    }
+
     pub(crate) fn reduction(&self) -> Reduction {
         self.state().config().hash.algorithm.reduction()
     }
@@ -266,7 +271,24 @@ impl<'a> PartitionView<'a> {
         assignment.is_below_minimum =
             self.is_below_min_in_sync() && self.cluster.enforces_min_in_sync();
         assignment.is_shrinking = assignment.members > replication_factor as usize;
+        // An acknowledged write is never on fewer disks than `min_in_sync`.
+        assignment.acks_quorum = self.cluster.acks_quorum()
+            && self.cluster.min_in_sync() as usize <= assignment.members / 2 + 1;
         Some(assignment)
+    }
+
+    /// Returns how many members are down, and have no data that a primary should wait for.
+    pub(crate) fn given_up(self) -> usize {
+        let behind = self.record.behind.iter();
+        behind
+            .filter(|behind| behind.diverged && !self.cluster.is_live(behind.node))
+            .count()
+    }
+
+    /// Returns whether the data of the member `node` was lost, or replaced by an older copy.
+    pub(crate) fn has_lost_data(self, node: RaftId) -> bool {
+        let mut behind = self.record.behind.iter();
+        behind.any(|behind| behind.node == node && behind.since == Epoch(0))
     }
 
     /// Returns whether the cluster still counts on the replica of `node`, even if that is down.

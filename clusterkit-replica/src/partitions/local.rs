@@ -230,17 +230,19 @@ impl LocalPartition {
     pub(crate) fn append(
         &mut self,
         op: Bytes,
-        ack: Ack,
+        ack: Option<Ack>,
         wall: UnixMillis,
         permit: OwnedSemaphorePermit,
     ) -> (Position, oneshot::Receiver<AnyAnswer>) {
         debug_assert!(op.len() <= permit.num_permits(), "the budget lacks a write");
         let position = self.replica.append(Some(op), wall);
         match ack {
-            Ack::All => {}
-            Ack::Quorum => self.replica.mark_quorum_write(),
-            Ack::Primary => self.replica.mark_primary_write(),
+            None => self.replica.mark_default_write(),
+            Some(Ack::All) => {}
+            Some(Ack::Quorum) => self.replica.mark_quorum_write(),
+            Some(Ack::Primary) => self.replica.mark_primary_write(),
         }
+        let ack = ack.unwrap_or(Ack::All);
         let (sender, answer) = oneshot::channel();
         let writer = (ack != Ack::Primary).then_some(sender);
         self.in_flight.insert(

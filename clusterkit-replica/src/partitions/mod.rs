@@ -208,7 +208,13 @@ impl Partitions {
                 self.update(partition, |_| ());
             }
         }
-        let rule = |view: &ClusterView<'_>| (view.min_in_sync(), view.enforces_min_in_sync());
+        let rule = |view: &ClusterView<'_>| {
+            (
+                view.min_in_sync(),
+                view.enforces_min_in_sync(),
+                view.acks_quorum(),
+            )
+        };
         let versions = next.state_versions();
         let may_upgrade = versions != view.state_versions()
             || (!versions.is_empty() && view.awaits_restore() && !next.awaits_restore());

@@ -29,6 +29,8 @@ pub(crate) struct Assignment {
     pub(super) in_sync: usize,
     /// Whether the ISR is too small to commit an operation.
     pub(crate) is_below_minimum: bool,
+    /// Whether a majority is enough for the writes that choose no level.
+    pub(crate) acks_quorum: bool,
     /// Whether there are more members than the replication factor asks for.
     pub(crate) is_shrinking: bool,
     /// Whether this node is a member whose disk was neither lost nor restored from a backup.
@@ -57,6 +59,7 @@ impl Assignment {
             members: partition.members().count(),
             in_sync: partition.in_sync().count(),
             is_below_minimum: false,
+            acks_quorum: false,
             is_shrinking: false,
             is_trusted: partition.is_member(me) && distrusted.all(|it| it.node != me),
         }

@@ -69,6 +69,13 @@ impl ReplicaState {
         let was_established = self.is_established();
         let commits_resume = self.is_held_back() && !assignment.is_below_minimum;
         self.max_epoch = self.max_epoch.max(epoch);
+        if self.assignment.acks_quorum
+            && !assignment.acks_quorum
+            && let Some(primary) = &mut self.primary
+        {
+            // The writes in flight now wait for their commit, and a successor needs no read quorum after that.
+            primary.quorum_writes = None;
+        }
         self.assignment = assignment;
         let must_wait = self.may_be_stale || self.suspensions > 0;
         if !self.assignment.is_primary || self.max_epoch > epoch || must_wait {

@@ -5,7 +5,8 @@
 //!    acknowledges without a follower only after that follower has stored this number.
 //! 2. A replica that has stored it acts as primary only after reconciliation with `may_lack + 1` members, itself
 //!    included, in sync or not. This read quorum intersects the write quorum. A replica that may have lost entries does
-//!    not count. Reconciliation also ends when all members have responded.
+//!    not count. Reconciliation also ends when all members have responded, or were given up as in `unclean`. If at most
+//!    `may_lack` of them still have their data, that is a loss, with an alarm.
 //! 3. `may_lack` changes only while every applied entry is committed. It returns to 0 when a quorum needs the whole
 //!    ISR, and when a later primary has committed an entry.
 //! 4. Logs retain uncommitted entries, so every in-sync replica can get the rest from a log. A node that catches up
@@ -15,6 +16,7 @@
 //! A new member has everything, so the number of members that lack an operation never rises. Before the partition gets
 //! fewer members, writes wait until they are committed.
 
+use clusterkit::Epoch;
 use clusterkit_core::planted;
 
 use super::metadata::Quorum;
@@ -28,6 +30,21 @@ impl ReplicaState {
             writes.push_back(self.log.last().seq);
         }
         self.revise_quorum();
+    }
+
+    /// Marks the last entry as a write with the level that the cluster has set.
+    pub(crate) fn mark_default_write(&mut self) {
+        if self.assignment.acks_quorum {
+            self.mark_quorum_write();
+        }
+    }
+
+    /// Returns whether quorum writes may be gone, because only `keepers` of the members that have responded, this one
+    /// included, still have their data. `known_loss` is the epoch of the last loss that the cluster has recorded.
+    pub(crate) fn has_unrecorded_loss(&self, keepers: usize, known_loss: Option<Epoch>) -> bool {
+        planted!(QuorumLossIsSilent => return false);
+        self.quorum
+            .is_some_and(|quorum| quorum.may_lack >= keepers && known_loss <= Some(quorum.epoch))
     }
 
     /// Returns whether the entry `seq` is applied, while another in-sync replica may still need it from this log.
@@ -67,7 +84,9 @@ impl ReplicaState {
     /// Returns the value of `may_lack` that suits the current assignment.
     fn target_may_lack(&self) -> usize {
         let assignment = &self.assignment;
-        let is_used = self.primary.iter().any(|it| it.quorum_writes.is_some());
+        // With the setting, the followers learn the value before the first write needs that.
+        let is_used =
+            assignment.acks_quorum || self.primary.iter().any(|it| it.quorum_writes.is_some());
         let quorum_size = assignment.members / 2 + 1;
         match is_used && !assignment.is_shrinking && assignment.promotable.len() >= quorum_size {
             true => assignment.members.saturating_sub(quorum_size),

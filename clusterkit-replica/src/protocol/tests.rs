@@ -28,6 +28,7 @@ fn assignment(
             .map(|&(node, stage)| (RaftId(node), StageId(stage)))
             .collect(),
         is_catching_up: false,
+        acks_quorum: false,
         members: 3,
         in_sync: promotable.len() + 1,
         is_below_minimum: false,

@@ -8,7 +8,6 @@ use clusterkit::{Epoch, GuardError, PartitionId};
 use tokio::sync::OwnedRwLockReadGuard;
 
 use super::{Replica, not_primary, typed};
-use crate::ack::Ack;
 use crate::error::Error;
 use crate::position::{Position, Written};
 use crate::store::Store;
@@ -222,7 +221,7 @@ impl<S: Store> OwnedPartition<S> {
         let begun = engine.host().now();
         let writing = async {
             engine.adopt(self.replica.0.state).await?;
-            let written = engine.submit(self.partition(), self.epoch(), op, Ack::All);
+            let written = engine.submit(self.partition(), self.epoch(), op, None);
             written.await.map(typed)
         };
         engine.record_write(begun, writing.await)

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use clusterkit::alarm::AlarmKind;
 use clusterkit::{Epoch, PartitionId, RaftId};
+use clusterkit_core::level::LIVENESS;
 use clusterkit_core::text::counted;
 use futures_util::future::join_all;
 
@@ -56,7 +57,55 @@ struct LogStatus {
     is_intact: bool,
 }
 
+/// What keeps a reconciliation from ending.
+enum Obstacle {
+    /// One of these members must respond. With `are_down`, only their return or the limit of the wait can help.
+    Awaits {
+        members: Vec<RaftId>,
+        are_down: bool,
+    },
+    /// The cluster must first record that quorum writes may be lost.
+    Loss,
+}
+
 impl Reconciliation {
+    /// Returns what `local` still needs, after the responses `found`.
+    fn obstacle(
+        &self,
+        local: &LocalPartition,
+        view: &ClusterView<'_>,
+        found: &[(LogStatus, RaftId)],
+    ) -> Option<Obstacle> {
+        let (replica, record) = (&local.replica, view.partition(self.partition)?);
+        let awaits = |members, are_down| Some(Obstacle::Awaits { members, are_down });
+        if !self.is_due(replica) {
+            return awaits(Vec::new(), false);
+        }
+        let responders = || found.iter().map(|(_, node)| *node);
+        let intact = found.iter().filter(|(log, _)| log.is_intact).count();
+        let can_continue = !local.condition().needs_snapshot();
+        // Below that level, nothing would record the loss.
+        let records_losses = view.has_level(LIVENESS);
+        let given_up = if records_losses { record.given_up() } else { 0 };
+        if !replica.has_read_quorum(found.len() + given_up, intact) {
+            return awaits(
+                record.members().collect(),
+                can_continue && found.len() == self.live.len(),
+            );
+        }
+        let peers = record.complete_peers(replica);
+        if !peers.is_empty() && !responders().any(|node| peers.contains(&node)) {
+            let are_down = !peers.iter().any(|node| view.is_live(*node));
+            return awaits(peers, can_continue && are_down);
+        }
+        let keepers = 1 + responders()
+            .filter(|node| !record.has_lost_data(*node))
+            .count();
+        let known_loss = view.last_loss(self.partition).map(|loss| loss.epoch);
+        (records_losses && replica.has_unrecorded_loss(keepers, known_loss))
+            .then_some(Obstacle::Loss)
+    }
+
     /// Returns whether `replica` still waits for this reconciliation.
     fn is_due(&self, replica: &ReplicaState) -> bool {
         replica.needs_reconciliation() && replica.epoch() == self.epoch
@@ -105,48 +154,43 @@ impl Replication {
             });
             let due: Vec<Reconciliation> = due.collect();
             let responses = self.query_members(&due).await;
-            let (mut pending, mut without_quorum) = (Vec::new(), Vec::new());
+            let (mut pending, mut without_quorum, mut lost) = (Vec::new(), Vec::new(), Vec::new());
             let (mut awaited, mut alone) = (BTreeSet::new(), BTreeMap::new());
             for reconciliation in due {
                 let partition = reconciliation.partition;
                 let response = |node: &RaftId| Some((*responses.get(&(partition, *node))?, *node));
                 let found: Vec<(LogStatus, RaftId)> =
                     reconciliation.live.iter().filter_map(response).collect();
-                let intact = found.iter().filter(|(it, _)| it.is_intact).count();
                 let has_responded = |node: &RaftId| responses.contains_key(&(partition, *node));
-                let missing = self.partitions.peek(partition, |local| {
-                    let record = view.partition(partition)?;
-                    let peers = record.complete_peers(&local.replica);
-                    if !reconciliation.is_due(&local.replica) {
-                        Some(Vec::new())
-                    } else if !local.replica.has_read_quorum(found.len(), intact) {
-                        Some(record.members().collect())
-                    } else {
-                        let is_alone =
-                            !peers.is_empty() && !peers.iter().any(|node| view.is_live(*node));
-                        if is_alone && !local.condition().needs_snapshot() {
-                            let key = (partition, reconciliation.epoch);
-                            alone.insert(
-                                key,
-                                alone_since
-                                    .get(&key)
-                                    .copied()
-                                    .unwrap_or_else(|| self.host.now()),
-                            );
-                        }
-                        (!peers.is_empty() && !peers.iter().any(has_responded)).then_some(peers)
-                    }
-                });
+                let obstacle = self
+                    .partitions
+                    .peek(partition, |local| {
+                        reconciliation.obstacle(local, &view, &found)
+                    })
+                    .flatten();
+                let key = (partition, reconciliation.epoch);
                 let newest = found.iter().map(|(it, node)| (it.last, *node)).max();
                 // Wait for a member that is down only if no other one is live.
                 let is_alone = reconciliation.live.is_empty() && reconciliation.is_awaited;
-                if let Some(missing) = missing.flatten() {
+                if let Some(Obstacle::Awaits { members, are_down }) = obstacle {
+                    if are_down {
+                        alone.insert(
+                            key,
+                            alone_since
+                                .get(&key)
+                                .copied()
+                                .unwrap_or_else(|| self.host.now()),
+                        );
+                    }
                     awaited.extend(
-                        missing
+                        members
                             .into_iter()
                             .filter(|node| Some(*node) != me && !has_responded(node)),
                     );
                     without_quorum.push(partition);
+                } else if matches!(obstacle, Some(Obstacle::Loss)) {
+                    lost.push(key);
+                    pending.push(partition);
                 } else if (found.len() < reconciliation.live.len() || is_alone)
                     && self.host.now() < deadline
                 {
@@ -193,6 +237,9 @@ impl Replication {
                     "continuing without the replicas that are down"
                 );
                 self.host.give_up_replicas(overdue).await;
+            }
+            if !lost.is_empty() {
+                self.host.lose_quorum_writes(lost).await;
             }
             pending.extend(without_quorum);
             if !pending.is_empty() {
