@@ -144,6 +144,7 @@ checkers! {
     QuorumServes = "quorum-serves" [0, 80, 0];
     StatusShowsFailures = "status-shows-failures" [0, 5, 0];
     WarningsEnd = "warnings-end" [0, 700, 700];
+    PrimariesKeepTheirZone = "primaries-keep-their-zone" [0, 30, 30];
     PlatformProceeds = "platform-proceeds" [0, 50, 50] "platform-stalls";
     LostHistoryIsSetAside = "lost-history-is-set-aside" [0, 10, 0];
 

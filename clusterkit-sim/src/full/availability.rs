@@ -78,7 +78,7 @@ impl World {
                     to: Side::Node(_),
                     ..
                 } => Some(node),
-                Fault::DnsOutage { .. } | Fault::Latency { .. } => None,
+                Fault::DnsOutage { .. } | Fault::Latency { .. } | Fault::Policy { .. } => None,
                 Fault::Reset { lasts, .. } if lasts < WINDOW => None,
                 _ => return None,
             });
@@ -87,9 +87,12 @@ impl World {
         let numbers = voters.iter().filter_map(|&it| number(&state.name_of(it)));
         let sound = numbers.filter(|it| !impaired.contains(it)).count();
         let config = state.config();
+        let needed = self
+            .durability
+            .read_quorum(config.replication_factor as usize);
         Some(
             (sound * 2 > voters.len() || (self.etcd.is_some() && !impaired.contains(&0)))
-                && impaired.len() < config.replication_factor as usize
+                && impaired.len() + needed <= config.replication_factor as usize
                 && self.nodes.len() - impaired.len() >= config.min_in_sync as usize,
         )
     }

@@ -3,7 +3,8 @@
 //!
 //! An in-sync member holds every write of its partition, and one that has fallen behind holds those up to that moment.
 //! Writes are acknowledged while the partition has a primary and `min_in_sync`. A write is excused if faults have
-//! destroyed the data of every member that held it, or if an operator has given these members up.
+//! destroyed the data of every member that held it, or if an operator has given these members up. With quorum writes,
+//! a minority of the ISR may lack the latest ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -11,6 +12,7 @@ use std::ops::Range;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use clusterkit_core::config::AckMode;
 use clusterkit_core::id::{PartitionId, RaftId, StoreId};
 use clusterkit_core::level::ELIGIBLE_REPLICAS;
 use clusterkit_core::state::ClusterState;
@@ -37,6 +39,9 @@ pub(super) const COMMAND_SETTLES: Duration = Duration::from_secs(6);
 /// How long a primary that an operator has removed may still acknowledge writes: longer than its lease.
 const LAST_LEASE: Duration = Duration::from_secs(1);
 
+/// How far an in-sync replica can be behind the quorum writes: it is reported after half a second, or the lease ends.
+const QUORUM_LAG: Duration = Duration::from_secs(2);
+
 /// The state of the only node of a run whose files are damaged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Damage {
@@ -52,6 +57,8 @@ pub(super) struct Durability {
     /// Whether the application is known to keep its data on the disk, and to enforce `min_in_sync`.
     is_known: bool,
     partitions: Vec<Holders>,
+    /// Whether the cluster has ever acknowledged writes by a majority.
+    has_quorum_writes: bool,
     /// The nodes that have lost their data, until the cluster has heard of their next process.
     pub(super) destroyed: BTreeSet<u32>,
     /// The nodes that an operator gives up, for one partition or for all, and until when the command may take effect.
@@ -71,6 +78,8 @@ struct Holders {
     until: BTreeMap<u32, Duration>,
     /// The last time at which a write could be acknowledged.
     written: Duration,
+    /// The last time at which a write could be acknowledged without some in-sync members, and their number.
+    outvoted: Option<(Duration, usize)>,
     /// The times whose writes no member holds.
     lost: Vec<Range<Duration>>,
 }
@@ -88,6 +97,15 @@ impl Durability {
         Self {
             is_known,
             ..Self::default()
+        }
+    }
+
+    /// Returns how many of so many `members` a new primary may have to hear from, itself included.
+    pub(super) const fn read_quorum(&self, members: usize) -> usize {
+        if self.has_quorum_writes {
+            members.div_ceil(2)
+        } else {
+            1
         }
     }
 
@@ -133,6 +151,8 @@ impl Durability {
                 emptied.push(number);
             }
         }
+        let acks_quorum = state.ack_mode() == AckMode::Quorum;
+        self.has_quorum_writes |= acks_quorum;
         let awaits_newest = state.feature_level() >= ELIGIBLE_REPLICAS;
         let enforces = awaits_newest && (self.is_known || state.enforces_min_in_sync());
         self.given_up.retain_mut(|(.., until, repeating)| {
@@ -175,6 +195,19 @@ impl Durability {
             }
             if partition.primary.is_some() && !(enforces && state.is_below_min_in_sync(partition)) {
                 holders.written = now;
+                let may_lack = partition
+                    .in_sync()
+                    .count()
+                    .saturating_sub(partition.members().count() / 2 + 1);
+                if acks_quorum && may_lack > 0 {
+                    holders.outvoted = Some((now, may_lack));
+                } else if is_unharmed {
+                    // By now, the whole ISR has the quorum writes.
+                    holders.outvoted.take_if(|(at, _)| *at + QUORUM_LAG < now);
+                }
+            }
+            if !is_unharmed || !emptied.is_empty() {
+                holders.note_lost_majority(now);
             }
             holders.note_loss(now);
         }
@@ -196,6 +229,20 @@ impl Durability {
 impl Holders {
     fn kept(&self) -> Duration {
         self.until.values().max().copied().unwrap_or_default()
+    }
+
+    /// Excuses the last quorum writes if the members that are left may all lack them.
+    fn note_lost_majority(&mut self, now: Duration) {
+        let is_lost = |&mut (at, may_lack): &mut (Duration, usize)| {
+            self.until.values().filter(|until| at <= **until).count() <= may_lack
+        };
+        if let Some((at, _)) = self.outvoted.take_if(is_lost) {
+            let overlapping = self.lost.pop_if(|last| at <= last.end);
+            let start = overlapping
+                .map_or(at, |last| last.start)
+                .min(at.saturating_sub(QUORUM_LAG));
+            self.lost.push(start..now + LAST_LEASE);
+        }
     }
 
     fn note_loss(&mut self, now: Duration) {
@@ -274,6 +321,7 @@ mod tests {
         let mut holders = Holders {
             until: BTreeMap::from([(2, at(5)), (3, at(3))]),
             written: at(5),
+            outvoted: None,
             lost: Vec::new(),
         };
         holders.note_loss(at(7));

@@ -73,6 +73,9 @@ impl World {
         } else {
             self.check_hooks()?;
         }
+        if let Some(state) = self.oracle.newest().filter(|_| !self.is_lost) {
+            super::policy::check_zones(state, self.now)?;
+        }
         let excuses = self.durability.excuses(self.oracle.newest());
         if excuses.partitions() > 0 {
             self.note(format_args!("excused: {excuses}"));

@@ -13,9 +13,9 @@ use super::durability::COMMAND_SETTLES;
 use super::etcd;
 use super::fabric::Weather;
 use super::machine::TURN;
-use super::profiles;
 use super::scenes::LONG;
 use super::world::{Node, World};
+use super::{policy, profiles};
 use crate::standing::{Standing, deadlines};
 use crate::{Fault, Side, Unsynced};
 
@@ -693,6 +693,12 @@ async fn command(cluster: ClusterKit, fault: Fault) {
             None => Ok(()),
         },
         Fault::Factor { copies } => cluster.admin().set_replication_factor(copies).await,
+        Fault::Policy { quorum, zones } => {
+            cluster
+                .admin()
+                .set_write_policy(policy::of(quorum, zones))
+                .await
+        }
         Fault::Rebalance {} => cluster.admin().rebalance().await.map(|_| ()),
         Fault::PauseMoves { work, .. } => cluster.admin().pause(work, "drawn").await,
         Fault::Handover { node, force, .. } => match id(node) {

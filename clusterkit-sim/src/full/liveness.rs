@@ -126,9 +126,11 @@ impl World {
                 .filter(|node| !inside.contains(node) && state.is_live(*node));
             let may_fall_behind = others.count() >= state.replicas_needed(partition);
             let mut complete = partition.in_sync().chain(eligible);
-            complete.any(|node| {
-                inside.contains(&node) && !(may_fall_behind && impaired.contains(&node))
-            })
+            let members = partition.members().filter(|node| inside.contains(node));
+            members.count() >= self.durability.read_quorum(partition.members().count())
+                && complete.any(|node| {
+                    inside.contains(&node) && !(may_fall_behind && impaired.contains(&node))
+                })
         });
         let takers = state
             .nodes()

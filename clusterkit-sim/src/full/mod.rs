@@ -59,6 +59,7 @@ mod oracle;
 mod order;
 mod owners;
 mod platform;
+mod policy;
 mod profiles;
 mod program;
 #[cfg(feature = "kv")]

@@ -213,6 +213,9 @@ impl World {
             if cast.has_accidents && !etcd::needs_recovery(&drawn) {
                 drawn = profiles::draw(&mut root.split("lan profile"), drawn);
             }
+            if cast.has_accidents {
+                drawn = super::policy::draw(&mut root.split("policy"), drawn);
+            }
             drawn
         });
         let checks_status = cast.has_accidents;

@@ -87,3 +87,17 @@ pub(super) const LINK_STAYS_BROKEN: &str = "\
 pub(super) const CRASH_AFTER_DRAIN: &str = "\
     2s drain node=2 on=true leave=false\n\
     3s crash node=3 unsynced=kept operation=0 lasts=1s\n";
+
+/// Node 2 is in the best zone for primaries.
+pub(super) const ONE_PREFERRED_NODE: &str = "\
+    1s zone node=2 zone=2\n\
+    1s policy quorum=false zones=true\n";
+
+/// Two nodes acknowledge writes while the third one is cut off but still in sync, and then lose their stores.
+pub(super) const MAJORITY_LOSES_ITS_STORES: &str = "\
+    0s default-profile\n\
+    1s policy quorum=true zones=false\n\
+    3s cut from=n1 to=n3 both=true lasts=0.6s\n\
+    3s cut from=n2 to=n3 both=true lasts=0.6s\n\
+    3.4s lose-store node=1 all=false lasts=0.1s\n\
+    3.4s lose-store node=2 all=false lasts=0.1s\n";

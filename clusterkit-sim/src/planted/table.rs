@@ -728,6 +728,20 @@ pub(super) const TABLE: &[Row] = &[
         "writes are acknowledged on one disk",
     )
     .with_scene(3, scenes::CRASH_AFTER_DRAIN),
+    full(
+        "ignore-primary-zones",
+        Checker::PrimariesKeepTheirZone,
+        10,
+        "primaries stay far from their users",
+    )
+    .with_scene(3, scenes::ONE_PREFERRED_NODE),
+    full(
+        "quorum-loss-is-silent",
+        Checker::LossIsShown,
+        100,
+        "quorum writes are lost without an alarm",
+    )
+    .with_scene(3, scenes::MAJORITY_LOSES_ITS_STORES),
     core(
         "lease-ignores-slew",
         Checker::OneTokenAPartition,

@@ -571,6 +571,13 @@ faults! {
     /// The current faults stay until every partition serves, except for those of a quorum that has the data. So do the
     /// settings of the operator. Only at the level `full`, with `kv`.
     Stay = "stay" {}
+    /// The operator sets the write policy. Only at the level `full`.
+    Policy = "policy" {
+        /// Whether a majority is enough for a write.
+        quorum: bool,
+        /// Whether the primaries prefer zone 2, and then zone 1.
+        zones: bool,
+    }
 }
 
 impl Fault {

@@ -81,7 +81,8 @@ const RESTORES_PERMILLE: u32 = 40;
 /// Damaged files and reset connections, each with their own source of randomness.
 const DAMAGES: &[FaultKind] = &[FaultKind::Damage];
 /// The kinds that only the scenes of the full level draw.
-const STAGED: [FaultKind; 10] = [
+const STAGED: [FaultKind; 11] = [
+    FaultKind::Policy,
     FaultKind::Stay,
     FaultKind::DefaultProfile,
     FaultKind::Platform,
@@ -416,6 +417,7 @@ impl Drawing<'_> {
             | FaultKind::MixedProfiles
             | FaultKind::DefaultProfile
             | FaultKind::Stay
+            | FaultKind::Policy
             | FaultKind::MixedBuilds
             | FaultKind::Latency
             | FaultKind::Platform
