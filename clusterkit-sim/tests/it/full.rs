@@ -348,3 +348,13 @@ fn leaders_do_not_hand_over_to_a_dead_node() {
 fn every_node_takes_every_write_while_a_link_stays_broken() {
     serves_while_faults_stay(1, "2s cut from=n2 to=n3 both=true lasts=0.5s\n2.002s stay");
 }
+
+#[test]
+fn two_of_three_nodes_serve_after_a_power_failure_amid_quorum_writes() {
+    let faults = "1s policy quorum=true zones=false\n\
+         2s crash node=1 unsynced=lost operation=0 lasts=0.5s\n\
+         2s crash node=2 unsynced=lost operation=0 lasts=0.5s\n\
+         2s crash node=3 unsynced=lost operation=0 lasts=1s\n\
+         2.002s stay";
+    serves_while_faults_stay(1, faults);
+}

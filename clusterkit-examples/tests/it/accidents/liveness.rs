@@ -5,12 +5,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use clusterkit::policy::AckMode;
 use clusterkit::{Environment, Grant, Options, Token};
 use clusterkit_examples::kv::Medium;
 use clusterkit_http::api::v1::StatusDocument;
 use clusterkit_http::client::{HttpClient, HttpRequest};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use serde_json::{Value, json};
 
 use super::{Site, until};
 use crate::LIMIT;
@@ -205,4 +207,46 @@ async fn two_of_five_clocks_that_drift_together_are_outvoted() {
         );
     }
     site.stop(&[0, 1, 2, 3, 4]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_write_policy_comes_from_the_options_and_changes_as_a_whole_or_not_at_all() {
+    let mut site = Site::form(1, Medium::Memory, |options| {
+        options.ack(AckMode::Quorum).primary_zones(["east"])
+    })
+    .await;
+    let change = async |body: &'static str| {
+        site.send(HttpRequest::post("/v1/config").body(body))
+            .await
+            .status()
+    };
+    let settings = async || {
+        let found: Value = site
+            .send(HttpRequest::get("/v1/config"))
+            .await
+            .json("")
+            .unwrap();
+        json!([
+            found["ack"],
+            found["primary_zones"],
+            found["moves_per_node"]
+        ])
+    };
+    for refused in [
+        r#"{"ack":"all","moves_per_node":0}"#,
+        r#"{"primary_zones":[""],"moves_per_node":1}"#,
+        r#"{"ack":"all","zones":[]}"#,
+    ] {
+        assert_eq!(change(refused).await, 400, "{refused}");
+    }
+    assert_eq!(settings().await, json!(["quorum", ["east"], 2_048]));
+    assert_eq!(change(r#"{"ack":"all","moves_per_node":7}"#).await, 200);
+    assert_eq!(settings().await, json!(["all", ["east"], 7]));
+    let warnings = site.status_of(0).warnings.concat();
+    assert!(
+        warnings.contains("`clusterkit config ack=quorum`")
+            && warnings.contains("no node is in that zone"),
+        "{warnings}"
+    );
+    site.stop(&[0]).await;
 }
