@@ -3,6 +3,7 @@
 
 use clusterkit::ClusterKit;
 use clusterkit::alarm::AlarmKind;
+use clusterkit_core::config::AckMode;
 use clusterkit_core::id::RaftId;
 use clusterkit_core::state::ClusterState;
 
@@ -143,7 +144,7 @@ impl World {
     }
 }
 
-/// Returns whether `member` is down, and has every write of a partition, which no live node has.
+/// Returns whether `member` is down, and has writes of a partition that the live nodes may lack.
 pub(super) fn is_last_holder(state: &ClusterState, member: RaftId) -> bool {
     state.partitions_by_id().any(|(id, partition)| {
         let holders = || {
@@ -151,7 +152,18 @@ pub(super) fn is_last_holder(state: &ClusterState, member: RaftId) -> bool {
                 .in_sync()
                 .chain(state.eligible_replicas(id).iter().copied())
         };
-        holders().any(|node| node == member) && !holders().any(|node| state.is_live(node))
+        let live = partition
+            .members()
+            .filter(|node| state.is_live(*node))
+            .count();
+        let lacks_read_quorum = state.ack_mode() == AckMode::Quorum
+            && 2 * live
+                < state
+                    .nodes()
+                    .len()
+                    .min(state.config().replication_factor as usize);
+        (holders().any(|node| node == member) && !holders().any(|node| state.is_live(node)))
+            || (lacks_read_quorum && partition.is_member(member) && !state.is_live(member))
     })
 }
 

@@ -78,3 +78,12 @@ fn bookmarks_survive_when_the_node_that_stopped_last_stays_down() {
     assert_passed(&report, &[]);
     assert!(report.outcome.checks.passed.contains(&Checker::CursorsLast));
 }
+
+#[test]
+fn empty_volumes_do_not_replace_the_majority_of_a_quorum_write() {
+    survives(
+        841,
+        "1s policy quorum=true zones=false\n2s wrong-volume nodes=1,2 lasts=2s",
+        &[],
+    );
+}

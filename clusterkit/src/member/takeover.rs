@@ -5,6 +5,7 @@
 //! another deployment. So it never displaces the last replica of durable data: only an operator gives that up.
 //! `lifecycle/start/external.rs` asks for the new node, `raft.rs` for the leader that admits it.
 
+use clusterkit_core::config::AckMode;
 use clusterkit_core::event::{Event, EventKind, LeaveReason};
 use clusterkit_core::id::{PartitionId, RaftId};
 use clusterkit_core::partition::Partition;
@@ -31,23 +32,34 @@ pub(crate) fn forbids_adoption(state: &ClusterState) -> Option<String> {
     })
 }
 
-/// Returns why no new node may replace `member`: it has every write of a partition, and no live node has.
+/// Returns why no new node may replace `member`: it has writes of a partition that the live nodes may lack.
 pub(crate) fn forbids_replacement(state: &ClusterState, member: RaftId) -> Option<String> {
     planted!(ReplaceLastHolder => return None);
     let id = &state.node(member).filter(|it| it.has_durable_store())?.id;
     let is_live_peer = |other| other != member && state.is_live(other);
+    // Any majority may be alone in having a write. The size of a row would shrink with each replacement.
+    let read_quorum = match state.ack_mode() {
+        AckMode::Quorum => state
+            .nodes()
+            .len()
+            .min(state.config().replication_factor as usize)
+            .div_ceil(2),
+        _ => 0,
+    };
     let is_last_holder = |(id, partition): &(PartitionId, &Partition)| {
         let holders = || {
             partition
                 .in_sync()
                 .chain(state.eligible_replicas(*id).iter().copied())
         };
-        holders().any(|holder| holder == member) && !holders().any(is_live_peer)
+        let live_peers = partition.members().filter(|other| is_live_peer(*other));
+        (holders().any(|holder| holder == member) && !holders().any(is_live_peer))
+            || (partition.is_member(member) && live_peers.count() < read_quorum)
     };
     let count = state.partitions_by_id().filter(is_last_holder).count();
     (count > 0).then(|| {
         format!(
-            "node `{id}` had another data directory, with {count} partitions that no live node has in sync: \
+            "node `{id}` had another data directory, with {count} partitions whose last writes the live nodes may lack: \
              start it on that directory. If its disk is lost, or the node has found it stale, run `clusterkit remove {id} --force`"
         )
     })
