@@ -393,7 +393,22 @@ async fn check_balanced(client: &SimClient, router: &Router) -> Result<(), Viola
     Checker::QuietIsBalanced.ran();
     let http = HttpClient::over(client.network(), ClientLimits::default());
     let request = HttpRequest::post("/v1/rebalance?dry_run=true").within(LOOK_LIMIT);
-    let answer = http.json::<RebalanceDocument>(&node.address, request).await;
+    let answer = loop {
+        let answer = http
+            .json::<RebalanceDocument>(&node.address, request.clone())
+            .await;
+        // The scrub may find old damage at any time. The audit has a deadline for its repair.
+        let settled = HttpRequest::get("/v1/settled").within(LOOK_LIMIT);
+        let is_repairing = answer.as_ref().is_ok_and(|plan| !plan.moves.is_empty())
+            && http
+                .send(&node.address, settled)
+                .await
+                .is_ok_and(|response| !response.is_success());
+        if !is_repairing {
+            break answer;
+        }
+        tokio::time::sleep(LOOK_LIMIT).await;
+    };
     let trouble = match answer {
         Ok(plan) if plan.moves.is_empty() => return Ok(()),
         Ok(plan) => {
