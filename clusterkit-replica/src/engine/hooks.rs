@@ -90,7 +90,8 @@ impl ReplicationHooks {
             // Writes have ended before this call, but the followers may still lack those with `Ack::Primary`.
             ChangeStage::Releasing => {
                 let replicated = partitions.wait_for(change.partition, WAIT_TIMEOUT, |local| {
-                    local.replica.is_fully_replicated().then_some(())
+                    (local.replica.is_fully_replicated() && !local.replica.needs_leaving_members())
+                        .then_some(())
                 });
                 replicated.await.ok_or("the followers still lack entries")?;
             }

@@ -137,6 +137,14 @@ impl<'a> ClusterView<'a> {
         self.state().enforces_min_in_sync()
     }
 
+    /// Returns how many members a plan gives each partition.
+    pub(crate) fn planned_replicas(&self) -> usize {
+        let takers = self.state().nodes().filter(|node| node.takes_data());
+        takers
+            .take(self.state().config().replication_factor as usize)
+            .count()
+    }
+
     pub(crate) fn acks_quorum(&self) -> bool {
         self.state().ack_mode() == AckMode::Quorum
     }
@@ -267,10 +275,9 @@ impl<'a> PartitionView<'a> {
     /// Returns the assignment of this process. It has none until the cluster knows its incarnation.
     pub(crate) fn assignment(self) -> Option<Assignment> {
         let mut assignment = Assignment::of(self.record, self.cluster.me()?);
-        let replication_factor = self.cluster.state().config().replication_factor;
         assignment.is_below_minimum =
             self.is_below_min_in_sync() && self.cluster.enforces_min_in_sync();
-        assignment.is_shrinking = assignment.members > replication_factor as usize;
+        assignment.is_shrinking = assignment.members > self.cluster.planned_replicas();
         // An acknowledged write is never on fewer disks than `min_in_sync`.
         assignment.acks_quorum = self.cluster.acks_quorum()
             && self.cluster.min_in_sync() as usize <= assignment.members / 2 + 1;

@@ -31,7 +31,7 @@ pub(crate) struct Assignment {
     pub(crate) is_below_minimum: bool,
     /// Whether a majority is enough for the writes that choose no level.
     pub(crate) acks_quorum: bool,
-    /// Whether there are more members than the replication factor asks for.
+    /// Whether there are more members than the replication factor asks for, or than nodes that take data.
     pub(crate) is_shrinking: bool,
     /// Whether this node is a member whose disk was neither lost nor restored from a backup.
     pub(super) is_trusted: bool,

@@ -52,6 +52,18 @@ impl ReplicaState {
         self.is_assigned() && self.may_lack() > 0 && self.commit < seq && seq <= self.applied.seq
     }
 
+    /// Returns whether a successor of this primary would look for quorum writes on members that are about to go.
+    pub(crate) fn needs_leaving_members(&self) -> bool {
+        let mut followers = self
+            .primary
+            .iter()
+            .flat_map(|primary| primary.followers.values());
+        self.assignment.is_shrinking
+            && followers.any(|follower| {
+                self.may_lack() > 0 || follower.quorum_received != self.own_quorum()
+            })
+    }
+
     /// Returns the value to persist in the WAL.
     pub(crate) const fn quorum(&self) -> Option<Quorum> {
         self.quorum
