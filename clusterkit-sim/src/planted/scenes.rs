@@ -101,3 +101,17 @@ pub(super) const MAJORITY_LOSES_ITS_STORES: &str = "\
     3s cut from=n2 to=n3 both=true lasts=0.6s\n\
     3.4s lose-store node=1 all=false lasts=0.1s\n\
     3.4s lose-store node=2 all=false lasts=0.1s\n";
+
+/// All nodes restart amid reset connections, and a link then breaks.
+pub(super) const RESTARTS_OF_ALL: &str = "\
+    1.638702s crash-many nodes=3 lasts=1.176632s\n\
+    3.393504s reset nodes=1,2,3 waits=true lasts=0.07044s\n\
+    3.785648s reset nodes=1,2,3 waits=true lasts=0.008914s\n\
+    4.29524s stop-many nodes=1,2,3 lasts=1.930989s\n\
+    4.364181s weight node=3 weight=2\n\
+    5.696837s deadline limit=1.40388s lasts=0.511477s\n\
+    5.833478s deadline limit=2.507383s lasts=0.255041s\n\
+    6.143191s reset nodes=1,2,3 waits=true lasts=0.30933s\n\
+    6.213416s stop-many nodes=1,2,3 lasts=0.018296s\n\
+    6.271702s slow-disk node=1 extra=0.000256s lasts=0.442682s\n\
+    6.640336s cut from=z1 to=n2 both=true lasts=0.150786s\n";

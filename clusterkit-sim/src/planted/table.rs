@@ -398,7 +398,7 @@ pub(super) const TABLE: &[Row] = &[
         500,
         "writes that a restored majority lacks are deleted",
     )
-    .with_known_seed(75),
+    .with_known_seed(148),
     full(
         "skip-unreadable-entry",
         Checker::ReplicasEndEqual,
@@ -464,6 +464,7 @@ pub(super) const TABLE: &[Row] = &[
         100,
         "two quorums need not share a voter",
     )
+    .with_scene(3, scenes::RESTARTS_OF_ALL)
     .with_known_seed(12),
     full(
         "etag-never-changes",
