@@ -212,7 +212,8 @@ impl Partitions {
             (
                 view.min_in_sync(),
                 view.enforces_min_in_sync(),
-                view.acks_quorum().then(|| view.planned_replicas()),
+                view.acks_quorum(),
+                view.planned_replicas(),
             )
         };
         let versions = next.state_versions();
