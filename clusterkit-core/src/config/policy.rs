@@ -9,10 +9,10 @@ use core::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use super::ConfigError;
+use crate::node::NODE_TEXT_MAX_BYTES;
 use crate::text::clean;
 
 const ZONES_MAX: usize = 16;
-const ZONE_MAX_BYTES: usize = 256;
 
 /// What the writes of `clusterkit-replica` wait for, unless they choose a level themselves.
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -78,10 +78,10 @@ impl WritePolicy {
         if zones.len() > ZONES_MAX
             || zones
                 .iter()
-                .any(|zone| !(1..=ZONE_MAX_BYTES).contains(&clean(zone).len()))
+                .any(|zone| !(1..=NODE_TEXT_MAX_BYTES).contains(&clean(zone).len()))
         {
             let limit =
-                format_args!("at most {ZONES_MAX} zones, each of 1 to {ZONE_MAX_BYTES} bytes");
+                format_args!("at most {ZONES_MAX} zones, each of 1 to {NODE_TEXT_MAX_BYTES} bytes");
             return Err(ConfigError::new("primary_zones", zones.join(","), limit));
         }
         Ok(())
