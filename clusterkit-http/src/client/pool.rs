@@ -3,6 +3,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use tokio::runtime::{self, Handle};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
@@ -65,10 +66,21 @@ impl Reusable for Connection {
     }
 }
 
-/// Idle connections with their expiry, the oldest first.
+/// Idle connections, the oldest first.
 pub(super) struct Idle<T> {
-    kept: Mutex<Vec<(T, Instant)>>,
+    kept: Mutex<Vec<Kept<T>>>,
     timeout: Duration,
+}
+
+struct Kept<T> {
+    connection: T,
+    expiry: Instant,
+    /// The runtime that polls the socket. On another one, each response would wake a second thread, and wait for it.
+    runtime: Option<runtime::Id>,
+}
+
+fn current_runtime() -> Option<runtime::Id> {
+    Handle::try_current().ok().map(|handle| handle.id())
 }
 
 impl<T: Reusable> Idle<T> {
@@ -77,19 +89,27 @@ impl<T: Reusable> Idle<T> {
         Self { kept, timeout }
     }
 
-    /// Takes the newest usable connection.
+    /// Takes the newest usable connection of the current runtime.
     pub(super) fn take(&self) -> Option<T> {
-        loop {
-            let (mut connection, _) = self.unexpired().pop()?;
+        let (mut all, runtime) = (self.unexpired(), current_runtime());
+        while let Some(index) = all.iter().rposition(|kept| kept.runtime == runtime) {
+            let mut connection = all.remove(index).connection;
             if connection.is_usable() {
                 return Some(connection);
             }
         }
+        // Other runtimes may have ended.
+        all.retain_mut(|kept| kept.connection.is_usable());
+        None
     }
 
     pub(super) fn put(&self, mut connection: T) {
         if connection.is_usable() {
-            lock(&self.kept).push((connection, clock::deadline(self.timeout)));
+            lock(&self.kept).push(Kept {
+                connection,
+                expiry: clock::deadline(self.timeout),
+                runtime: current_runtime(),
+            });
         }
     }
 
@@ -98,9 +118,9 @@ impl<T: Reusable> Idle<T> {
         drop(self.unexpired());
     }
 
-    fn unexpired(&self) -> MutexGuard<'_, Vec<(T, Instant)>> {
+    fn unexpired(&self) -> MutexGuard<'_, Vec<Kept<T>>> {
         let (mut kept, now) = (lock(&self.kept), clock::now());
-        let expired = kept.partition_point(|(_, expiry)| *expiry < now);
+        let expired = kept.partition_point(|kept| kept.expiry < now);
         kept.drain(..expired);
         kept
     }
@@ -144,4 +164,27 @@ impl Drop for PoolFlushGuard<'_> {
 /// Locks `mutex`, even after a panic: it protects plain collections, which stay valid.
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    impl Reusable for &str {
+        fn is_usable(&mut self) -> bool {
+            true
+        }
+    }
+
+    #[test]
+    fn a_connection_is_reused_only_on_its_own_runtime() {
+        let [node, application] =
+            [(); 2].map(|()| runtime::Builder::new_current_thread().build().unwrap());
+        let idle = Idle::new(Duration::from_hours(1));
+        application.block_on(async { idle.put("appends") });
+        node.block_on(async { idle.put("clocks") });
+        let taken = application.block_on(async { [idle.take(), idle.take()] });
+        assert_eq!(taken, [Some("appends"), None]);
+        assert_eq!(node.block_on(async { idle.take() }), Some("clocks"));
+    }
 }
