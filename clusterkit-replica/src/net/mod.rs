@@ -8,6 +8,7 @@ mod follows;
 pub(crate) mod outbox;
 pub(crate) mod queries;
 pub(crate) mod relay;
+pub(crate) mod window;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};

@@ -2,7 +2,6 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use clusterkit::PartitionId;
 use clusterkit_core::time::Instant;
 
 use crate::rt::queue::PartitionQueue;
@@ -25,18 +24,11 @@ impl Outbox {
         }
     }
 
-    /// Records that a request was sent at `now`.
-    pub(crate) fn record_request(&self, now: Instant) {
-        if self.unresponsive_since().is_none() {
-            self.requested_at.store(now.as_nanos(), Ordering::Relaxed);
-        }
-    }
-
-    /// Records that the peer has responded for `partitions`. They may have been queued again while the request was in
-    /// flight, so they are removed: the caller adds those that still have something to send.
-    pub(crate) fn record_response(&self, partitions: impl Iterator<Item = PartitionId>) {
-        self.requested_at.store(RESPONSIVE, Ordering::Relaxed);
-        self.due.remove(partitions);
+    pub(crate) fn set_unresponsive_since(&self, since: Option<Instant>) {
+        self.requested_at.store(
+            since.map_or(RESPONSIVE, Instant::as_nanos),
+            Ordering::Relaxed,
+        );
     }
 
     pub(super) fn unresponsive_since(&self) -> Option<Instant> {

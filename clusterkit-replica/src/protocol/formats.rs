@@ -58,6 +58,7 @@ fn requests_of_every_level_are_read() {
         admitted: Some(STAGE),
         quorum: None,
         follows: None,
+        is_pipelined: false,
     };
     let with_quorum = Append {
         quorum: Some(QUORUM),

@@ -25,6 +25,9 @@ pub(crate) struct Append {
     /// The stage under which the follower catches up. Only the primary uses it.
     #[serde(skip)]
     pub(super) follows: Option<StageId>,
+    /// Whether an earlier request was in flight, which this one may overtake. Only the primary uses it.
+    #[serde(skip)]
+    pub(super) is_pipelined: bool,
 }
 
 /// What the primary remembers about an [`Append`] until the reply arrives.
@@ -35,6 +38,7 @@ pub(crate) struct Sent {
     pub(super) has_admission: bool,
     pub(super) quorum: Option<Quorum>,
     pub(super) stage: Option<StageId>,
+    pub(super) is_pipelined: bool,
 }
 
 impl Append {
@@ -45,6 +49,7 @@ impl Append {
             has_admission: self.admitted.is_some(),
             quorum: self.quorum,
             stage: self.follows,
+            is_pipelined: self.is_pipelined,
         }
     }
 

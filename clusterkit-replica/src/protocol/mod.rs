@@ -53,6 +53,6 @@ mod state;
 mod tests;
 mod unclean;
 
-pub(crate) use messages::{Append, NotFollowed, Reply};
+pub(crate) use messages::{Append, NotFollowed, Reply, Sent};
 pub(crate) use metadata::{Assignment, Checkpoint, Quorum};
 pub(crate) use state::{Mark, ReplicaState};

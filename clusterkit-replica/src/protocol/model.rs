@@ -26,6 +26,8 @@ const P: PartitionId = PartitionId(0);
 const WALL: UnixMillis = UnixMillis(1);
 const NODES: usize = 4;
 const STEPS: usize = 900;
+/// The most requests in flight for one follower.
+const WINDOW: usize = 3;
 const CALM_EVERY: usize = 300;
 /// Rounds after the last fault within which all replicas must converge.
 const ROUNDS: usize = 400;
@@ -71,7 +73,8 @@ struct Node {
     follows: Option<(StageId, Epoch)>,
     /// The nodes that have not responded yet, and since when.
     unresponsive_since: BTreeMap<RaftId, Instant>,
-    busy: BTreeSet<usize>,
+    /// The requests in flight by their numbers, each with its receiver.
+    requests: BTreeMap<u64, (RaftId, Sent)>,
     /// The flaws that follow from no other field.
     flaws: BTreeSet<Flaw>,
     /// Whether the store has half of an operation that the other replicas have applied.
@@ -81,6 +84,7 @@ struct Node {
 struct Message {
     from: (usize, u32),
     to: (usize, u32),
+    request: u64,
     body: Body,
 }
 
@@ -102,6 +106,7 @@ struct World {
     versions: Vec<Partition>,
     down: [bool; NODES],
     stages: u64,
+    requests: u64,
     messages: Vec<Message>,
     reports: Vec<Report>,
     now: Instant,
@@ -153,6 +158,7 @@ impl World {
             versions: vec![first],
             down: [false; NODES],
             stages: 1,
+            requests: 0,
             messages: Vec::new(),
             reports: Vec::new(),
             now: Instant::ZERO,
@@ -300,15 +306,22 @@ impl World {
         for to in due {
             let it = &mut self.nodes[node];
             let max_bytes = self.rng.usize(1..4 * self.op_bytes + 100);
-            if !it.busy.contains(&number(to))
+            if it
+                .requests
+                .values()
+                .filter(|(receiver, _)| *receiver == to)
+                .count()
+                < WINDOW
                 && let Some(append) = it.replica.next_append(P, to, max_bytes)
             {
-                it.busy.insert(number(to));
+                self.requests += 1;
+                it.requests.insert(self.requests, (to, append.sent()));
                 it.unresponsive_since.entry(to).or_insert(self.now);
                 let process = self.nodes[number(to)].process;
                 self.messages.push(Message {
                     from: (node, self.nodes[node].process),
                     to: (number(to), process),
+                    request: self.requests,
                     body: Body::Append(append),
                 });
             }
@@ -316,7 +329,12 @@ impl World {
     }
 
     fn deliver(&mut self, message: Message) -> Verdict {
-        let Message { from, to, body } = message;
+        let Message {
+            from,
+            to,
+            request,
+            body,
+        } = message;
         let it = &mut self.nodes[to.0];
         if !it.runs || it.process != to.1 {
             return Ok(());
@@ -331,6 +349,7 @@ impl World {
                 let message = Message {
                     from: to,
                     to: from,
+                    request,
                     body: Body::Appended(sent, reply),
                 };
                 match is_on(Bug::HeldBeforeFsync) {
@@ -341,7 +360,7 @@ impl World {
                 self.settle(to.0)
             }
             Body::Appended(sent, reply) => {
-                it.busy.remove(&from.0);
+                it.requests.remove(&request);
                 it.unresponsive_since.remove(&id(from.0));
                 let epoch = it.replica.epoch();
                 if !it.replica.handle_reply(id(from.0), sent, reply, self.now) {
@@ -552,9 +571,9 @@ impl World {
             55..=56 if !self.messages.is_empty() => {
                 // The sender times out. The message may still arrive later.
                 let next = self.rng.usize(0..self.messages.len());
-                let (from, to) = (self.messages[next].from, self.messages[next].to);
-                self.nodes[from.0].busy.remove(&to.0);
-                self.nodes[to.0].busy.remove(&from.0);
+                for sender in &mut self.nodes {
+                    sender.time_out(|request| request == self.messages[next].request);
+                }
                 if self.chance(50) {
                     self.messages.swap_remove(next);
                 }
@@ -592,7 +611,7 @@ impl World {
             let is_new = self.nodes[node].seen.is_none();
             self.mark_up(node, is_new);
             self.show(node, self.versions.len() - 1);
-            self.nodes[node].busy.clear();
+            self.nodes[node].time_out(|_| true);
             self.reconcile(node)?;
             self.catch_up(node)?;
             self.settle(node)?;
@@ -643,6 +662,12 @@ impl World {
 }
 
 impl Node {
+    fn time_out(&mut self, is_due: impl Fn(u64) -> bool) {
+        for (_, (receiver, sent)) in self.requests.extract_if(.., |request, _| is_due(*request)) {
+            self.replica.handle_no_reply(receiver, sent);
+        }
+    }
+
     fn save_quorum(&mut self) {
         if self.quorum != self.replica.quorum() {
             self.quorum = self.replica.quorum();

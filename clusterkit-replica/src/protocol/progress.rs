@@ -22,7 +22,8 @@ pub(super) const PIN_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) const RETAINED_MAX_BYTES: usize = 256 << 20;
 
 impl ReplicaState {
-    /// Returns the next request for `node`, with about `max_bytes` of entries, or `None` if it is up to date.
+    /// Returns the next request for `node`, with about `max_bytes` of entries, or `None` if there is nothing to send now.
+    /// Each request must end with [`Self::handle_reply`] or [`Self::handle_no_reply`], in any order.
     pub(crate) fn next_append(
         &mut self,
         partition: PartitionId,
@@ -33,23 +34,45 @@ impl ReplicaState {
         let quorum = self.own_quorum();
         let primary = self.primary.as_mut()?;
         let progress = primary.followers.get_mut(&node)?;
-        let entries = self.log.slice(progress.next_seq - 1, max_bytes);
+        let after = self.log.position(progress.sends_after()?)?;
+        let entries = self.log.slice(after.seq, max_bytes);
+        let is_pipelined = progress.in_flight > 0;
         let is_informed = progress.known_commit >= self.commit
             && (progress.knows_admission || !progress.is_admitted)
             && progress.quorum_received == quorum;
-        if entries.is_empty() && is_informed {
+        if entries.is_empty() && (is_informed || is_pipelined) {
             return None;
         }
+        progress.in_flight += 1;
+        progress.sent_seq = Some(after.seq + entries.len() as u64);
         Some(Append {
             partition,
             epoch: primary.epoch,
-            after: self.log.position(progress.next_seq - 1)?,
+            after,
             entries,
             commit: self.commit,
             admitted: progress.stage.filter(|_| progress.is_admitted),
             quorum: quorum.filter(|_| progress.quorum_stored != quorum),
             follows: progress.stage,
+            is_pipelined,
         })
+    }
+
+    /// Records that `sent` has failed or timed out, so that its entries are sent again.
+    pub(crate) fn handle_no_reply(&mut self, node: RaftId, sent: Sent) {
+        self.end_request(node, sent, false);
+    }
+
+    fn end_request(&mut self, node: RaftId, sent: Sent, was_accepted: bool) {
+        let primary = self
+            .primary
+            .as_mut()
+            .filter(|primary| primary.epoch == sent.epoch);
+        if let Some(progress) = primary.and_then(|primary| primary.followers.get_mut(&node)) {
+            // The request may be older than this progress.
+            progress.in_flight = progress.in_flight.saturating_sub(1);
+            progress.sent_seq = progress.sent_seq.filter(|_| was_accepted);
+        }
     }
 
     /// Handles the reply of `node` to `sent`. Returns false if `node` needs a snapshot.
@@ -60,6 +83,11 @@ impl ReplicaState {
         reply: Reply,
         now: Instant,
     ) -> bool {
+        self.end_request(
+            node,
+            sent,
+            matches!(reply, Reply::Held(_) | Reply::Keeps(_)),
+        );
         let Some(primary) = self.primary.as_mut().filter(|it| it.epoch == sent.epoch) else {
             return true;
         };
@@ -89,6 +117,8 @@ impl ReplicaState {
                 self.advance_commit();
                 self.trim(now);
             }
+            // The follower may only have lacked the entries of the earlier request.
+            Reply::Differs(_) | Reply::Useless if sent.is_pipelined => {}
             Reply::Differs(hint) => match self.log.last_possible_match(hint) {
                 Some(position) => progress.next_seq = position.seq + 1,
                 None => return false,
@@ -103,8 +133,11 @@ impl ReplicaState {
 
     /// Returns the followers that need a request at once: they lack entries, or do not know of their admission.
     pub(crate) fn followers_to_send(&self) -> impl Iterator<Item = RaftId> + '_ {
-        self.followers_where(|it| {
-            it.next_seq <= self.log.last().seq || (it.is_admitted && !it.knows_admission)
+        self.followers_where(|progress| {
+            progress
+                .sends_after()
+                .is_some_and(|seq| seq < self.log.last().seq)
+                || (progress.is_admitted && !progress.knows_admission && progress.in_flight == 0)
         })
     }
 

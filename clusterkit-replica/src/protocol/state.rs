@@ -62,8 +62,12 @@ pub(super) struct PrimaryState {
 /// What the primary knows about one follower.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Progress {
-    /// The next entry to send: Raft's `nextIndex`.
+    /// The next entry to send when no request is in flight: Raft's `nextIndex`.
     pub(super) next_seq: u64,
+    /// The number of requests in flight.
+    pub(super) in_flight: u32,
+    /// The last entry in those requests. `None` if one of them has failed: the others must end before more is sent.
+    pub(super) sent_seq: Option<u64>,
     /// The follower's log matches the primary's up to this entry: Raft's `matchIndex`.
     pub(super) match_seq: u64,
     /// The commit index that the follower has received.
@@ -83,6 +87,16 @@ pub(super) struct Progress {
 }
 
 impl Progress {
+    /// Returns the entry after which the next request begins, or `None` if that request must wait.
+    pub(super) fn sends_after(&self) -> Option<u64> {
+        let sent = if self.in_flight == 0 {
+            0
+        } else {
+            self.sent_seq?
+        };
+        Some(sent.max(self.next_seq - 1))
+    }
+
     /// Returns whether this follower, on `node`, is in the ISR or admitted to it.
     pub(super) fn is_required(&self, node: RaftId, assignment: &Assignment) -> bool {
         self.is_admitted || assignment.promotable.contains(&node)

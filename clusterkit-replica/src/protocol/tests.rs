@@ -88,6 +88,32 @@ fn an_operation_is_committed_when_the_whole_isr_has_it() {
 }
 
 #[test]
+fn requests_in_flight_carry_each_entry_once_and_may_overtake_each_other() {
+    for overtakes in [false, true] {
+        let (node, now) = (RaftId(2), Instant::ZERO);
+        let mut primary = replica(assignment(1, true, &[2], &[]));
+        let mut follower = replica(assignment(1, false, &[], &[]));
+        assert!(send(&mut primary, &mut follower, 2));
+        let mut appends = [b"a", b"b"].map(|op| {
+            write(&mut primary, op);
+            primary.next_append(P, node, 1 << 20).unwrap()
+        });
+        if overtakes {
+            appends.reverse();
+        }
+        for append in appends {
+            assert_eq!(append.entries.len(), 1);
+            assert!(primary.next_append(P, node, 1 << 20).is_none());
+            let (sent, reply) = (append.sent(), follower.handle_append(append));
+            assert!(primary.handle_reply(node, sent, reply, now));
+        }
+        assert_eq!(primary.is_fully_replicated(), !overtakes);
+        assert!(send(&mut primary, &mut follower, 2));
+        assert_eq!(apply(&mut primary), ["a", "b"]);
+    }
+}
+
+#[test]
 fn a_new_primary_removes_operations_that_were_never_committed() {
     let mut old = replica(assignment(1, true, &[2, 3], &[]));
     let [mut second, mut third] = [(); 2].map(|()| replica(assignment(1, false, &[], &[])));
@@ -299,6 +325,7 @@ fn a_late_reply_of_a_process_that_has_ended_does_not_count_for_the_next_one() {
     assert!(primary.handle_reply(node, sent, reply, now));
     let next = primary.next_append(P, node, 1 << 20).unwrap();
     assert_eq!((next.entries.len(), next.admitted), (2, None));
+    primary.handle_no_reply(node, next.sent());
     assert!(send(&mut primary, &mut other, 2));
     assert!(other.is_admitted(StageId(7), epoch));
     assert_eq!(apply(&mut other), ["a"]);

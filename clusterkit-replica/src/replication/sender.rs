@@ -1,33 +1,27 @@
-//! Sends entries to followers: one request in flight for each peer, batched over all partitions.
-//!
-//! Entries that accumulate while a request is in flight go with the next one, so batching needs no timer.
+//! Sends entries to followers, batched over all partitions. `net::window` decides when a peer gets the next request.
 
+use std::future::poll_fn;
+use std::pin::Pin;
 use std::sync::{Arc, PoisonError};
+use std::task::Poll;
 use std::time::Duration;
 
 use clusterkit::{Epoch, PartitionId, RaftId};
 use clusterkit_core::detector::LocalHealth;
+use clusterkit_core::time::Instant;
 
 use crate::net::envelope::{Request, Response};
 use crate::net::outbox::Outbox;
+use crate::net::window::{BatchSize, Outcome, Window};
 use crate::position::Position;
-use crate::protocol::Reply;
+use crate::protocol::{Append, Reply, Sent};
 use crate::replication::Replication;
-
-/// The size of a request, in bytes.
-const BATCH_BYTES: usize = 1 << 20;
-
-/// The most partitions in one request, so that a peer responds in time even when it gets thousands of replicas at once.
-const BATCH_PARTITIONS: usize = 256;
 
 /// The time between two warnings about lagging replicas.
 const WARN_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The timeout of one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The backoff before a failed request is retried.
-const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 
 /// How often followers are sent the commit index when there are no new entries.
 const TICK: Duration = Duration::from_millis(20);
@@ -40,65 +34,111 @@ impl Replication {
     }
 
     async fn send_to(self: Arc<Self>, node: RaftId, outbox: Arc<Outbox>) {
+        // Both have the requests in the same order.
+        let (mut window, mut exchanges) = (Window::default(), Vec::new());
         loop {
-            outbox.due.filled().await;
+            tokio::select! {
+                biased;
+                (index, outcome) = take_finished(&mut exchanges) => window.end(index, outcome, self.host.now()),
+                Some(()) = self.wait_until_due(&outbox, window.opens_at()) => {
+                    let (batch, size) = self.next_batch(node, &outbox, window.room());
+                    if !batch.is_empty() {
+                        window.begin(size, self.host.now());
+                        exchanges.push(Box::pin(self.exchange(node, &outbox, batch)));
+                    }
+                }
+            }
+            outbox.set_unresponsive_since(window.unresponsive_since());
+        }
+    }
+
+    /// Waits until `outbox` has partitions, and the window is open. Returns `None` if the window is full.
+    async fn wait_until_due(&self, outbox: &Outbox, opens_at: Option<Instant>) -> Option<()> {
+        let opens_at = opens_at?;
+        outbox.due.filled().await;
+        let wait = opens_at.saturating_since(self.host.now());
+        if wait.is_zero() {
             // Requests that have arrived already can still add their operations.
             tokio::task::yield_now().await;
-            let due = outbox.due.take(BATCH_PARTITIONS);
-            let (mut batch, mut sent, mut room) = (Vec::new(), Vec::new(), BATCH_BYTES);
-            for &partition in &due {
-                if room == 0 {
-                    outbox.due.add([partition]);
-                    continue;
-                }
-                let next = self.partitions.peek(partition, |local| {
-                    local.replica.next_append(partition, node, room)
-                });
-                if let Some(append) = next.flatten() {
-                    room = room.saturating_sub(append.size());
-                    sent.push((partition, append.sent()));
-                    batch.push(append);
-                }
-            }
-            if batch.is_empty() {
+        } else {
+            tokio::time::sleep(wait).await;
+        }
+        Some(())
+    }
+
+    fn next_batch(
+        &self,
+        node: RaftId,
+        outbox: &Outbox,
+        room: BatchSize,
+    ) -> (Vec<Append>, BatchSize) {
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        for partition in outbox.due.take(room.partitions) {
+            if bytes >= room.bytes {
+                outbox.due.add([partition]);
                 continue;
             }
-            outbox.record_request(self.host.now());
-            let response = self
-                .peers
-                .request(node, &Request::Append(batch), REQUEST_TIMEOUT)
-                .await;
-            let replies = match response {
-                Ok(Response::Appended(replies)) if replies.len() == sent.len() => replies,
-                other => {
-                    tracing::debug!(%node, ?other, "could not send entries");
-                    outbox.due.add(due);
-                    tokio::time::sleep(RETRY_BACKOFF).await;
-                    continue;
-                }
-            };
-            outbox.record_response(sent.iter().map(|(partition, _)| *partition));
-            let now = self.host.now();
-            let mut need_snapshot = Vec::new();
-            let mut backs_off = false;
-            for ((partition, sent), reply) in sent.into_iter().zip(replies) {
-                backs_off |= matches!(reply, Reply::Later | Reply::Refused);
-                let stranded = self.partitions.update(partition, |local| {
-                    let epoch = local.replica.epoch();
-                    let can_continue = local.replica.handle_reply(node, sent, reply, now);
-                    (!can_continue).then(|| (partition, epoch, local.replica.applied()))
-                });
-                need_snapshot.extend(stranded.flatten());
-            }
-            for (partition, epoch, _) in &need_snapshot {
-                tracing::debug!(%partition, %epoch, %node, "replica needs a snapshot");
-            }
-            backs_off |= !need_snapshot.is_empty();
-            self.report_lagging(self.announce_stranded(node, need_snapshot).await);
-            if backs_off {
-                tokio::time::sleep(RETRY_BACKOFF).await;
+            let next = self.partitions.peek(partition, |local| {
+                local
+                    .replica
+                    .next_append(partition, node, room.bytes - bytes)
+            });
+            if let Some(append) = next.flatten() {
+                bytes += append.size();
+                batch.push(append);
             }
         }
+        let partitions = batch.len();
+        (batch, BatchSize { partitions, bytes })
+    }
+
+    /// Sends `batch` to `node`, and gives the replies to the replicas.
+    async fn exchange(&self, node: RaftId, outbox: &Outbox, batch: Vec<Append>) -> Outcome {
+        let sent: Vec<(PartitionId, Sent)> = batch
+            .iter()
+            .map(|append| (append.partition, append.sent()))
+            .collect();
+        let response = self
+            .peers
+            .request(node, &Request::Append(batch), REQUEST_TIMEOUT)
+            .await;
+        let replies = match response {
+            Ok(Response::Appended(replies)) if replies.len() == sent.len() => replies,
+            other => {
+                tracing::debug!(%node, ?other, "could not send entries");
+                for (partition, sent) in sent {
+                    self.partitions
+                        .peek(partition, |local| local.replica.handle_no_reply(node, sent));
+                    outbox.due.add([partition]);
+                }
+                return Outcome::Failed;
+            }
+        };
+        // They may have been queued again meanwhile. `update` adds those that still have something to send.
+        outbox
+            .due
+            .remove(sent.iter().map(|(partition, _)| *partition));
+        let now = self.host.now();
+        let (mut need_snapshot, mut outcome) = (Vec::new(), Outcome::Accepted);
+        for ((partition, sent), reply) in sent.into_iter().zip(replies) {
+            if matches!(reply, Reply::Later | Reply::Refused) {
+                outcome = Outcome::Rejected;
+            }
+            let stranded = self.partitions.update(partition, |local| {
+                let epoch = local.replica.epoch();
+                let can_continue = local.replica.handle_reply(node, sent, reply, now);
+                (!can_continue).then(|| (partition, epoch, local.replica.applied()))
+            });
+            need_snapshot.extend(stranded.flatten());
+        }
+        if need_snapshot.is_empty() {
+            return outcome;
+        }
+        for (partition, epoch, _) in &need_snapshot {
+            tracing::debug!(%partition, %epoch, %node, "replica needs a snapshot");
+        }
+        self.report_lagging(self.announce_stranded(node, need_snapshot).await);
+        Outcome::Rejected
     }
 
     /// The timer of the primaries: sends the commit index to followers, and reports lagging ones to the control plane.
@@ -159,14 +199,26 @@ impl Replication {
         node: RaftId,
         mut replicas: Vec<(PartitionId, Epoch, Position)>,
     ) -> Vec<(PartitionId, Epoch, RaftId)> {
-        if !replicas.is_empty() {
-            let request = Request::Stranded(replicas.clone());
-            // A build without this request responds with an error.
-            let response = self.peers.request(node, &request, REQUEST_TIMEOUT).await;
-            if let Ok(Response::GivenUp(given_up)) = response {
-                replicas.retain(|(partition, ..)| !given_up.contains(partition));
-            }
+        let request = Request::Stranded(replicas.clone());
+        // A build without this request responds with an error.
+        let response = self.peers.request(node, &request, REQUEST_TIMEOUT).await;
+        if let Ok(Response::GivenUp(given_up)) = response {
+            replicas.retain(|(partition, ..)| !given_up.contains(partition));
         }
         replicas.into_iter().map(|it| (it.0, it.1, node)).collect()
     }
+}
+
+/// Waits until one of `futures` is complete, and removes it. `FuturesUnordered` would reschedule the task at each poll.
+async fn take_finished<F: Future>(futures: &mut Vec<Pin<Box<F>>>) -> (usize, F::Output) {
+    poll_fn(|context| {
+        for index in 0..futures.len() {
+            if let Poll::Ready(output) = futures[index].as_mut().poll(context) {
+                drop(futures.remove(index));
+                return Poll::Ready((index, output));
+            }
+        }
+        Poll::Pending
+    })
+    .await
 }

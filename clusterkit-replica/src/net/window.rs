@@ -1,0 +1,171 @@
+//! [`Window`]: the flow control of the requests with entries for one peer. `replication::sender` sends them.
+//!
+//! A fast peer has one request in flight. Entries that accumulate meanwhile go with the next one, so batching needs no
+//! timer. A slow or far peer has several, spread over its response time, so that a write waits for that time only once.
+
+use std::time::Duration;
+
+use clusterkit_core::time::Instant;
+
+/// The most requests in flight. Each one takes a connection.
+const REQUESTS_MAX: u32 = 8;
+
+/// The size of all requests in flight, in bytes.
+const BYTES_MAX: usize = 1 << 20;
+
+/// The most partitions in one request, and half of those in flight, so that a peer responds in time even when it gets
+/// thousands of replicas at once.
+const BATCH_PARTITIONS: usize = 256;
+
+/// The shortest time between two requests in flight. Smaller batches would cost more than they gain.
+const SPACING_MIN: Duration = Duration::from_millis(5);
+
+/// The backoff before a request that has failed or was rejected is retried.
+const RETRY_BACKOFF: Duration = Duration::from_millis(20);
+
+#[derive(Debug, Default)]
+pub(crate) struct Window {
+    /// The requests in flight with the time of their sending, the oldest first.
+    requests: Vec<(Instant, BatchSize)>,
+    /// A moving average.
+    response_time: Duration,
+    /// When the oldest request that has failed since the last response was sent.
+    failing_since: Option<Instant>,
+    backoff_until: Instant,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct BatchSize {
+    pub(crate) partitions: usize,
+    pub(crate) bytes: usize,
+}
+
+/// How a request has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Outcome {
+    Accepted,
+    /// The peer has responded, but a replica cannot take entries now.
+    Rejected,
+    Failed,
+}
+
+impl Window {
+    /// Returns the limits for the next request.
+    pub(crate) fn room(&self) -> BatchSize {
+        let sizes = || self.requests.iter().map(|(_, size)| size);
+        let partitions =
+            (2 * BATCH_PARTITIONS).saturating_sub(sizes().map(|size| size.partitions).sum());
+        BatchSize {
+            partitions: partitions.min(BATCH_PARTITIONS),
+            bytes: BYTES_MAX.saturating_sub(sizes().map(|size| size.bytes).sum()),
+        }
+    }
+
+    /// Returns when the next request may be sent, or `None` if another one must end first.
+    pub(crate) fn opens_at(&self) -> Option<Instant> {
+        let Some(&(last_sent_at, _)) = self.requests.last() else {
+            return Some(self.backoff_until);
+        };
+        let room = self.room();
+        let has_room =
+            self.requests.len() < REQUESTS_MAX as usize && room.partitions > 0 && room.bytes > 0;
+        let pays = self.response_time >= SPACING_MIN * 2 && self.failing_since.is_none();
+        let spacing = SPACING_MIN.max(self.response_time / REQUESTS_MAX);
+        (has_room && pays).then(|| self.backoff_until.max(last_sent_at + spacing))
+    }
+
+    pub(crate) fn begin(&mut self, size: BatchSize, now: Instant) {
+        self.requests.push((now, size));
+    }
+
+    /// Ends the request that is at `index` among those in flight.
+    pub(crate) fn end(&mut self, index: usize, outcome: Outcome, now: Instant) {
+        let (sent_at, _) = self.requests.remove(index);
+        if outcome == Outcome::Failed {
+            self.failing_since = Some(
+                self.failing_since
+                    .map_or(sent_at, |since| since.min(sent_at)),
+            );
+        } else {
+            self.failing_since = None;
+            self.response_time = (self.response_time * 3 + now.saturating_since(sent_at)) / 4;
+        }
+        if outcome != Outcome::Accepted {
+            self.backoff_until = now + RETRY_BACKOFF;
+        }
+    }
+
+    /// Returns when the oldest request without a response was sent.
+    pub(crate) fn unresponsive_since(&self) -> Option<Instant> {
+        let oldest = self.requests.first().map(|(sent_at, _)| *sent_at);
+        oldest.into_iter().chain(self.failing_since).min()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SMALL: BatchSize = BatchSize {
+        partitions: 1,
+        bytes: 100,
+    };
+
+    /// Returns when requests of `size` are sent, in milliseconds, until the window of a peer with this delay is full.
+    fn burst(response_ms: u64, size: BatchSize) -> Vec<u64> {
+        let mut window = Window {
+            response_time: Duration::from_millis(response_ms),
+            ..Window::default()
+        };
+        let sent = std::iter::from_fn(|| {
+            let now = window.opens_at()?;
+            window.begin(size, now);
+            Some(now.as_nanos() / 1_000_000)
+        });
+        sent.collect()
+    }
+
+    #[test]
+    fn only_a_slow_peer_has_several_requests_in_flight() {
+        assert_eq!(burst(2, SMALL), [0]);
+        assert_eq!(burst(80, SMALL), [0, 10, 20, 30, 40, 50, 60, 70]);
+        assert_eq!(
+            burst(
+                80,
+                BatchSize {
+                    bytes: BYTES_MAX,
+                    ..SMALL
+                }
+            ),
+            [0]
+        );
+        assert_eq!(
+            burst(
+                80,
+                BatchSize {
+                    partitions: BATCH_PARTITIONS,
+                    ..SMALL
+                }
+            ),
+            [0, 10]
+        );
+    }
+
+    #[test]
+    fn a_later_response_does_not_hide_a_request_that_hangs_or_has_failed() {
+        let (mut window, at) = (Window::default(), Instant::from_millis);
+        window.begin(SMALL, at(10));
+        window.begin(SMALL, at(20));
+        window.end(1, Outcome::Accepted, at(100));
+        assert_eq!(window.unresponsive_since(), Some(at(10)));
+        window.end(0, Outcome::Failed, at(200));
+        assert_eq!(window.opens_at(), Some(at(220)));
+        window.begin(SMALL, at(220));
+        assert_eq!(
+            (window.unresponsive_since(), window.opens_at()),
+            (Some(at(10)), None)
+        );
+        window.end(0, Outcome::Accepted, at(230));
+        assert_eq!(window.unresponsive_since(), None);
+    }
+}
