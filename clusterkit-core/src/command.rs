@@ -27,6 +27,7 @@ use crate::load::{Balancing, LoadStep};
 use crate::node::NodeSpec;
 use crate::pause::Work;
 use crate::security::{Authority, Succession, TokenRecord};
+use crate::slowness::Resource;
 use crate::time::UnixMillis;
 
 pub use rejected::Rejected;
@@ -590,6 +591,15 @@ pub enum Command {
         partitions: Vec<(PartitionId, Epoch)>,
         at: UnixMillis,
     },
+    /// Records that `resource` makes `node` slow, or with `None` that the node is fast again.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    MarkSlow {
+        node: RaftId,
+        resource: Option<Resource>,
+        at: UnixMillis,
+    },
 }
 
 /// The longest operator name in [`Command::by`], in bytes.
@@ -653,6 +663,7 @@ impl Command {
             | Self::RaiseEpochs { .. }
             | Self::RecordBackup { .. }
             | Self::GiveUpReplicas { .. }
+            | Self::MarkSlow { .. }
             | Self::LoseQuorumWrites { .. }
             | Self::Lead { .. } => None,
         }

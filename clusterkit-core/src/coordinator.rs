@@ -587,7 +587,7 @@ pub(crate) fn may_plan_roles(state: &ClusterState) -> bool {
 }
 
 /// Returns whether every node is up and not stopping (evicted nodes do not count), every copy is in
-/// sync, and every partition has a primary that keeps its role. Only then are primary roles rebalanced.
+/// sync or bypassed, and every partition has a primary that keeps its role. Only then are primary roles rebalanced.
 fn is_steady(state: &ClusterState) -> bool {
     if state.handovers().len() > 0 {
         return false;
@@ -597,10 +597,14 @@ fn is_steady(state: &ClusterState) -> bool {
         departure.is_evicted() || (node.status != NodeStatus::Down && !departure.is_imminent())
     };
     state.nodes().all(up)
-        && state
-            .partitions()
-            .unsettled()
-            .all(|(_, p)| p.behind.is_empty() && p.primary.is_some())
+        && state.partitions().unsettled().all(|(id, partition)| {
+            let bypassed = state.bypassed_replica(id);
+            partition.primary.is_some()
+                && partition
+                    .behind
+                    .iter()
+                    .all(|behind| Some(behind.node) == bypassed)
+        })
 }
 
 /// Proposes to end handover and restart intents that have expired.

@@ -102,6 +102,9 @@ mod row;
 #[cfg(feature = "schema")]
 mod schema;
 pub mod security;
+/// Unstable: only for the crates of ClusterKit.
+#[doc(hidden)]
+pub mod slowness;
 pub mod state;
 pub mod status;
 pub mod store;

@@ -188,6 +188,14 @@ bugs! {
         IgnorePrimaryZones = "ignore-primary-zones",
         /// A primary continues without an alarm although the holders of a quorum write have lost their data.
         QuorumLossIsSilent = "quorum-loss-is-silent",
+        /// A slow node stays in the ISR.
+        SlowNodeIsAwaited = "slow-node-is-awaited",
+        /// A slow node stays outside the ISR when another replica fails.
+        BypassIgnoresFailures = "bypass-ignores-failures",
+        /// A node counts as slow although its peers are as slow.
+        SlownessIgnoresPeers = "slowness-ignores-peers",
+        /// A node counts as slow for ever.
+        SlowNodeNeverReturns = "slow-node-never-returns",
         /// A holder uses the whole lease, which a slewed clock makes too long.
         LeaseIgnoresSlew = "lease-ignores-slew",
         /// A voter takes the lost end of its WAL for never written.

@@ -6,6 +6,7 @@ mod flapping;
 mod notices;
 mod outage;
 mod redundancy;
+mod slow_node;
 mod text;
 
 use alloc::collections::BTreeMap;
@@ -37,8 +38,8 @@ pub enum Verdict {
     Healthy,
     /// The same, and a rebalance is in progress.
     Moving,
-    /// Every partition is served, but requests keep failing, a failure has cost replicas or voters, a node is unhealthy,
-    /// or an alarm is raised.
+    /// Every partition is served, but requests keep failing, a failure has cost replicas or voters, a node is unhealthy
+    /// or slow, or an alarm is raised.
     Degraded,
     /// Some partitions reject reads or writes, or the cluster has no quorum.
     Unavailable,
@@ -177,7 +178,10 @@ impl Status {
         let wanted = factor.min(takers + missed.count());
         let is_short = |copies: &&usize| !is_empty && **copies < wanted;
         let short = copies.iter().filter(is_short).count();
-        let least = copies.iter().min().copied().unwrap_or_default();
+        let available = state
+            .partitions_by_id()
+            .map(|(id, _)| state.available_replicas(id).count());
+        let least = available.min().unwrap_or_default();
         let up = votes.voters.iter().filter(|&&voter| state.is_live(voter));
         let spare_votes = up.count().saturating_sub(votes.voters.len() / 2 + 1);
         let spare_copies = least.saturating_sub(state.config().min_in_sync as usize);
@@ -246,7 +250,7 @@ impl Status {
             let next =
                 "in-sync replicas on healthy nodes take over its primary roles until it recovers";
             status.next = Some(next.into());
-        } else if short > 0 && !grows(state) {
+        } else if short > 0 && least < wanted && !grows(state) {
             status.verdict = Verdict::Degraded;
             let behind = all().flat_map(|partition| &partition.behind);
             let asked = behind.filter_map(|it| it.stage.map(|_| it.asked_at));

@@ -19,7 +19,7 @@ pub(crate) fn setting(text: &str) -> Result<(String, Value), String> {
             .into_iter()
             .flat_map(Map::keys)
             .map(String::as_str)
-            .chain(["ack", "primary_zones"]),
+            .chain(["ack", "primary_zones", "bypass_slow_nodes"]),
     );
     if !names.contains(&name) {
         return Err(format!(
@@ -34,6 +34,9 @@ pub(crate) fn setting(text: &str) -> Result<(String, Value), String> {
             .as_str()
             .into(),
         "primary_zones" => input::list(input::clean(value)).collect(),
+        "bypass_slow_nodes" => input::switch(value)
+            .map_err(|limit| format!("{name} must be {limit}"))?
+            .into(),
         _ => number(name, value)?.into(),
     };
     Ok((name.to_owned(), value))
@@ -74,6 +77,7 @@ mod tests {
         }
         assert!(setting("partitions=3").unwrap_err().contains("min_in_sync"));
         assert_eq!(setting("CLUSTERKIT_ACK= Quorum").unwrap().1, "quorum");
+        assert_eq!(setting("bypass-slow-nodes=Off").unwrap().1, false);
         assert!(setting("ack=2").unwrap_err().contains("all or quorum"));
         assert_eq!(
             setting("primary-zones=a, b").unwrap().1,

@@ -28,7 +28,7 @@ pub(crate) fn copies_without(
             able().any(|node| stopped.contains(&node)) && !able().any(|node| stays(&node));
         match in_sync().filter(stays).count() {
             left if left == 0 || stops_last_able => lost.push(id),
-            left if left < min_in_sync => short.push(id),
+            _ if state.available_replicas(id).filter(stays).count() < min_in_sync => short.push(id),
             _ => {}
         }
     }

@@ -16,6 +16,7 @@ impl Command {
         match self {
             Self::GiveUpReplicas { .. }
             | Self::UpdatePolicy { .. }
+            | Self::MarkSlow { .. }
             | Self::LoseQuorumWrites { .. } => LIVENESS,
             Self::ReportApplication { report, .. }
                 if !report.notices.is_empty() || report.awaits_replicas.is_some() =>

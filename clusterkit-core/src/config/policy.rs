@@ -60,13 +60,17 @@ pub struct WritePolicy {
     /// Each primary is in the first of these zones that has an in-sync replica. Default: none; at most 16.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub primary_zones: Option<Vec<String>>,
+    /// Whether a node that is much slower than its peers gives up its roles, so that writes do not wait for it. Default
+    /// `true`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bypass_slow_nodes: Option<bool>,
 }
 
 impl WritePolicy {
     /// Returns whether no field is set.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
-        self.ack.is_none() && self.primary_zones.is_none()
+        self.ack.is_none() && self.primary_zones.is_none() && self.bypass_slow_nodes.is_none()
     }
 
     /// Checks the limits of the zones.

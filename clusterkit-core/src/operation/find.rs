@@ -199,7 +199,12 @@ impl Survey<'_> {
                 asked_at,
             } => found.push(self.cleanup(id, *stage, leaving, *asked_at)),
         }
-        for behind in &partition.behind {
+        let bypassed = self.state.bypassed_replica(id);
+        for behind in partition
+            .behind
+            .iter()
+            .filter(|behind| Some(behind.node) != bypassed)
+        {
             let (Some(stage), Some(node)) = (behind.stage, self.named(behind.node)) else {
                 continue;
             };

@@ -77,6 +77,7 @@ fn nodes(state: &ClusterState) -> Option<String> {
             {
                 String::from("is down")
             }
+            status if status.is_live() && state.is_slow(node.raft_id) => String::from("is slow"),
             _ if state.intent(node.raft_id).is_some() => {
                 String::from("has a pending handover or restart")
             }

@@ -42,6 +42,7 @@ pub fn unsynced(state: &ClusterState, me: RaftId) -> Option<String> {
         (partition.is_behind(me) || is_copying || is_planned(id, partition))
             && has_source(state, id, partition)
             && !state.is_halted(me, id)
+            && state.bypassed_replica(id) != Some(me)
     };
     let missing = state.partitions_by_id().filter(is_missing).count();
     if missing > 0 {

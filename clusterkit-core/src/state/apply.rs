@@ -245,6 +245,9 @@ impl ClusterState {
             Command::LoseQuorumWrites { partitions, .. } => {
                 self.lose_quorum_writes(partitions, &mut change)
             }
+            Command::MarkSlow { node, resource, .. } => {
+                self.mark_slow(*node, *resource, &mut change)
+            }
             Command::EnforceMinInSync { .. } => self.enforces_min_in_sync = true,
             Command::ExpireLinks { until, .. } => self.expire_links(*until),
             Command::CondenseEvents { .. } => self.condense_events(self.events.len()),
@@ -279,6 +282,9 @@ impl ClusterState {
         }
         if change.published {
             self.revise_application(&mut change);
+        }
+        if let Some(slow) = self.slow_node() {
+            self.bypass(slow.node, affected(command), &mut change);
         }
         if !self.handovers.is_empty() {
             self.revise_handovers(affected(command), &mut change);
@@ -498,6 +504,7 @@ fn command_time(command: &Command) -> UnixMillis {
         | Command::RecordBackup { at }
         | Command::GiveUpReplicas { at, .. }
         | Command::UpdatePolicy { at, .. }
+        | Command::MarkSlow { at, .. }
         | Command::LoseQuorumWrites { at, .. }
         | Command::ExpireIntents { at } => *at,
         Command::SetData { .. } | Command::DeleteData { .. } => UnixMillis(0),

@@ -96,18 +96,27 @@ impl ClusterState {
         heeded.map(|(_, outages)| outages.over_at()).min()
     }
 
-    /// Tells whether `node` may become primary: it is live and healthy, its process is not stopping, and no
+    /// Tells whether `node` may become primary: it is live, healthy and not slow, its process is not stopping, and no
     /// operator has declared a handover or restart.
     #[must_use]
     pub fn may_be_primary(&self, node: RaftId) -> bool {
+        self.may_stand_in(node) && !self.is_slow(node)
+    }
+
+    /// Tells whether `node` may relieve a primary that cannot stay. A slow node is better than none.
+    pub(super) fn may_stand_in(&self, node: RaftId) -> bool {
         self.is_live(node)
             && !self.unhealthy.contains_key(&node)
             && !self.hands_over_primaries(node)
     }
 
     /// Returns a rank for choosing a primary at `now`; lower is better. Unhealthy nodes are chosen last, before
-    /// them nodes that stop soon, then those in worse zones, and then flapping nodes.
-    pub(super) fn reluctance(&self, node: RaftId, now: UnixMillis) -> (bool, bool, usize, bool) {
+    /// them nodes that stop soon, then a slow one, those in worse zones, and then flapping nodes.
+    pub(super) fn reluctance(
+        &self,
+        node: RaftId,
+        now: UnixMillis,
+    ) -> (bool, bool, bool, usize, bool) {
         let outages = self
             .outages(node)
             .map_or(0, |outages| outages.remembered(now));
@@ -115,6 +124,7 @@ impl ClusterState {
         (
             is_unhealthy,
             self.hands_over_primaries(node),
+            self.is_slow(node),
             self.zone_rank(node, now),
             outages > 1,
         )
@@ -242,7 +252,7 @@ impl ClusterState {
         let fit = |successor: &RaftId| {
             *successor != primary
                 && partition.is_in_sync(*successor)
-                && self.may_be_primary(*successor)
+                && self.may_stand_in(*successor)
                 && !self.is_halted(*successor, id)
         };
         let named = promotions.iter().find(|(named, _)| *named == id);

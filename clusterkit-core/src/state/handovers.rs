@@ -170,7 +170,7 @@ impl ClusterState {
             return false;
         }
         let successor = handover.successor;
-        let takes_over = partition.is_in_sync(successor) && self.may_be_primary(successor);
+        let takes_over = partition.is_in_sync(successor) && self.may_stand_in(successor);
         (takes_over && !self.may_be_primary(handover.primary))
             || self.planned_primary(id, partition) == Some(successor)
     }

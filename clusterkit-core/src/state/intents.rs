@@ -42,9 +42,9 @@ impl ClusterState {
         let owned = self
             .partitions_by_id()
             .filter(|(_, partition)| partition.primary == Some(node));
-        let without_successor = owned.filter(|(_, partition)| {
-            let mut others = partition.in_sync().filter(|&other| other != node);
-            !others.any(|other| self.may_be_primary(other))
+        let without_successor = owned.filter(|(id, _)| {
+            let mut others = self.available_replicas(*id).filter(|&other| other != node);
+            !others.any(|other| self.may_stand_in(other))
         });
         without_successor.map(|(id, _)| id).collect()
     }

@@ -203,7 +203,8 @@ impl ClusterState {
         if self.plan.iter().any(|plan| plan.targets().is_empty()) {
             return Err(String::from("the plan in force has no target rows"));
         }
-        let recorded = self.unhealthy.keys().chain(self.outages.keys());
+        let slow = self.slow_nodes.iter().map(|slow| &slow.node);
+        let recorded = self.unhealthy.keys().chain(self.outages.keys()).chain(slow);
         let mut recorded = recorded.chain(self.intents.keys()).chain(self.stops.keys());
         if recorded.any(|node| !self.nodes.contains_key(node)) {
             return Err(String::from(

@@ -39,7 +39,7 @@ impl ClusterState {
         live.count() - self.links_of(partition).filter(lasts).count()
     }
 
-    fn links_of<'a>(
+    pub(super) fn links_of<'a>(
         &'a self,
         partition: &'a Partition,
     ) -> impl Iterator<Item = &'a BrokenLink> + Clone {

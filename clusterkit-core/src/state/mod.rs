@@ -32,6 +32,7 @@ mod removals;
 mod retarget;
 mod security;
 mod shared;
+mod slow_nodes;
 mod stops;
 mod stores;
 mod timeline;
@@ -56,6 +57,7 @@ use crate::partition::{Partition, Stage};
 use crate::pause::Pause;
 use crate::planted;
 use crate::security::Security;
+use crate::slowness::SlowNode;
 use crate::time::UnixMillis;
 use crate::topology::{RowSource, Topology, TopologyParts};
 
@@ -74,6 +76,12 @@ pub use recall::Dropped;
 pub use records::{
     ActivePlan, BrokenLink, CancelledMoves, DataEntry, DrainBegun, Handover, Outages,
 };
+
+/// The key of custom data that exists while a restore is unfinished.
+///
+/// Unstable: only for the crates of ClusterKit.
+#[doc(hidden)]
+pub const RESTORE_KEY: &str = "clusterkit:restore";
 
 /// Number of former members whose records are kept, so that old events can be resolved.
 const DEPARTED_KEPT: usize = 256;
@@ -165,6 +173,9 @@ pub struct ClusterState {
     gives_up_replicas: bool,
     #[serde(default, skip_serializing_if = "WritePolicy::is_empty")]
     policy: WritePolicy,
+    /// Invariant: has members only, and all but the last one are fast again.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    slow_nodes: Vec<SlowNode>,
 }
 
 impl ClusterState {

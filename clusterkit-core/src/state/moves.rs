@@ -428,7 +428,8 @@ impl ClusterState {
         let rank = |node: RaftId| {
             (
                 self.is_halted(node, id),
-                !self.may_be_primary(node),
+                !self.may_stand_in(node),
+                self.is_slow(node),
                 target.first() != Some(&node),
                 self.zone_rank(node, self.planned_at),
                 partition.primary != Some(node),

@@ -27,6 +27,12 @@ impl ClusterState {
         self.policy.primary_zones.as_deref().unwrap_or_default()
     }
 
+    /// Returns whether the cluster looks for a slow node, and bypasses it.
+    #[must_use]
+    pub fn bypasses_slow_nodes(&self) -> bool {
+        self.policy.bypass_slow_nodes.unwrap_or(true)
+    }
+
     /// Returns the position of the zone of `node` in [`Self::primary_zones`]. All other nodes share the last rank. So
     /// does a node in a crash loop, which would otherwise get all primaries back at each start.
     pub(crate) fn zone_rank(&self, node: RaftId, at: UnixMillis) -> usize {
@@ -63,6 +69,10 @@ impl ClusterState {
         self.update_config(settings, change)?;
         let before = self.policy.clone();
         self.policy.ack = policy.ack.or(before.ack);
+        self.policy.bypass_slow_nodes = policy.bypass_slow_nodes.or(before.bypass_slow_nodes);
+        if !self.bypasses_slow_nodes() {
+            self.end_slowness(change);
+        }
         if let Some(zones) = &policy.primary_zones {
             self.policy.primary_zones =
                 Some(Vec::from_iter(zones.iter().map(|zone| clean(zone).into())));

@@ -36,6 +36,7 @@ impl ClusterState {
         Arc::make_mut(&mut self.absences).remove(&raft_id);
         self.drains.remove(&raft_id);
         self.unhealthy.remove(&raft_id);
+        self.slow_nodes.retain(|slow| slow.node != raft_id);
         self.outages.remove(&raft_id);
         self.intents.remove(&raft_id);
         self.stops.remove(&raft_id);

@@ -65,7 +65,7 @@ impl ClusterState {
     #[must_use]
     pub fn hands_over_leadership(&self, node: RaftId) -> bool {
         self.departure_of(node)
-            .is_some_and(|departure| !departure.may_lead())
+            .is_some_and(|departure| !departure.may_lead() || self.is_slow(node))
     }
 
     /// Tells whether any member hands its primaries over.

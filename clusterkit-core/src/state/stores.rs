@@ -82,6 +82,10 @@ impl ClusterState {
             if !is_primary || node == reporter {
                 continue;
             }
+            // The fault is most likely that of the reporter. Its successor can still report the replica.
+            if self.is_slow(reporter) && self.handover(id).is_some() && self.may_be_primary(node) {
+                continue;
+            }
             let mut partition = self.partitions[id.index()].clone();
             if partition.is_in_sync(node) {
                 let others = partition.in_sync().filter(|&other| other != node);

@@ -28,6 +28,7 @@ mod replacement;
 mod replan;
 mod scenarios;
 mod security;
+mod slow_nodes;
 mod state;
 mod state_exhaustive;
 mod state_plans;

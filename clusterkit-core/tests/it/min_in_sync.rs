@@ -17,7 +17,7 @@ use crate::world::{AT, World, ids, join, remove, spec};
 const P: PartitionId = PartitionId(0);
 
 /// Returns five nodes with one partition on the first three, whose application enforces a `min_in_sync` of 2.
-fn enforcing() -> World {
+pub(crate) fn enforcing() -> World {
     let mut world = placed(5, 1, &[1, 2, 3]);
     world.configure(ConfigChange {
         min_in_sync: Some(2),
@@ -27,7 +27,7 @@ fn enforcing() -> World {
     world
 }
 
-fn status(state: &ClusterState) -> Status {
+pub(crate) fn status(state: &ClusterState) -> Status {
     let votes = Votes {
         have_majority: true,
         ..Votes::default()

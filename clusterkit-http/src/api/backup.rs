@@ -16,7 +16,7 @@ use super::placement::ConfigDocument;
 pub const FORMAT: u32 = 1;
 
 /// The key of custom data that exists while a restore is unfinished. Its value is a [`RestoreMarker`].
-pub const RESTORE_KEY: &str = "clusterkit:restore";
+pub const RESTORE_KEY: &str = clusterkit_core::state::RESTORE_KEY;
 
 /// An uploaded snapshot may begin with this byte and a big-endian number of 32 bits: the number of partitions in the backup.
 /// The partition then takes only its own keys from the snapshot that follows, which is that of its parent.

@@ -220,7 +220,7 @@ fn sentence(event: &Event, state: &ClusterState) -> String {
         }
         EventKind::DrainCancelled(it) => format!("{} accepts data again", name(it.node)),
         EventKind::ConfigChanged(change) if *change == ConfigChange::default() => {
-            String::from("settings changed: ack or primary_zones")
+            String::from("settings changed: ack, primary_zones or bypass_slow_nodes")
         }
         EventKind::ConfigChanged(it) => format!("settings changed: {it}"),
         EventKind::WorkPaused(it) => match &*it.reason {

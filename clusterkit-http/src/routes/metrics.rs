@@ -243,6 +243,29 @@ fn cluster_metrics(registry: &mut Registry, view: &View, leadership: Leadership)
         ([("status", status.as_str())], count)
     });
     gauges(registry, "nodes", "Nodes by status", nodes);
+    let slow = state.slow_node().filter(|slow| state.is_live(slow.node));
+    // The encoder does not escape the values of labels.
+    let slow = slow.map(|slow| {
+        (
+            state
+                .name_of(slow.node)
+                .replace('\\', r"\\")
+                .replace('"', "\\\""),
+            slow.resource,
+        )
+    });
+    let series = slow.iter().map(|(name, resource)| {
+        (
+            [("peer", name.as_str()), ("resource", resource.as_str())],
+            1,
+        )
+    });
+    gauges(
+        registry,
+        "slow_node",
+        "1 for the node that is slow, with the resource",
+        series,
+    );
     let paused = Work::ALL.map(|work| {
         let is_paused = state.is_paused(work);
         ([("work", work.as_str())], u64::from(is_paused))
@@ -348,15 +371,15 @@ fn seconds(registry: &mut Registry, name: &str, help: &str, value: Duration) {
 }
 
 /// Registers one series for each list of labels.
-fn gauges<const N: usize, T: TryInto<i64>>(
+fn gauges<'a, const N: usize, T: TryInto<i64>>(
     registry: &mut Registry,
     name: &str,
     help: &str,
-    series: impl IntoIterator<Item = ([(&'static str, &'static str); N], T)>,
+    series: impl IntoIterator<Item = ([(&'static str, &'a str); N], T)>,
 ) {
-    let family = Family::<Vec<(&str, &str)>, Gauge>::default();
+    let family = Family::<Vec<(&str, String)>, Gauge>::default();
     for (labels, value) in series {
-        let labels = labels.to_vec();
+        let labels = labels.map(|(name, value)| (name, value.to_owned())).into();
         family.get_or_create(&labels).set(clamped(value));
     }
     registry.register(name, help, family);

@@ -23,6 +23,7 @@ use clusterkit_core::node::{NodeSpec, NodeStatus};
 use clusterkit_core::notice::{Notice, Severity};
 use clusterkit_core::pause::Work;
 use clusterkit_core::security::{Authority, Grant, Succession, TokenFlaw, TokenRecord};
+use clusterkit_core::slowness::Resource;
 use clusterkit_core::state::ClusterState;
 use clusterkit_core::store::StoreSpec;
 use clusterkit_core::time::UnixMillis;
@@ -384,6 +385,7 @@ fn liveness_commands() -> Vec<Command> {
     report.awaits_replicas = Some(true);
     let mut policy = WritePolicy::default();
     (policy.ack, policy.primary_zones) = (Some(AckMode::Quorum), Some(vec!["east".into()]));
+    policy.bypass_slow_nodes = Some(false);
     vec![
         Command::ReportApplication {
             node: RaftId(1),
@@ -403,6 +405,11 @@ fn liveness_commands() -> Vec<Command> {
         },
         Command::LoseQuorumWrites {
             partitions: vec![(PartitionId(2), Epoch(7))],
+            at: AT,
+        },
+        Command::MarkSlow {
+            node: RaftId(2),
+            resource: Some(Resource::PacketLoss),
             at: AT,
         },
     ]

@@ -14,6 +14,9 @@ use crate::monitor::conditions::Onsets;
 /// The time between two checks. A peer that has not responded for as long counts as unresponsive.
 const INTERVAL: Duration = Duration::from_millis(500);
 
+/// The most bytes that all primaries together retain for a bypassed node that cannot keep up.
+const BYPASSED_LAG_MAX_BYTES: usize = 128 << 20;
+
 impl Engine {
     /// Moves partitions between the write budgets, and measures the lag of each peer.
     pub(super) async fn watch_peers(self: Arc<Self>) {
@@ -27,7 +30,7 @@ impl Engine {
             // Dropped at the end: writes that they wake must not take the second budget before all operations have
             // moved.
             let mut released = Vec::new();
-            let mut lags = BTreeMap::new();
+            let (mut lags, mut retained) = (BTreeMap::new(), 0);
             for record in view.partitions() {
                 let mut required = record.in_sync().chain(record.joining());
                 // Below `min_in_sync`, the operations in flight wait for a replica that has left the ISR.
@@ -37,6 +40,10 @@ impl Engine {
                     local.is_stalled = is_stalled;
                     if is_stalled {
                         released.extend(local.permits().filter_map(|it| self.stalled.adopt(it)));
+                    }
+                    match retained + local.replica.bypassed_lag_bytes() {
+                        sum @ ..=BYPASSED_LAG_MAX_BYTES => retained = sum,
+                        _ => local.replica.drop_bypassed(),
                     }
                     for (node, lag) in local.replica.lags() {
                         *lags.entry(node).or_insert(0) += lag;

@@ -12,6 +12,7 @@ use crate::engine::Engine;
 use crate::engine::budget::WriteBudget;
 use crate::error::Error;
 use crate::host::WAIT_TIMEOUT;
+use crate::host::view::PartitionView;
 use crate::machine::AnyAnswer;
 use crate::machine::operation::Encoded;
 use crate::partitions::local::LocalPartition;
@@ -97,6 +98,20 @@ impl Engine {
             && self.partitions.peek(partition, is_due) == Some(true)
         {
             Box::pin(self.partitions.read_barrier(partition, epoch)).await?;
+            appended = self.try_append(partition, epoch, &op, ack, None);
+        }
+        if matches!(appended, Err(Error::TooFewCopies { .. }))
+            && self.host.view().slow_node().is_some()
+        {
+            // Without the bypass, the slow replica would be in sync, and the write would wait for it too.
+            let readmitted = self.partitions.wait_for(partition, WAIT_TIMEOUT, |_| {
+                let view = self.host.view();
+                let is_due = |record: PartitionView<'_>| {
+                    record.slow_follower().is_some() && record.bypassed().is_none()
+                };
+                (!view.partition(partition).is_some_and(is_due)).then_some(())
+            });
+            Box::pin(readmitted).await;
             appended = self.try_append(partition, epoch, &op, ack, None);
         }
         if matches!(appended, Err(Error::Busy { .. }))

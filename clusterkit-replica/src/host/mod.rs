@@ -221,6 +221,18 @@ impl Host {
         self.handle().on_route(to, send)
     }
 
+    pub(crate) fn record_append(&self, peer: RaftId, took: Duration) {
+        self.handle().record_append(peer, took);
+    }
+
+    pub(crate) async fn time_fsync<F: Future>(&self, write: F) -> F::Output {
+        self.handle().time_fsync(write).await
+    }
+
+    pub(crate) fn needs_fsync(&self) -> bool {
+        self.handle().needs_fsync()
+    }
+
     pub(crate) fn replica_wait_limit(&self) -> Option<Duration> {
         self.handle().replica_wait_limit()
     }

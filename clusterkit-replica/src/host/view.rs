@@ -145,6 +145,10 @@ impl<'a> ClusterView<'a> {
             .count()
     }
 
+    pub(crate) fn slow_node(&self) -> Option<RaftId> {
+        self.state().slow_node().map(|slow| slow.node)
+    }
+
     pub(crate) fn acks_quorum(&self) -> bool {
         self.state().ack_mode() == AckMode::Quorum
     }
@@ -281,7 +285,20 @@ impl<'a> PartitionView<'a> {
         // An acknowledged write is never on fewer disks than `min_in_sync`.
         assignment.acks_quorum = self.cluster.acks_quorum()
             && self.cluster.min_in_sync() as usize <= assignment.members / 2 + 1;
+        (assignment.slow, assignment.bypassed) = (self.cluster.slow_node(), self.bypassed());
         Some(assignment)
+    }
+
+    /// Returns the slow node, if its replica is to stay outside the ISR.
+    pub(crate) fn bypassed(self) -> Option<RaftId> {
+        self.cluster.state().bypassed_replica(self.id)
+    }
+
+    /// Returns the slow node, if it is live and outside the ISR.
+    pub(crate) fn slow_follower(self) -> Option<RaftId> {
+        self.cluster
+            .slow_node()
+            .filter(|slow| self.is_behind(*slow) && self.cluster.is_live(*slow))
     }
 
     /// Returns how many members are down, and have no data that a primary should wait for.
@@ -313,7 +330,7 @@ impl<'a> PartitionView<'a> {
                     .is_some_and(|node| node.has_durable_store())
         };
         let mut behind = self.record.behind.iter();
-        behind.any(|behind| !behind.empty && has_log(behind.node))
+        behind.any(|behind| !behind.empty && has_log(behind.node)) || self.slow_follower().is_some()
     }
 
     /// Returns whether the partition is placed only on other nodes.

@@ -208,12 +208,20 @@ impl Partitions {
                 self.update(partition, |_| ());
             }
         }
+        if next.slow_node().is_some() {
+            for (before, after) in view.partitions().zip(next.partitions()) {
+                if before.bypassed() != after.bypassed() {
+                    self.update(after.id(), |_| ());
+                }
+            }
+        }
         let rule = |view: &ClusterView<'_>| {
             (
                 view.min_in_sync(),
                 view.enforces_min_in_sync(),
                 view.acks_quorum(),
                 view.planned_replicas(),
+                view.slow_node(),
             )
         };
         let versions = next.state_versions();

@@ -435,10 +435,14 @@ impl Disk {
         } = self.take().await;
         let compacted = compacted.transpose()?;
         changes.extend(answers);
-        if !changes.is_empty() {
+        // A record without changes measures an idle disk.
+        if !changes.is_empty() || (host.needs_fsync() && !self.space().is_full()) {
             let mut begun = host.now();
             let mut has_waited = false;
-            while !self.on_file(calls, || self.write(&changes)).await? {
+            while !host
+                .time_fsync(self.on_file(calls, || self.write(&changes)))
+                .await?
+            {
                 self.space().blocked();
                 self.changed.notified().await;
                 (begun, has_waited) = (host.now(), true);

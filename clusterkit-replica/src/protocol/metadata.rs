@@ -33,6 +33,10 @@ pub(crate) struct Assignment {
     pub(crate) acks_quorum: bool,
     /// Whether there are more members than the replication factor asks for, or than nodes that take data.
     pub(crate) is_shrinking: bool,
+    /// The node that the cluster has found slow.
+    pub(crate) slow: Option<RaftId>,
+    /// That node, while this partition can spare it: it follows, but is not admitted to the ISR.
+    pub(crate) bypassed: Option<RaftId>,
     /// Whether this node is a member whose disk was neither lost nor restored from a backup.
     pub(super) is_trusted: bool,
 }
@@ -61,6 +65,8 @@ impl Assignment {
             is_below_minimum: false,
             acks_quorum: false,
             is_shrinking: false,
+            slow: None,
+            bypassed: None,
             is_trusted: partition.is_member(me) && distrusted.all(|it| it.node != me),
         }
     }

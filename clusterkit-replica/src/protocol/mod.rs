@@ -14,7 +14,7 @@
 //!    required replica has the new primary's log before anything is acknowledged.
 //! 4. **Joining the ISR.** A replica outside the ISR catches up under its [`StageId`](clusterkit::StageId). Once it has
 //!    every committed entry, the primary *admits* it: from then on it is required. Only then does it tell the control
-//!    plane that it is in sync.
+//!    plane that it is in sync. The replica on a slow node is not admitted while the partition can spare it.
 //! 5. **Durability.** A replica with a WAL *has* an entry only after the fsync.
 //! 6. **Leaving the ISR.** A replica stays required until the control plane has marked it as behind, because it may be
 //!    promoted until then.

@@ -119,6 +119,8 @@ struct World {
     quorum_percent: u32,
     /// How many members must be in sync to commit an operation.
     min_in_sync: usize,
+    /// The node that primaries do not admit while they can spare it.
+    slow: Option<RaftId>,
     /// Whether the next node that starts while it is behind has lost its disk.
     loses_disk: bool,
     /// Whether a disk was restored from a backup.
@@ -167,6 +169,7 @@ impl World {
             op_bytes: [8, 20_000][rng.usize(0..2)],
             quorum_percent: [0, 90, 100][rng.usize(0..3)],
             min_in_sync: [1, 2][usize::from(seed % 2 == 1)],
+            slow: (seed % 5 == 4).then_some(id(2)),
             loses_disk: false,
             is_restored: false,
             is_verbose: false,
@@ -205,6 +208,7 @@ impl World {
     fn show(&mut self, node: usize, version: usize) {
         let mut record = Assignment::of(&self.versions[version], id(node));
         record.is_below_minimum = record.in_sync < self.min_in_sync;
+        record.bypassed = self.slow.filter(|_| record.in_sync > 1);
         self.trace(|| format!("node {node} sees version {version}"));
         let it = &mut self.nodes[node];
         it.seen = Some(version);
@@ -727,6 +731,7 @@ fn run(world: &mut World) -> Verdict {
         }
         world.step()?;
     }
+    world.slow = None;
     if let Some(old) = old {
         for _ in 0..ROUNDS {
             world.round(None)?;

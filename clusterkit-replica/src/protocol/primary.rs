@@ -92,6 +92,7 @@ impl ReplicaState {
         if let Some(primary) = &mut self.primary {
             primary.update_followers(&self.assignment);
         }
+        self.admit_followers();
         self.advance_commit();
     }
 

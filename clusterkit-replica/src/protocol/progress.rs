@@ -15,6 +15,9 @@ use crate::position::Position;
 /// How long a required follower may accept no entries before the primary asks to remove it from the ISR.
 pub(super) const LAG_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// The same for a node that is known to be slow. It is in the ISR only because the partition needs it.
+const SLOW_LAG_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// How long the log stays pinned for a node that fetches a snapshot, after each chunk.
 pub(super) const PIN_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -91,8 +94,6 @@ impl ReplicaState {
         let Some(primary) = self.primary.as_mut().filter(|it| it.epoch == sent.epoch) else {
             return true;
         };
-        // The follower may be the one that this primary needs to commit its no-op entry.
-        let caught_up_at = self.commit.max(self.applied.seq).max(primary.noop_seq);
         // A late reply from an earlier stage says nothing about this one: the follower may have lost its log since.
         let progress = primary.followers.get_mut(&node);
         let Some(progress) = progress.filter(|it| it.stage == sent.stage) else {
@@ -111,9 +112,9 @@ impl ReplicaState {
                     progress.match_seq = seq;
                     progress.rejecting_since = None;
                 }
-                if progress.stage.is_some() && progress.match_seq >= caught_up_at {
-                    progress.is_admitted = true;
-                }
+                // Under constant writes, a far or slow follower reaches the commit index only if that waits for it.
+                progress.is_awaited |= progress.stage.is_some() && seq >= sent.commit;
+                self.admit_followers();
                 self.advance_commit();
                 self.trim(now);
             }
@@ -129,6 +130,40 @@ impl ReplicaState {
             }
         }
         true
+    }
+
+    /// Admits the followers that have caught up, except for one that is bypassed.
+    pub(super) fn admit_followers(&mut self) {
+        let Some(primary) = &mut self.primary else {
+            return;
+        };
+        // The follower may be the one that this primary needs to commit its no-op entry.
+        let caught_up_at = self.commit.max(self.applied.seq).max(primary.noop_seq);
+        for (node, progress) in &mut primary.followers {
+            let may_join = progress.stage.is_some() && self.assignment.bypassed != Some(*node);
+            progress.is_awaited &= may_join;
+            progress.is_admitted |= may_join && progress.match_seq >= caught_up_at;
+        }
+    }
+
+    /// Returns the size of the entries that the bypassed follower lacks.
+    pub(crate) fn bypassed_lag_bytes(&self) -> usize {
+        let lag = self
+            .lags()
+            .find(|(node, _)| Some(*node) == self.assignment.bypassed);
+        lag.map_or(0, |(_, entries)| {
+            self.log.size_after(self.log.last().seq - entries)
+        })
+    }
+
+    /// Stops retaining entries for the bypassed follower. It asks to follow again, and may need a snapshot.
+    pub(crate) fn drop_bypassed(&mut self) {
+        if let Some(primary) = &mut self.primary {
+            primary.followers.retain(|node, progress| {
+                Some(*node) != self.assignment.bypassed
+                    || progress.is_required(*node, &self.assignment)
+            });
+        }
     }
 
     /// Returns the followers that need a request at once: they lack entries, or do not know of their admission.
@@ -187,8 +222,13 @@ impl ReplicaState {
             return Vec::new();
         };
         let mut lagging = Vec::new();
-        let has_expired = |since: Instant| now.saturating_since(since) >= LAG_TIMEOUT;
         for (node, progress) in &mut primary.followers {
+            let timeout = if self.assignment.slow == Some(*node) {
+                SLOW_LAG_TIMEOUT
+            } else {
+                LAG_TIMEOUT
+            };
+            let has_expired = |since: Instant| now.saturating_since(since) >= timeout;
             planted!(AckBeforeCopies if progress.match_seq < last => progress.rejecting_since.get_or_insert(now));
             let is_stuck = unresponsive_since
                 .get(node)
@@ -198,7 +238,9 @@ impl ReplicaState {
             if progress.is_required(*node, &self.assignment)
                 && progress.match_seq < last
                 && is_stuck
-                && progress.reported_at.is_none_or(has_expired)
+                && progress
+                    .reported_at
+                    .is_none_or(|at| now.saturating_since(at) >= LAG_TIMEOUT)
             {
                 progress.reported_at = Some(now);
                 lagging.push((primary.epoch, *node));

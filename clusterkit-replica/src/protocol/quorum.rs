@@ -16,7 +16,7 @@
 //! A new member has everything, so the number of members that lack an operation never rises. Before the partition gets
 //! fewer members, writes wait until they are committed.
 
-use clusterkit::Epoch;
+use clusterkit::{Epoch, RaftId};
 use clusterkit_core::planted;
 
 use super::metadata::Quorum;
@@ -144,14 +144,26 @@ impl ReplicaState {
         };
         let next = primary.quorum_writes.as_ref().and_then(|it| it.front());
         let is_next = next == Some(&seq) && self.commit >= primary.noop_seq;
+        // A bypassed follower counts as if it were down.
+        let is_bypassed = |node: &RaftId| {
+            self.assignment.bypassed == Some(*node)
+                && primary
+                    .followers
+                    .get(node)
+                    .is_none_or(|progress| !progress.is_required(*node, &self.assignment))
+        };
         if !is_next
             || quorum.may_lack != self.target_may_lack()
-            || !self.assignment.catching_up.is_empty()
+            || !self.assignment.catching_up.keys().all(is_bypassed)
         {
             return false;
         }
-        let mut lacking = primary.followers.values().filter(|it| it.match_seq < seq);
-        let holders = 1 + primary.followers.len() - lacking.clone().count();
+        let followers = primary
+            .followers
+            .iter()
+            .filter_map(|(node, progress)| (!is_bypassed(node)).then_some(progress));
+        let mut lacking = followers.clone().filter(|it| it.match_seq < seq);
+        let holders = 1 + followers.count() - lacking.clone().count();
         let all_aware = lacking.all(|it| it.quorum_stored == Some(quorum));
         planted!(QuorumSkipsUnawareCopy => let all_aware = true);
         holders + quorum.may_lack >= self.assignment.members && all_aware

@@ -74,6 +74,8 @@ pub(super) struct Progress {
     pub(super) known_commit: u64,
     /// The stage under which the follower catches up. `None` once it is promotable.
     pub(super) stage: Option<StageId>,
+    /// Whether commits wait for the follower so that it can be admitted.
+    pub(super) is_awaited: bool,
     pub(super) is_admitted: bool,
     pub(super) knows_admission: bool,
     /// The newest [`Quorum`] that the follower has received. A build without quorum writes does not store it.
@@ -97,9 +99,9 @@ impl Progress {
         Some(sent.max(self.next_seq - 1))
     }
 
-    /// Returns whether this follower, on `node`, is in the ISR or admitted to it.
+    /// Returns whether this follower, on `node`, is in the ISR or about to join it.
     pub(super) fn is_required(&self, node: RaftId, assignment: &Assignment) -> bool {
-        self.is_admitted || assignment.promotable.contains(&node)
+        self.is_awaited || self.is_admitted || assignment.promotable.contains(&node)
     }
 }
 

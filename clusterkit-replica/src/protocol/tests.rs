@@ -33,6 +33,8 @@ fn assignment(
         in_sync: promotable.len() + 1,
         is_below_minimum: false,
         is_shrinking: false,
+        slow: None,
+        bypassed: None,
         is_trusted: true,
     }
 }
@@ -133,6 +135,51 @@ fn a_new_primary_removes_operations_that_were_never_committed() {
     let late = old.next_append(P, RaftId(3), 1 << 20);
     assert_eq!(third.handle_append(late.unwrap()), Reply::Refused);
     assert_eq!(apply(&mut old), ["kept"]);
+}
+
+/// Returns a primary, and node 2, which follows it under stage 7 and is bypassed.
+fn with_bypassed_follower() -> (ReplicaState, ReplicaState) {
+    let mut primary = replica(Assignment {
+        bypassed: Some(RaftId(2)),
+        ..assignment(1, true, &[], &[(2, 7)])
+    });
+    let mut slow = replica(assignment(1, false, &[], &[]));
+    primary
+        .handle_follow(RaftId(2), StageId(7), slow.applied_and_last())
+        .unwrap();
+    assert!(send(&mut primary, &mut slow, 2));
+    (primary, slow)
+}
+
+#[test]
+fn a_bypassed_follower_gets_entries_and_is_admitted_once_it_is_needed() {
+    let (mut primary, mut slow) = with_bypassed_follower();
+    write(&mut primary, b"a");
+    assert_eq!(apply(&mut primary), ["a"]);
+    assert!(primary.bypassed_lag_bytes() > 0 && send(&mut primary, &mut slow, 2));
+    assert_eq!(
+        (apply(&mut slow).len(), primary.bypassed_lag_bytes()),
+        (1, 0)
+    );
+    assert!(!slow.is_admitted(StageId(7), Epoch(1)));
+    primary.set_assignment(assignment(1, true, &[], &[(2, 7)]));
+    assert!(send(&mut primary, &mut slow, 2));
+    assert!(slow.is_admitted(StageId(7), Epoch(1)));
+}
+
+#[test]
+fn a_follower_is_admitted_although_a_write_arrives_during_each_round_trip() {
+    let (mut primary, mut slow) = with_bypassed_follower();
+    write(&mut primary, b"a");
+    primary.set_assignment(assignment(1, true, &[], &[(2, 7)]));
+    for _ in 0..3 {
+        assert!(!slow.is_admitted(StageId(7), Epoch(1)));
+        let append = primary.next_append(P, RaftId(2), 1 << 20).unwrap();
+        write(&mut primary, b"b");
+        let (sent, reply) = (append.sent(), slow.handle_append(append));
+        assert!(primary.handle_reply(RaftId(2), sent, reply, Instant::ZERO));
+    }
+    assert!(slow.is_admitted(StageId(7), Epoch(1)));
 }
 
 #[test]

@@ -11,6 +11,7 @@ use bytes::BytesMut;
 use clusterkit::{Copying, Epoch, PartitionId, RaftId, StageId};
 use clusterkit_core::notice::Notice;
 
+use crate::host::view::PartitionView;
 use crate::machine::pages::is_unlogged;
 use crate::net::envelope::{Request, Response};
 use crate::partitions::fetched::FetchedSnapshot;
@@ -49,7 +50,7 @@ impl Replication {
     /// Catches up under the stage of `copying`, until the replica is admitted or no longer needed.
     pub(crate) async fn catch_up(self: Arc<Self>, copying: Copying) {
         let (partition, stage) = (copying.partition(), copying.stage());
-        let (mut has_warned, begun) = (false, self.host.now());
+        let (mut has_warned, mut begun) = (false, self.host.now());
         let epoch = loop {
             // A request to a paused primary would only end with its timeout.
             let primary = self.host.primary(partition);
@@ -61,7 +62,11 @@ impl Replication {
                 () = copying.ended() => return,
                 () = source_down => REPLACED.into(),
                 followed = self.follow(partition, stage) => match followed {
-                    Ok(epoch) => break epoch,
+                    Ok(Some(epoch)) => break epoch,
+                    Ok(None) => {
+                        begun = self.host.now();
+                        continue;
+                    }
                     Err(reason) => reason,
                 }
             };
@@ -91,8 +96,13 @@ impl Replication {
         }
     }
 
-    /// Follows the current primary until it has admitted this replica. Returns its epoch.
-    async fn follow(&self, partition: PartitionId, stage: StageId) -> Result<Epoch, StoreError> {
+    /// Follows the current primary until it has admitted this replica. Returns its epoch, or `None` if the replica has
+    /// been bypassed, and must ask again.
+    async fn follow(
+        &self,
+        partition: PartitionId,
+        stage: StageId,
+    ) -> Result<Option<Epoch>, StoreError> {
         let partitions = &self.partitions;
         let primary = self
             .host
@@ -126,11 +136,16 @@ impl Replication {
         };
         let mut advanced_at = self.host.now();
         while self.host.now().saturating_since(advanced_at) < PROGRESS_TIMEOUT {
+            if self.is_bypassed(partition)
+                && !self.rest_while_bypassed(partition, stage, epoch).await
+            {
+                return Ok(None);
+            }
             let admitted = partitions.wait_for(partition, EPOCH_CHECK_INTERVAL, |local| {
                 local.replica.is_admitted(stage, epoch).then_some(())
             });
             if admitted.await.is_some() {
-                return Ok(epoch);
+                return Ok(Some(epoch));
             }
             if partitions.peek(partition, |local| local.condition().counts_as_synced())
                 == Some(false)
@@ -146,6 +161,45 @@ impl Replication {
             }
         }
         Err("the primary has not admitted the replica".into())
+    }
+
+    fn is_bypassed(&self, partition: PartitionId) -> bool {
+        let view = self.host.view();
+        view.partition(partition)
+            .and_then(PartitionView::bypassed)
+            .is_some_and(|node| view.me() == Some(node))
+    }
+
+    /// Waits while the primary of `epoch` feeds this bypassed replica. Returns true if the replica has become admitted or
+    /// unfit, and false if the primary has changed or may have dropped it.
+    async fn rest_while_bypassed(
+        &self,
+        partition: PartitionId,
+        stage: StageId,
+        epoch: Epoch,
+    ) -> bool {
+        let last = || {
+            self.partitions
+                .peek(partition, |local| local.replica.last())
+        };
+        loop {
+            let before = last();
+            let ended = self
+                .partitions
+                .wait_for(partition, PROGRESS_TIMEOUT, |local| {
+                    // The primary may have admitted it before it knew of the bypass.
+                    let is_admitted = local.replica.is_admitted(stage, epoch);
+                    let rests = local.replica.epoch() == epoch
+                        && local.condition().counts_as_synced()
+                        && self.is_bypassed(partition);
+                    (is_admitted || !rests)
+                        .then_some(is_admitted || !local.condition().counts_as_synced())
+                });
+            match ended.await {
+                None if last() != before => {}
+                ended => return ended == Some(true),
+            }
+        }
     }
 
     /// Fetches a snapshot of `partition` from its primary and installs it, once a transfer slot is free. Keeps the old

@@ -14,7 +14,7 @@ use clusterkit_core::level::LIVENESS;
 use clusterkit_core::text::counted;
 use futures_util::future::join_all;
 
-use crate::host::view::ClusterView;
+use crate::host::view::{ClusterView, PartitionView};
 use crate::net::envelope::{Request, Response};
 use crate::partitions::local::LocalPartition;
 use crate::position::Position;
@@ -227,9 +227,17 @@ impl Replication {
                 self.host
                     .raise_alarm(AlarmKind::AwaitsReplica, &text, without_quorum.len());
             }
-            let overdue = alone_since
-                .iter()
-                .filter(|(_, since)| limit.is_some_and(|limit| now >= **since + limit));
+            let overdue = alone_since.iter().filter(|((partition, _), since)| {
+                // Without the bypass, the response of the slow node would have ended the wait.
+                let slow = view
+                    .partition(*partition)
+                    .and_then(PartitionView::slow_follower);
+                let was_bypassed =
+                    slow.is_some_and(|slow| responses.contains_key(&(*partition, slow)));
+                limit.is_some_and(|limit| {
+                    now >= **since + if was_bypassed { STARTUP_GRACE } else { limit }
+                })
+            });
             let overdue = Vec::from_iter(overdue.map(|(partition, _)| *partition));
             if !overdue.is_empty() {
                 tracing::warn!(

@@ -98,6 +98,7 @@ impl Replication {
             .iter()
             .map(|append| (append.partition, append.sent()))
             .collect();
+        let sent_at = self.host.now();
         let response = self
             .peers
             .request(node, &Request::Append(batch), REQUEST_TIMEOUT)
@@ -119,6 +120,7 @@ impl Replication {
             .due
             .remove(sent.iter().map(|(partition, _)| *partition));
         let now = self.host.now();
+        self.host.record_append(node, now.saturating_since(sent_at));
         let (mut need_snapshot, mut outcome) = (Vec::new(), Outcome::Accepted);
         for ((partition, sent), reply) in sent.into_iter().zip(replies) {
             if matches!(reply, Reply::Later | Reply::Refused) {

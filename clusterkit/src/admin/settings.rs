@@ -85,14 +85,21 @@ impl Inner {
                 )),
             );
         }
-        if let Some(ack) = requested.policy.ack.filter(|ack| *ack != state.ack_mode()) {
-            let setting = format!("ack={}", ack.as_str());
-            warn(&setting, Some(format!("config {setting}")));
-        }
-        if let Some(zones) = &requested.policy.primary_zones
-            && zones != state.primary_zones()
-        {
-            let setting = format!("primary_zones={:?}", zones.join(","));
+        let policy = &requested.policy;
+        let ack = policy.ack.filter(|ack| *ack != state.ack_mode());
+        let zones = policy
+            .primary_zones
+            .as_deref()
+            .filter(|zones| *zones != state.primary_zones());
+        let bypass = policy
+            .bypass_slow_nodes
+            .filter(|bypass| *bypass != state.bypasses_slow_nodes());
+        let settings = [
+            ack.map(|ack| format!("ack={}", ack.as_str())),
+            zones.map(|zones| format!("primary_zones={:?}", zones.join(","))),
+            bypass.map(|bypass| format!("bypass_slow_nodes={bypass}")),
+        ];
+        for setting in settings.into_iter().flatten() {
             warn(&setting, Some(format!("config {setting}")));
         }
         let zone = &self.local.spec.zone;

@@ -9,6 +9,7 @@ mod deaths;
 pub(crate) mod hooks;
 mod load;
 mod notices;
+pub(crate) mod slow_nodes;
 pub(crate) mod watchdog;
 
 use std::collections::BTreeMap;
@@ -80,6 +81,8 @@ pub(crate) async fn run(inner: Arc<Inner>, member: Member, inbox: mpsc::Receiver
         () = Box::pin(inner.release_notices()) => {}
         () = Box::pin(inner.maintain_routes()) => {}
         () = Box::pin(inner.balance_load()) => {}
+        () = Box::pin(inner.complain_of_delays()) => {}
+        () = Box::pin(inner.survey_nodes()) => {}
         () = Box::pin(inner.apply_options()) => {}
         () = inner.abdicate_on_disk_fault() => {}
         () = inner.local.stop.cancelled() => {}
@@ -271,6 +274,9 @@ impl<'a> Driver<'a> {
             self.member.handle(Input::Successors(successors), time);
         }
         drop(nodes);
+        if leadership.is_leader && state.slow_node().is_some() {
+            self.inner.survey_due.notify_one();
+        }
         self.member.handle(Input::State { state, leadership }, time);
     }
 

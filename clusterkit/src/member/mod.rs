@@ -3,6 +3,7 @@
 pub(crate) mod alarms;
 pub(crate) mod codec;
 pub(crate) mod control;
+pub(crate) mod delays;
 pub(crate) mod handle;
 pub(crate) mod health;
 pub(crate) mod local;

@@ -14,6 +14,7 @@ use clusterkit_core::control::View;
 use clusterkit_core::load::rules::{LoadBook, Sketch};
 use clusterkit_core::member::joining::ClusterSearch;
 use clusterkit_core::node::NodeSpec;
+use clusterkit_core::slowness::Survey;
 use clusterkit_http::server::Handler;
 use clusterkit_raft::storage::{Identity, Storage};
 use tokio::sync::{Notify, watch};
@@ -22,6 +23,7 @@ use crate::config::options::Settings;
 use crate::discovery::Discovery;
 use crate::hooks::{Copies, HookCounters};
 use crate::member::alarms::OwnAlarms;
+use crate::member::delays::Delays;
 use crate::member::handle::MemberHandle;
 use crate::member::health::OwnHealth;
 use crate::member::local::LocalNode;
@@ -51,6 +53,10 @@ pub(crate) struct Inner {
     pub(crate) cluster_clock: Arc<ClusterClock>,
     pub(crate) periods: PeriodTable,
     pub(crate) round_trips: RoundTrips,
+    pub(crate) delays: Delays,
+    /// The search for a slow node, while this node is the leader.
+    pub(crate) survey: Mutex<Survey>,
+    pub(crate) survey_due: Notify,
     pub(crate) transport: Arc<Routes>,
     pub(crate) local: Arc<LocalNode>,
     pub(crate) raft: Arc<RaftHandle>,
@@ -160,6 +166,9 @@ impl Inner {
                 request_ids: settings.request_id_window,
             }),
             round_trips: RoundTrips::new(settings.timing.raft_heartbeat),
+            delays: Delays::default(),
+            survey: Mutex::default(),
+            survey_due: Notify::new(),
             settings,
             runtimes,
             clock,

@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clusterkit_core::id::RaftId;
-use clusterkit_core::text::describe;
+use clusterkit_core::text::{clean, describe};
 use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport, TransportError};
 
 use crate::member::codec::write_message;
+use crate::member::delays::distance;
 use crate::member::local::Phase;
 use crate::node::ClusterKit;
 use crate::node::inner::Inner;
@@ -48,12 +49,32 @@ impl ClusterKit {
         message: Bytes,
         limit: Duration,
     ) -> Result<Bytes, AskError> {
-        self.inner.ask(to, protocol, &message, limit).await
+        let response = self.inner.ask(to, protocol, &message, limit).await?;
+        self.inner
+            .delays
+            .count_bytes(message.len() + response.len());
+        Ok(response)
     }
 }
 
 impl Inner {
-    pub(super) async fn ask(
+    /// Returns how much longer a request to `peer` `took` than the distance explains.
+    pub(crate) fn delay_beyond_distance(&self, peer: RaftId, took: Duration) -> Option<Duration> {
+        let view = self.view();
+        let (me, peer) = (
+            view.state.node(self.local.raft_id()?)?,
+            view.state.node(peer)?,
+        );
+        let shortest = self.delays.record_round_trip(peer, took);
+        let zones = [clean(&me.zone), clean(&peer.zone)];
+        Some(took.saturating_sub(distance(
+            zones,
+            shortest,
+            self.settings.timing.raft_heartbeat,
+        )))
+    }
+
+    pub(crate) async fn ask(
         &self,
         to: RaftId,
         protocol: &str,

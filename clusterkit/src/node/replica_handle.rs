@@ -98,6 +98,34 @@ impl ReplicaHandle {
         self.0.inner.on_route(to, send).await
     }
 
+    /// Records how long `peer` took to accept entries.
+    pub fn record_append(&self, peer: RaftId, took: Duration) {
+        let inner = &self.0.inner;
+        if let Some(delay) = inner.delay_beyond_distance(peer, took) {
+            inner.delays.record_delay(peer, delay);
+        }
+    }
+
+    /// Runs `write`, which ends with an fsync of the WAL, and records its time.
+    pub async fn time_fsync<F: Future>(&self, write: F) -> F::Output {
+        let inner = &self.0.inner;
+        // The fsync that a survey has asked for must not keep it going.
+        let accused = inner.local.raft_id().filter(|_| !self.needs_fsync());
+        inner.delays.begin_fsync(self.0.now());
+        let written = write.await;
+        let took = inner.delays.end_fsync(self.0.now());
+        if let Some(me) = accused {
+            inner.delays.record_delay(me, took);
+        }
+        written
+    }
+
+    /// Returns whether the search for a slow node needs the time of an fsync, even if nothing is to be written.
+    #[must_use]
+    pub fn needs_fsync(&self) -> bool {
+        self.0.inner.delays.needs_fsync(self.0.now())
+    }
+
     /// Returns how long a primary waits for a replica to compare its log with, `None` if there is no limit.
     #[must_use]
     pub fn replica_wait_limit(&self) -> Option<Duration> {

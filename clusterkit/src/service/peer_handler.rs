@@ -15,7 +15,7 @@ use clusterkit_core::security::{Proof, Standing};
 use clusterkit_raft::transport::{PeerError, PeerHandler, RpcKind};
 
 use crate::admin::load;
-use crate::driver::clocks;
+use crate::driver::{clocks, slow_nodes};
 use crate::member::codec::{decode, encode, read_message, unavailable};
 use crate::member::control::Control;
 use crate::member::local::Phase;
@@ -109,6 +109,12 @@ impl PeerHandler for Peers {
                 }
                 if protocol == load::PROTOCOL && self.0.local.phase() == Phase::Member {
                     return Ok(self.0.handle_load_request(decode(kind, &message)?).await);
+                }
+                if protocol == slow_nodes::PROTOCOL && self.0.local.phase() == Phase::Member {
+                    return Ok(Box::pin(
+                        self.0.handle_survey_request(from, decode(kind, &message)?),
+                    )
+                    .await);
                 }
                 if protocol == relays::PROTOCOL {
                     return Box::pin(self.relay(from, decode(kind, &message)?)).await;
@@ -278,8 +284,11 @@ async fn handle_app_message(
     if inner.local.phase() != Phase::Member {
         return Err(unavailable("this node is not a member"));
     }
+    inner.delays.count_bytes(message.len());
     // A message on a link is on that runtime already.
     let answering = async move { answerer.answer(from, message).await };
     let response = run_on(&inner.runtimes.messages, answering).await;
-    response.map_err(|reason| unavailable(&reason))
+    response
+        .inspect(|response| inner.delays.count_bytes(response.len()))
+        .map_err(|reason| unavailable(&reason))
 }

@@ -188,6 +188,8 @@ variables! {
         |options, value| options.ack(value.text.parse().map_err(|_| value.refuse("all or quorum"))?);
     "CLUSTERKIT_PRIMARY_ZONES" "ZONE,.." "Zones that should have the primaries, the best one first",
         |options, value| options.primary_zones(input::list(value.text));
+    "CLUSTERKIT_BYPASS_SLOW_NODES" "true|false" "Whether a node that is much slower than its peers gives up its roles, so that replicated writes do not wait for it. Default: true",
+        |options, value| options.bypass_slow_nodes(value.is_true()?);
     "CLUSTERKIT_EPHEMERAL" "true|false" "Whether the node will not return: it leaves the cluster on SIGTERM, and is replaced at once after a crash",
         |options, value| options.ephemeral(value.is_true()?);
     "CLUSTERKIT_AWAIT_REPLICAS" "true|false" "Whether a primary that may have lost writes in a crash waits for another replica beyond the repair delay. Default: false in a new cluster",

@@ -1,0 +1,44 @@
+//! Describes the slow node, and whether writes still wait for it.
+
+use alloc::format;
+use alloc::string::String;
+
+use super::text::rounded;
+use crate::notice::{Notice, Severity};
+use crate::state::ClusterState;
+use crate::text::counted;
+
+pub(super) fn notice(state: &ClusterState) -> Option<Notice> {
+    let slow = state.slow_node().filter(|slow| state.is_live(slow.node))?;
+    let in_sync = state
+        .partitions()
+        .iter()
+        .filter(|partition| partition.is_in_sync(slow.node));
+    let effect = match in_sync.count() {
+        0 => String::from("writes do not wait for it"),
+        count => {
+            let reason = state
+                .obstacle_to_bypass()
+                .unwrap_or("they cannot spare it now");
+            format!(
+                "it is still in the ISR of {}, because {reason}",
+                counted(count, "partition")
+            )
+        }
+    };
+    let text = format!(
+        "{} is slow: {}",
+        state.name_of(slow.node),
+        slow.resource.symptom()
+    );
+    let next = format!(
+        "{effect}; it gets its roles back when it has been fast for {}",
+        rounded(slow.quiet_time())
+    );
+    Some(
+        Notice::new("slow", text)
+            .with_severity(Severity::Degraded)
+            .since(slow.since)
+            .with_next(next),
+    )
+}

@@ -1,0 +1,228 @@
+//! A slow node: how the leader finds it, which roles it loses, and when it gets them back.
+
+use std::time::Duration;
+
+use clusterkit_core::adjust::may_stop;
+use clusterkit_core::command::Command;
+use clusterkit_core::config::{ConfigChange, WritePolicy};
+use clusterkit_core::health::{ApplicationReport, Health, HealthReport};
+use clusterkit_core::id::{PartitionId, RaftId};
+use clusterkit_core::platform::{Prestop, prestop};
+use clusterkit_core::slowness::{Resource, Sample, Survey};
+use clusterkit_core::status::Verdict;
+use clusterkit_core::time::Instant;
+
+use crate::min_in_sync::{enforcing, status};
+use crate::world::{AT, World, ids, spec};
+
+const P: PartitionId = PartitionId(0);
+
+fn mark(world: &mut World, node: u64) {
+    world.ok(Command::MarkSlow {
+        node: RaftId(node),
+        resource: Some(Resource::Disk),
+        at: AT,
+    });
+}
+
+/// Returns a cluster that bypasses a follower, and the row of its partition, which ends with that follower.
+fn bypassing() -> (World, [u64; 3]) {
+    let mut world = enforcing();
+    let row: [u64; 3] = world.row(0).try_into().unwrap();
+    mark(&mut world, row[2]);
+    assert_eq!(
+        (world.behind(0), world.state.bypassed_replica(P)),
+        (vec![row[2]], Some(RaftId(row[2])))
+    );
+    (world, row)
+}
+
+fn report_lagging(world: &mut World, node: u64) {
+    let partition = &world.state.partitions()[0];
+    let (reporter, copies) = (
+        partition.primary.unwrap(),
+        vec![(P, partition.epoch, RaftId(node))],
+    );
+    let incarnation = world.state.node(reporter).unwrap().incarnation;
+    world.ok(Command::Lagging {
+        reporter,
+        incarnation,
+        copies,
+        lost: false,
+        at: AT,
+    });
+}
+
+fn report(world: &mut World, node: u64, change: impl FnOnce(&mut ApplicationReport)) {
+    let (node, mut report) = (RaftId(node), ApplicationReport::default());
+    change(&mut report);
+    let incarnation = world.state.node(node).unwrap().incarnation;
+    world.ok(Command::ReportApplication {
+        node,
+        incarnation,
+        report,
+        at: AT,
+    });
+}
+
+fn set_unhealthy(world: &mut World, node: u64) {
+    let (node, report) = (
+        RaftId(node),
+        HealthReport::new(Health::Unhealthy, "a test").unwrap(),
+    );
+    let incarnation = world.state.node(node).unwrap().incarnation;
+    world.ok(Command::SetHealth {
+        node,
+        incarnation,
+        report,
+        promotions: Vec::new(),
+        at: AT,
+    });
+}
+
+#[test]
+fn a_slow_primary_hands_over_leaves_the_isr_and_evicts_nobody() {
+    let mut world = enforcing();
+    world.configure(ConfigChange {
+        handover_deadline_ms: Some(10_000),
+        ..ConfigChange::default()
+    });
+    let row = world.row(0);
+    let node = RaftId(row[0]);
+    mark(&mut world, row[0]);
+    report_lagging(&mut world, row[1]);
+    assert!(world.behind(0).is_empty() && world.state.hands_over_leadership(node));
+    let stages = vec![(P, world.state.handover(P).unwrap().stage)];
+    world.ok(Command::Released {
+        node,
+        stages,
+        at: AT,
+    });
+    assert_eq!((world.row(0)[0], world.behind(0)), (row[1], vec![row[0]]));
+    let status = status(&world.state);
+    assert_eq!((status.verdict, status.may_fail), (Verdict::Degraded, 1));
+    assert!(
+        status
+            .text
+            .starts_with(&format!("n{} is slow: its disk", row[0])),
+        "{status:?}"
+    );
+}
+
+#[test]
+fn the_slow_replica_returns_when_the_partition_cannot_spare_it() {
+    let causes: [fn(&mut World, u64); 6] = [
+        |world, peer| drop(world.down(&[peer])),
+        report_lagging,
+        set_unhealthy,
+        |world, peer| report(world, peer, |report| report.halted = [P].into()),
+        |world, _| {
+            drop(world.configure(ConfigChange {
+                min_in_sync: Some(3),
+                ..ConfigChange::default()
+            }))
+        },
+        |world, _| {
+            let (mut policy, change) = (WritePolicy::default(), ConfigChange::default());
+            policy.bypass_slow_nodes = Some(false);
+            world.ok(Command::UpdatePolicy {
+                policy,
+                change,
+                at: AT,
+                by: None,
+            });
+        },
+    ];
+    for (number, cause) in causes.into_iter().enumerate() {
+        let (mut world, [_, peer, slow]) = bypassing();
+        cause(&mut world, peer);
+        assert_eq!(world.state.bypassed_replica(P), None, "cause {number}");
+        world.sync(slow);
+        assert!(!world.behind(0).contains(&slow), "cause {number}");
+    }
+}
+
+#[test]
+fn a_peer_stops_after_the_slow_replica_has_returned_and_relieves_it_later() {
+    let (mut world, [_, peer, slow]) = bypassing();
+    assert!(
+        may_stop(&world.state, &[spec(peer).id], &[])
+            .unwrap()
+            .is_yes()
+    );
+    report(&mut world, peer, |report| {
+        report.stop_request = Some(AT + Duration::from_secs(30))
+    });
+    let step = |world: &World| prestop(&world.state, RaftId(peer), false, &[], AT);
+    assert!(matches!(step(&world), Prestop::Wait(_)));
+    world.sync(slow);
+    assert!(matches!(
+        step(&world),
+        Prestop::Reserve { force: false, .. }
+    ));
+    world.restart(peer);
+    world.sync(peer);
+    assert_eq!(world.behind(0), [slow]);
+}
+
+#[test]
+fn a_slow_node_relieves_an_unhealthy_primary_if_no_other_node_can() {
+    let (mut world, [primary, peer, slow]) = bypassing();
+    world.configure(ConfigChange {
+        handover_deadline_ms: Some(0),
+        ..ConfigChange::default()
+    });
+    world.down(&[peer]);
+    set_unhealthy(&mut world, primary);
+    world.sync(slow);
+    assert_eq!(world.row(0)[0], slow);
+}
+
+#[test]
+fn a_majority_stays_in_sync_whatever_the_minimum_is() {
+    let mut world = World::placed(3, 1, &[1, 2]);
+    mark(&mut world, 2);
+    assert!(world.state.slow_node().is_some() && world.behind(0).is_empty());
+}
+
+/// Returns after how many rounds the leader changes its mind, if the fsyncs of node 4 take so long.
+fn rounds_until_verdict(world: &mut World, survey: &mut Survey, fsync_ms: u64) -> Option<u32> {
+    (1..100).find(|_| {
+        // The slow node blames others.
+        for accused in ids(&[1, 2]) {
+            survey.handle_complaint(RaftId(4), accused, Duration::from_millis(50), Instant::ZERO);
+        }
+        let round = survey
+            .next_panel(&world.state, Instant::ZERO)
+            .unwrap()
+            .map(|node| {
+                let mut sample = Sample::default();
+                sample.fsyncs = vec![Duration::from_millis(if node == RaftId(4) {
+                    fsync_ms
+                } else {
+                    1
+                })];
+                (node, sample)
+            });
+        survey
+            .handle_round(&world.state, round.into(), AT)
+            .map(|command| world.ok(command))
+            .is_some()
+    })
+}
+
+#[test]
+fn the_quiet_time_doubles_with_each_relapse() {
+    let (mut world, mut survey) = (enforcing(), Survey::default());
+    assert_eq!(survey.next_panel(&world.state, Instant::ZERO), None);
+    for quiet in [5, 10, 20] {
+        assert_eq!(rounds_until_verdict(&mut world, &mut survey, 200), Some(4));
+        assert_eq!(world.state.slow_node().unwrap().node, RaftId(4));
+        assert_eq!(rounds_until_verdict(&mut world, &mut survey, 200), None);
+        assert_eq!(
+            rounds_until_verdict(&mut world, &mut survey, 1),
+            Some(quiet)
+        );
+        assert_eq!(world.state.slow_node(), None);
+    }
+}

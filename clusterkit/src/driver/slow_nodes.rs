@@ -1,0 +1,211 @@
+//! The tasks and messages that find a slow node: complaints to the leader, its survey, and the measurements for that.
+//! `clusterkit_core::slowness` decides, and `member/delays.rs` collects what `clusterkit-replica` measures.
+
+use std::sync::{Arc, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use clusterkit_core::command::Command;
+use clusterkit_core::id::RaftId;
+use clusterkit_core::slowness::{DELAY_MIN, Panel, ROUND, Round, Sample, Survey};
+use clusterkit_core::time::Instant;
+use clusterkit_raft::transport::RpcKind;
+use futures_util::future::{join, join_all};
+use serde::{Deserialize, Serialize};
+use tokio::time::{sleep, timeout};
+
+use crate::member::codec::{decode, encode};
+use crate::node::inner::Inner;
+use crate::node::relays::{self, RelayRequest};
+use crate::rt::runtime::run_on;
+
+pub(crate) const PROTOCOL: &str = "clusterkit-survey-1";
+const KIND: RpcKind = RpcKind::Program;
+
+/// A complaint has the delays of this time.
+const COMPLAINT_INTERVAL: Duration = Duration::from_millis(400);
+
+/// A delay is worth a complaint only if another one came so recently.
+const REPEATED_WITHIN: Duration = Duration::from_secs(30);
+
+/// The pause between two pings to one peer, and their timeout, which allows for two retransmissions.
+const PING_PAUSE: Duration = Duration::from_millis(20);
+const PING_TIMEOUT: Duration = Duration::from_millis(700);
+
+#[derive(Serialize, Deserialize)]
+pub(crate) enum SurveyRequest {
+    /// To the leader: the nodes that have delayed writes, and for how long.
+    Complain(Vec<(RaftId, Duration)>),
+    /// From the leader. The response is a [`Sample`].
+    Measure(Panel),
+}
+
+impl Inner {
+    /// Tells the leader about repeated delays. Never returns.
+    pub(super) async fn complain_of_delays(self: &Arc<Self>) {
+        let mut repeated_until = Instant::ZERO;
+        loop {
+            self.delays.noticed.notified().await;
+            sleep(COMPLAINT_INTERVAL).await;
+            let (delays, view, now) = (self.delays.take_delays(), self.view(), self.clock.now());
+            if !delays.is_empty()
+                && now < std::mem::replace(&mut repeated_until, now + REPEATED_WITHIN)
+                && let Some(leader) = view
+                    .leadership
+                    .leader
+                    .filter(|_| view.state.finds_slow_nodes())
+            {
+                self.ask_about_survey(leader, SurveyRequest::Complain(delays))
+                    .await;
+            }
+        }
+    }
+
+    /// Runs rounds while this node is the leader, and has a suspect or a slow node. Never returns.
+    pub(super) async fn survey_nodes(self: &Arc<Self>) {
+        loop {
+            self.survey_due.notified().await;
+            while let Some(pause) = self.run_round().await {
+                sleep(pause).await;
+            }
+            *self.survey() = Survey::default();
+        }
+    }
+
+    fn survey(&self) -> MutexGuard<'_, Survey> {
+        self.survey.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the pause before the next round, or `None` if the survey has ended.
+    async fn run_round(self: &Arc<Self>) -> Option<Duration> {
+        let view = Some(self.view()).filter(|view| view.leadership.is_leader)?;
+        let panel = self.survey().next_panel(&view.state, self.clock.now());
+        let round = match panel {
+            Some(panel) => self.collect_samples(panel).await,
+            None => view.state.slow_node().map(|_| Round::new())?,
+        };
+        let view = self.view();
+        let command = self
+            .survey()
+            .handle_round(&view.state, round, self.clock.wall());
+        let term = view.leadership.term;
+        if let Some(command) = command.filter(|_| view.state.term() >= term) {
+            match (
+                self.raft.propose_as_leader(term, command.clone()).await,
+                command,
+            ) {
+                (Err(error), _) => {
+                    tracing::debug!(%error, "could not record the result of a survey yet")
+                }
+                (
+                    _,
+                    Command::MarkSlow {
+                        node,
+                        resource: None,
+                        ..
+                    },
+                ) => {
+                    tracing::info!(node = view.state.name_of(node), "a slow node is fast again");
+                }
+                _ => {}
+            }
+        }
+        Some(self.survey().pause(&view.state))
+    }
+
+    async fn collect_samples(self: &Arc<Self>, panel: Panel) -> Round {
+        let samples = panel.map(|node| async move {
+            let response = self
+                .ask_about_survey(node, SurveyRequest::Measure(panel))
+                .await?;
+            Some((node, decode(KIND, &response).ok()?))
+        });
+        // A round takes its time even if all requests fail at once.
+        let (samples, ()) = join(join_all(samples), sleep(ROUND)).await;
+        samples.into_iter().flatten().collect()
+    }
+
+    async fn ask_about_survey(
+        self: &Arc<Self>,
+        node: RaftId,
+        request: SurveyRequest,
+    ) -> Option<Bytes> {
+        let limit = ROUND * 2;
+        if self.local.raft_id() == Some(node) {
+            return timeout(limit, self.handle_survey_request(node, request))
+                .await
+                .ok();
+        }
+        self.ask(node, PROTOCOL, &encode(KIND, &request), limit)
+            .await
+            .ok()
+    }
+
+    pub(crate) async fn handle_survey_request(
+        self: &Arc<Self>,
+        from: RaftId,
+        request: SurveyRequest,
+    ) -> Bytes {
+        match request {
+            SurveyRequest::Complain(delays) => {
+                for (accused, delay) in delays {
+                    self.survey()
+                        .handle_complaint(from, accused, delay, self.clock.now());
+                }
+                self.survey_due.notify_one();
+                Bytes::new()
+            }
+            SurveyRequest::Measure(panel) => {
+                // The stalls of the thread that responds to pings tell a lack of CPU from a slow network.
+                let sample = run_on(&self.runtimes.messages, Arc::clone(self).measure(panel)).await;
+                encode(KIND, &sample)
+            }
+        }
+    }
+
+    async fn measure(self: Arc<Self>, panel: Panel) -> Sample {
+        let (now, bytes) = (self.clock.now(), self.delays.bytes());
+        self.delays.begin_round(now);
+        let peers = panel
+            .into_iter()
+            .filter(|node| Some(*node) != self.local.raft_id());
+        let pings = join_all(peers.map(|peer| self.time_pings(peer, now + ROUND)));
+        let (pings, stalls) = join(pings, self.time_stalls(now + ROUND)).await;
+        let mut sample = Sample::default();
+        sample.pings = pings.into_iter().flatten().collect();
+        sample.stalls = stalls;
+        sample.fsyncs = self.delays.fsync_times(self.clock.now());
+        sample.bytes = self.delays.bytes().wrapping_sub(bytes);
+        sample
+    }
+
+    /// Returns `None` for a peer that never responds: it is paused, dead or cut off, which others deal with.
+    async fn time_pings(&self, peer: RaftId, until: Instant) -> Option<(RaftId, Vec<Duration>)> {
+        let (mut delays, mut has_responded) = (Vec::new(), false);
+        let ping = encode(KIND, &RelayRequest::Ping);
+        while self.clock.now() < until {
+            let sent_at = self.clock.now();
+            let responded = self
+                .ask(peer, relays::PROTOCOL, &ping, PING_TIMEOUT)
+                .await
+                .is_ok();
+            let took = self.clock.now().saturating_since(sent_at);
+            if responded || took >= PING_TIMEOUT {
+                delays.extend(self.delay_beyond_distance(peer, took));
+            }
+            has_responded |= responded;
+            sleep(PING_PAUSE).await;
+        }
+        has_responded.then_some((peer, delays))
+    }
+
+    async fn time_stalls(&self, until: Instant) -> Vec<Duration> {
+        let (mut stalls, tick) = (Vec::new(), DELAY_MIN / 2);
+        while self.clock.now() < until {
+            let due = self.clock.now() + tick;
+            sleep(tick).await;
+            stalls.push(self.clock.now().saturating_since(due));
+        }
+        stalls
+    }
+}
