@@ -32,6 +32,7 @@ const END_PROCESSES: &[FaultKind] = &[
 /// The faults that slow a process down.
 pub(crate) const HINDERS: &[FaultKind] = &[
     FaultKind::SlowDisk,
+    FaultKind::SlowLink,
     FaultKind::FullDisk,
     FaultKind::HungDisk,
     FaultKind::Pause,

@@ -145,6 +145,8 @@ checkers! {
     StatusShowsFailures = "status-shows-failures" [0, 5, 0];
     WarningsEnd = "warnings-end" [0, 700, 700];
     PrimariesKeepTheirZone = "primaries-keep-their-zone" [0, 30, 30];
+    SlowNodeIsBypassed = "slow-node-is-bypassed" [0, 20, 0];
+    FastNodesStay = "fast-nodes-stay" [0, 30, 0];
     PlatformProceeds = "platform-proceeds" [0, 50, 50] "platform-stalls";
     LostHistoryIsSetAside = "lost-history-is-set-aside" [0, 10, 0];
 

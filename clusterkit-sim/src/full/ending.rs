@@ -161,7 +161,7 @@ impl World {
     }
 
     /// Returns the views of all nodes that run as members.
-    fn views(&self) -> Vec<(u32, Arc<View>)> {
+    pub(super) fn views(&self) -> Vec<(u32, Arc<View>)> {
         let views = self.nodes.iter().filter_map(|node| {
             let view = node.probe.cluster()?.log_view();
             view.topology.this_node()?;

@@ -104,6 +104,9 @@ struct Machine {
     boot: u64,
     /// Whether the machine answers nothing, not even with a refused connection.
     silent: bool,
+    /// The additional delay of its packets, and how many in a thousand are lost.
+    extra: Duration,
+    loss: u32,
     /// Number of faults that reset the connections to the machine.
     resetting: u32,
     next_port: u16,
@@ -278,6 +281,12 @@ impl Fabric {
 
     pub(crate) fn weather(&self, change: impl FnOnce(&mut Weather)) {
         change(&mut self.lock().weather);
+    }
+
+    pub(crate) fn set_link(&self, host: IpAddr, extra: Duration, loss: u32) {
+        let mut state = self.lock();
+        let machine = state.machine(host);
+        (machine.extra, machine.loss) = (extra, loss);
     }
 
     /// Adds a cut from one machine to another. Cuts are counted.

@@ -63,6 +63,8 @@ pub(super) enum Change {
     Reset(Vec<u32>, Duration, Duration),
     /// Connections to this machine are no longer reset.
     Accept(IpAddr),
+    /// The network of this machine has its normal speed again.
+    FastLink(IpAddr),
     /// The network recovers from this deterioration.
     Clear(Weather),
     /// A paused process continues.
@@ -181,6 +183,7 @@ impl World {
                 weather.duplicate -= worse.duplicate.min(weather.duplicate);
             }),
             Change::Reset(nodes, lasts, latest) => self.reset(nodes, lasts, latest),
+            Change::FastLink(host) => self.fabric.set_link(host, Duration::ZERO, 0),
             Change::Accept(host) => self.fabric.set_resetting(host, false),
             Change::Resume(index) => self.nodes[index].machine.resume(),
             Change::Wake(index) => {
@@ -317,6 +320,17 @@ impl World {
                 if let Some(index) = self.index(*node) {
                     self.nodes[index].disk.slow(*extra / 2..=*extra);
                     self.plan(until, Change::Fast(index));
+                }
+            }
+            Fault::SlowLink {
+                node,
+                extra,
+                permille,
+                ..
+            } => {
+                if let Some(host) = self.index(*node).map(|index| self.nodes[index].host) {
+                    self.fabric.set_link(host, *extra, *permille);
+                    self.plan(until, Change::FastLink(host));
                 }
             }
             Fault::HungDisk { node, .. } => {

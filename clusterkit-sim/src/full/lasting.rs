@@ -46,6 +46,10 @@ pub(super) struct Lasting {
     pub(super) was_awaited: bool,
 }
 
+pub(super) fn is_scripted(ScheduledFault { fault, .. }: &ScheduledFault) -> bool {
+    SCRIPTED.contains(&fault.kind()) || fault.lasts() >= Some(LONG)
+}
+
 /// Returns `drawn`, or in some runs a schedule that ends with the fault `stay`.
 pub(super) fn draw(rng: &mut Rng, nodes: u32, drawn: FaultSchedule) -> FaultSchedule {
     let is_unsuitable = |ScheduledFault { fault, .. }: &ScheduledFault| {
@@ -55,9 +59,6 @@ pub(super) fn draw(rng: &mut Rng, nodes: u32, drawn: FaultSchedule) -> FaultSche
                 fault,
                 Fault::Drain { leave: true, .. } | Fault::Restart { older: true, .. }
             )
-    };
-    let is_scripted = |ScheduledFault { fault, .. }: &ScheduledFault| {
-        SCRIPTED.contains(&fault.kind()) || fault.lasts() >= Some(LONG)
     };
     if nodes < 3 || drawn.faults().iter().any(is_scripted) || !rng.chance(STAY_PERMILLE) {
         return drawn;

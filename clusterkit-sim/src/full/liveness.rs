@@ -6,9 +6,11 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use clusterkit::alarm::AlarmKind;
+use clusterkit_core::control::View;
 use clusterkit_core::id::RaftId;
 use clusterkit_core::pause::Work;
 use clusterkit_http::api::backup::RESTORE_KEY;
@@ -142,7 +144,7 @@ impl World {
         if let Some(state) = self
             .oracle
             .newest()
-            .filter(|_| self.shared.has_lasting_faults)
+            .filter(|_| self.shared.has_lasting_faults || self.shared.has_slow_node)
         {
             self.lasting.was_awaited |= state
                 .alarms()
@@ -234,7 +236,7 @@ impl World {
 
     /// Writes to every partition through every ready node. Returns a failure, or a node of the quorum that is not ready.
     fn probe(&mut self, outside: &BTreeMap<usize, IpAddr>) -> Result<Option<String>, Violation> {
-        let (mut writes, mut unready) = (Vec::new(), None);
+        let (mut ready, mut unready) = (Vec::new(), None);
         for (index, node) in self.nodes.iter().enumerate() {
             let _entered = node.machine.enter();
             let Some(cluster) = node
@@ -252,14 +254,26 @@ impl World {
                 }
                 continue;
             };
-            let topology = cluster.topology();
+            ready.push(cluster.log_view());
+        }
+        let results = self.write_everywhere(&ready)?;
+        Ok(unready.or_else(|| results.into_iter().find_map(Result::err)))
+    }
+
+    /// Writes to every partition through each of `nodes`. Returns how long each write took, or why it failed.
+    pub(super) fn write_everywhere(
+        &mut self,
+        nodes: &[Arc<View>],
+    ) -> Result<Vec<Result<Duration, String>>, Violation> {
+        let mut writes = Vec::new();
+        for topology in nodes.iter().map(|view| &view.topology) {
             for partition in 0..topology.partition_count() {
                 let mut keys = (0..u32::MAX).map(|number| format!("probe{number}"));
                 let key = keys.find(|key| topology.partition(key.as_bytes()).0 == partition);
                 writes.extend(topology.this_node().cloned().zip(key));
             }
         }
-        let failed = self.run_client(|client| async move {
+        self.run_client(|client| async move {
             let (client, http) = (
                 &client,
                 &HttpClient::over(client.network(), ClientLimits::default()),
@@ -274,16 +288,18 @@ impl World {
                     let request = HttpRequest::post(format!("/kv/set?key={key}"))
                         .body("0")
                         .within(PROBE_TIMEOUT);
+                    let begun = client.true_time();
                     let result = http
                         .send(address, request)
                         .await
                         .and_then(|response| response.require_success(address));
                     client.record_request(&subject, result.is_ok());
-                    Some(format!("cannot write {subject}: {}", result.err()?))
+                    result
+                        .map(|_| client.true_time() - begun)
+                        .map_err(|error| format!("cannot write {subject}: {error}"))
                 });
             }
-            join_all(sending).await.into_iter().flatten().next()
-        })?;
-        Ok(unready.or(failed))
+            join_all(sending).await
+        })
     }
 }

@@ -68,6 +68,7 @@ mod scenes;
 #[cfg(feature = "kv")]
 mod services;
 mod simulation;
+mod slow_nodes;
 mod status;
 #[cfg(feature = "kv")]
 mod tenants;

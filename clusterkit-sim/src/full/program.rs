@@ -147,6 +147,8 @@ pub(super) struct Shared {
     pub(super) uses_names: bool,
     /// Whether some faults stay: see `liveness`.
     pub(super) has_lasting_faults: bool,
+    /// Whether the run begins with a node that the cluster must bypass.
+    pub(super) has_slow_node: bool,
     /// Whether the machines are distant from each other for a while.
     pub(super) has_latency: bool,
     /// The platform that runs the nodes, if there is one.
@@ -330,7 +332,7 @@ impl Process {
             options = options.control_plane(super::etcd::control_plane(self.network()));
         }
         // The guarantee that one bad disk costs no write needs this setting.
-        if !self.shared.has_lasting_faults {
+        if !self.shared.has_lasting_faults && !self.shared.has_slow_node {
             options = options.await_replicas(true);
         }
         if self.shared.uses_names {

@@ -213,6 +213,9 @@ impl World {
             if cast.has_accidents && !etcd::needs_recovery(&drawn) {
                 drawn = profiles::draw(&mut root.split("lan profile"), drawn);
             }
+            if cast.serves_records && !etcd::needs_recovery(&drawn) {
+                drawn = super::slow_nodes::draw(&mut root.split("slow node"), count, drawn);
+            }
             if cast.has_accidents {
                 drawn = super::policy::draw(&mut root.split("policy"), drawn);
             }
@@ -249,6 +252,8 @@ impl World {
             destroys_data: DESTROY_DATA.iter().any(|&kind| faults.has(kind)),
             has_latency: faults.has(FaultKind::Latency),
             has_lasting_faults: cast.serves_records && faults.has(FaultKind::Stay),
+            has_slow_node: cast.serves_records
+                && super::slow_nodes::SlowFault::of(&faults).is_some(),
             uses_names: faults.has(FaultKind::DnsOutage),
             notes: Mutex::default(),
         });
@@ -416,6 +421,7 @@ impl World {
         self.start_clients();
         self.tend_keys();
         self.play_platform()?;
+        self.check_slow_node_bypassed()?;
         let end = self
             .faults
             .ends_at()
@@ -461,6 +467,7 @@ impl World {
             self.watch_durability();
             self.watch_awaited_replicas();
             self.check_last_copies()?;
+            self.check_fast_nodes_stay()?;
         }
         if self.turns.is_multiple_of(TEND_EVERY) {
             self.give_up_lost_disks();

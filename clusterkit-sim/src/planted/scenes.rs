@@ -115,3 +115,20 @@ pub(super) const RESTARTS_OF_ALL: &str = "\
     6.213416s stop-many nodes=1,2,3 lasts=0.018296s\n\
     6.271702s slow-disk node=1 extra=0.000256s lasts=0.442682s\n\
     6.640336s cut from=z1 to=n2 both=true lasts=0.150786s\n";
+
+/// One node has a slow network.
+pub(super) const SLOW_NODE: &str = "\
+    0s default-profile\n\
+    2.5s slow-link node=3 extra=0.06s permille=0 lasts=11s\n";
+
+/// While it is bypassed, another node dies for good.
+pub(super) const CRASH_BESIDE_SLOW_NODE: &str = "\
+    0s default-profile\n\
+    2.5s slow-link node=3 extra=0.06s permille=0 lasts=12s\n\
+    13.5s crash node=2 unsynced=lost operation=0 lasts=2s\n\
+    13.502s stay\n";
+
+/// The whole network turns slow.
+pub(super) const SLOW_NETWORK: &str = "\
+    0s default-profile\n\
+    2.5s latency extra=0.02s lasts=8s\n";

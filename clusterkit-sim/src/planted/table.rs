@@ -743,6 +743,34 @@ pub(super) const TABLE: &[Row] = &[
         "quorum writes are lost without an alarm",
     )
     .with_scene(3, scenes::MAJORITY_LOSES_ITS_STORES),
+    full(
+        "slow-node-is-awaited",
+        Checker::SlowNodeIsBypassed,
+        10,
+        "one slow node delays all writes",
+    )
+    .with_scene(3, scenes::SLOW_NODE),
+    full(
+        "bypass-ignores-failures",
+        Checker::QuorumServes,
+        10,
+        "a slow node and a dead one stop all writes",
+    )
+    .with_scene(3, scenes::CRASH_BESIDE_SLOW_NODE),
+    full(
+        "slowness-ignores-peers",
+        Checker::FastNodesStay,
+        10,
+        "a slow network costs one node its roles",
+    )
+    .with_scene(3, scenes::SLOW_NETWORK),
+    full(
+        "slow-node-never-returns",
+        Checker::ClusterRecovers,
+        10,
+        "a node that was slow once never serves again",
+    )
+    .with_scene(3, scenes::SLOW_NODE),
     core(
         "lease-ignores-slew",
         Checker::OneTokenAPartition,

@@ -578,6 +578,17 @@ faults! {
         /// Whether the primaries prefer zone 2, and then zone 1.
         zones: bool,
     }
+    /// The network of one node delays or loses packets, in both directions. Only at the level `full`.
+    SlowLink = "slow-link" {
+        /// The node.
+        node: u32,
+        /// The additional delay in each direction.
+        extra: Duration,
+        /// How many packets in a thousand must be sent again.
+        permille: u32,
+        /// Duration.
+        lasts: Duration,
+    }
 }
 
 impl Fault {

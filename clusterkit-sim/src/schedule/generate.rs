@@ -81,7 +81,8 @@ const RESTORES_PERMILLE: u32 = 40;
 /// Damaged files and reset connections, each with their own source of randomness.
 const DAMAGES: &[FaultKind] = &[FaultKind::Damage];
 /// The kinds that only the scenes of the full level draw.
-const STAGED: [FaultKind; 11] = [
+const STAGED: [FaultKind; 12] = [
+    FaultKind::SlowLink,
     FaultKind::Policy,
     FaultKind::Stay,
     FaultKind::DefaultProfile,
@@ -417,6 +418,7 @@ impl Drawing<'_> {
             | FaultKind::MixedProfiles
             | FaultKind::DefaultProfile
             | FaultKind::Stay
+            | FaultKind::SlowLink
             | FaultKind::Policy
             | FaultKind::MixedBuilds
             | FaultKind::Latency

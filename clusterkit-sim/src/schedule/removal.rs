@@ -121,6 +121,7 @@ impl FaultSchedule {
             | Fault::Latency { .. }
             | Fault::Reorder { .. }
             | Fault::Duplicate { .. } => true,
+            Fault::SlowLink { node, .. } => [a.0, b.0].contains(&node),
             Fault::Cut { from, to, .. } => parts(from, to, a, b),
             _ => false,
         };

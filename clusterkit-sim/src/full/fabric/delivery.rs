@@ -205,7 +205,12 @@ impl State {
         if weather.reorder > 0 && self.rng.chance(weather.reorder) {
             takes += self.rng.duration(Duration::ZERO..=weather.latency.1 * 20);
         }
-        if weather.loss > 0 && self.rng.chance(weather.loss) {
+        let mut loss = weather.loss;
+        for machine in [from, to].iter().filter_map(|host| self.machines.get(host)) {
+            takes += machine.extra;
+            loss += machine.loss;
+        }
+        if loss > 0 && self.rng.chance(loss) {
             takes += self.rng.duration(RESEND.0..=RESEND.1);
             self.figures.lost += 1;
         }
