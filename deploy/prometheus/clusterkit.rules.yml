@@ -64,6 +64,13 @@ groups:
         annotations:
           summary: Requests keep failing because of the cluster.
           description: To see the last error, run `clusterkit status`.
+      - alert: ClusterKitNodeSlow
+        expr: max by (cluster, peer, resource) (clusterkit_slow_node) > 0
+        for: 1m
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.peer }} is much slower than its peers ({{ $labels.resource }})."
+          description: To see whether writes wait for it, run `clusterkit status`. Repair or replace the machine.
       - alert: ClusterKitHooksFail
         expr: sum by (cluster, instance) (increase(clusterkit_hooks_failed_total[10m]) + increase(clusterkit_hooks_panicked_total[10m])) > 0
         labels: { severity: ticket }

@@ -127,6 +127,22 @@ tests:
               summary: Requests keep failing because of the cluster.
               description: To see the last error, run `clusterkit status`.
 
+  - name: a disk turns slow
+    interval: 1m
+    input_series:
+      - series: 'clusterkit_slow_node{cluster="main", instance="a", peer="node-2", resource="disk"}'
+        values: _x5 1x5 stale
+    alert_rule_test:
+      - { eval_time: 5m, alertname: ClusterKitNodeSlow }
+      - eval_time: 7m
+        alertname: ClusterKitNodeSlow
+        exp_alerts:
+          - exp_labels: { severity: ticket, cluster: main, peer: node-2, resource: disk }
+            exp_annotations:
+              summary: node-2 is much slower than its peers (disk).
+              description: To see whether writes wait for it, run `clusterkit status`. Repair or replace the machine.
+      - { eval_time: 12m, alertname: ClusterKitNodeSlow }
+
   - name: a hook fails once
     interval: 1m
     input_series:
