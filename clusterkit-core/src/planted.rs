@@ -188,6 +188,8 @@ bugs! {
         IgnorePrimaryZones = "ignore-primary-zones",
         /// A primary continues without an alarm although the holders of a quorum write have lost their data.
         QuorumLossIsSilent = "quorum-loss-is-silent",
+        /// A heartbeat gets no more time when the network turns slow.
+        HeartbeatTimeoutIsFixed = "heartbeat-timeout-is-fixed",
         /// A slow node stays in the ISR.
         SlowNodeIsAwaited = "slow-node-is-awaited",
         /// A slow node stays outside the ISR when another replica fails.

@@ -123,7 +123,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
             target,
             address: node.addr.clone(),
             sends_heartbeats: false,
-            is_connected: false,
+            heartbeat_timeout: self.connect_timeout(),
         }
     }
 
@@ -142,25 +142,36 @@ pub(crate) struct Link {
     /// The address in the membership. Used until this node has applied the join of the member.
     address: String,
     sends_heartbeats: bool,
-    /// Whether the last heartbeat got a response. A timeout closes the connection.
-    is_connected: bool,
+    heartbeat_timeout: Duration,
 }
 
 impl Link {
-    /// Sends a heartbeat. The next one waits for it, so it gets only one interval on a connection that is open. With so
-    /// little time for a new connection too, one late response would make every later heartbeat time out.
+    /// Sends a heartbeat. The next one waits for it, so it gets little more time than the last one took. A timeout closes
+    /// the connection, so the next one needs time to connect.
+    ///
+    /// After a further timeout, heartbeats are further apart than an election timeout. Otherwise a leader that is too far
+    /// away for their responses would have no quorum, and still keep its followers from electing another one.
     async fn send_heartbeat(
         &mut self,
         rpc: &AppendEntriesRequest<TypeConfig>,
     ) -> RpcResult<AppendResponse> {
-        let timeout = if self.is_connected {
+        let (begun, timeout) = (
+            clock::now(),
+            self.network.grace.extend(self.heartbeat_timeout),
+        );
+        let response = self.call(RpcKind::Append, rpc, timeout).await;
+        let (took, connect) = (
+            clock::now().saturating_duration_since(begun),
+            self.network.connect_timeout(),
+        );
+        let shortest = if response.is_ok() {
             self.network.heartbeat
         } else {
-            self.network.connect_timeout()
+            connect
         };
-        let timeout = self.network.grace.extend(timeout);
-        let response = self.call(RpcKind::Append, rpc, timeout).await;
-        self.is_connected = response.is_ok();
+        planted!(HeartbeatTimeoutIsFixed => let took = Duration::ZERO);
+        planted!(NoTimeToConnect => let took = Duration::ZERO);
+        self.heartbeat_timeout = (took * 2).clamp(shortest, connect * 2);
         response
     }
 

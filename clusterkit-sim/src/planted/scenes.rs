@@ -116,10 +116,10 @@ pub(super) const RESTARTS_OF_ALL: &str = "\
     6.271702s slow-disk node=1 extra=0.000256s lasts=0.442682s\n\
     6.640336s cut from=z1 to=n2 both=true lasts=0.150786s\n";
 
-/// One node has a slow network.
+/// The node that usually leads has a slow network.
 pub(super) const SLOW_NODE: &str = "\
     0s default-profile\n\
-    2.5s slow-link node=3 extra=0.06s permille=0 lasts=11s\n";
+    2.5s slow-link node=1 extra=0.06s permille=0 lasts=11s\n";
 
 /// While it is bypassed, another node dies for good.
 pub(super) const CRASH_BESIDE_SLOW_NODE: &str = "\

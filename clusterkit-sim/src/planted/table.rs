@@ -744,6 +744,13 @@ pub(super) const TABLE: &[Row] = &[
     )
     .with_scene(3, scenes::MAJORITY_LOSES_ITS_STORES),
     full(
+        "heartbeat-timeout-is-fixed",
+        Checker::SlowNodeIsBypassed,
+        10,
+        "a leader with a slow network stops the cluster",
+    )
+    .with_scene(3, scenes::SLOW_NODE),
+    full(
         "slow-node-is-awaited",
         Checker::SlowNodeIsBypassed,
         10,
