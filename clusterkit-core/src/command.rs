@@ -598,6 +598,7 @@ pub enum Command {
     MarkSlow {
         node: RaftId,
         resource: Option<Resource>,
+        promotions: Vec<(PartitionId, RaftId)>,
         at: UnixMillis,
     },
 }

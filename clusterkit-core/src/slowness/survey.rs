@@ -8,7 +8,9 @@ use core::time::Duration;
 use super::rule::{diagnose, symptom};
 use super::{Panel, ROUND, Round, SlowNode};
 use crate::command::Command;
+use crate::coordinator::promotions_without;
 use crate::id::RaftId;
+use crate::placement::PlacementStrategy;
 use crate::planted;
 use crate::state::ClusterState;
 use crate::time::{Instant, UnixMillis};
@@ -103,6 +105,7 @@ impl Survey {
     pub fn handle_round(
         &mut self,
         state: &ClusterState,
+        strategy: &dyn PlacementStrategy,
         round: Round,
         at: UnixMillis,
     ) -> Option<Command> {
@@ -127,13 +130,20 @@ impl Survey {
             return (self.quiet >= slow.quiet_time()).then_some(Command::MarkSlow {
                 node: slow.node,
                 resource: None,
+                promotions: Vec::new(),
                 at,
             });
         }
         self.quiet = Duration::ZERO;
         showing.into_iter().find_map(|node| {
             let resource = Some(diagnose(self.panel?, node, &self.rounds)?);
-            Some(Command::MarkSlow { node, resource, at })
+            let promotions = promotions_without(strategy, state, node, at);
+            Some(Command::MarkSlow {
+                node,
+                resource,
+                promotions,
+                at,
+            })
         })
     }
 

@@ -245,9 +245,12 @@ impl ClusterState {
             Command::LoseQuorumWrites { partitions, .. } => {
                 self.lose_quorum_writes(partitions, &mut change)
             }
-            Command::MarkSlow { node, resource, .. } => {
-                self.mark_slow(*node, *resource, &mut change)
-            }
+            Command::MarkSlow {
+                node,
+                resource,
+                promotions,
+                ..
+            } => self.mark_slow(*node, *resource, promotions, &mut change),
             Command::EnforceMinInSync { .. } => self.enforces_min_in_sync = true,
             Command::ExpireLinks { until, .. } => self.expire_links(*until),
             Command::CondenseEvents { .. } => self.condense_events(self.events.len()),

@@ -120,6 +120,7 @@ impl ClusterState {
         &mut self,
         node: RaftId,
         resource: Option<Resource>,
+        promotions: &[(PartitionId, RaftId)],
         change: &mut Change,
     ) {
         if self.is_slow(node) == resource.is_some()
@@ -149,6 +150,7 @@ impl ClusterState {
         // A new kind of event would be an error in the clients of earlier releases.
         let reason = format!("slow: {}", resource.symptom()).into();
         change.emit(EventKind::NodeUnhealthy(NodeUnhealthy { node, reason }));
+        self.hand_over(node, promotions, (ChangeReason::Failover, true), change);
     }
 
     pub(super) fn end_slowness(&mut self, change: &Change) {

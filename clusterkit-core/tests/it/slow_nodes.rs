@@ -7,6 +7,7 @@ use clusterkit_core::command::Command;
 use clusterkit_core::config::{ConfigChange, WritePolicy};
 use clusterkit_core::health::{ApplicationReport, Health, HealthReport};
 use clusterkit_core::id::{PartitionId, RaftId};
+use clusterkit_core::placement::MinimalMove;
 use clusterkit_core::platform::{Prestop, prestop};
 use clusterkit_core::slowness::{Resource, Sample, Survey};
 use clusterkit_core::status::Verdict;
@@ -21,6 +22,7 @@ fn mark(world: &mut World, node: u64) {
     world.ok(Command::MarkSlow {
         node: RaftId(node),
         resource: Some(Resource::Disk),
+        promotions: Vec::new(),
         at: AT,
     });
 }
@@ -205,7 +207,7 @@ fn rounds_until_verdict(world: &mut World, survey: &mut Survey, fsync_ms: u64) -
                 (node, sample)
             });
         survey
-            .handle_round(&world.state, round.into(), AT)
+            .handle_round(&world.state, &MinimalMove::default(), round.into(), AT)
             .map(|command| world.ok(command))
             .is_some()
     })

@@ -410,6 +410,7 @@ fn liveness_commands() -> Vec<Command> {
         Command::MarkSlow {
             node: RaftId(2),
             resource: Some(Resource::PacketLoss),
+            promotions: vec![(PartitionId(2), RaftId(1))],
             at: AT,
         },
     ]

@@ -85,9 +85,12 @@ impl Inner {
             None => view.state.slow_node().map(|_| Round::new())?,
         };
         let view = self.view();
-        let command = self
-            .survey()
-            .handle_round(&view.state, round, self.clock.wall());
+        let command = self.survey().handle_round(
+            &view.state,
+            &*self.settings.strategy,
+            round,
+            self.clock.wall(),
+        );
         let term = view.leadership.term;
         if let Some(command) = command.filter(|_| view.state.term() >= term) {
             match (
