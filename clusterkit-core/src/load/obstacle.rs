@@ -22,6 +22,8 @@ pub enum Obstacle {
     Plan,
     /// Protected mode.
     Protected,
+    /// Each handover would wait until a slow node has applied it.
+    SlowNode,
     /// The cluster has too little load.
     Idle,
     /// The node was not hot in enough samples.
@@ -70,6 +72,7 @@ impl Obstacle {
             Self::FewSamples => ("few_samples", "the leader is still collecting samples"),
             Self::Plan => ("plan", "the current moves must end first"),
             Self::Protected => ("protected", "too many nodes are down"),
+            Self::SlowNode => ("slow_node", "each handover would wait for the slow node"),
             Self::Idle => ("idle", "the load is too low to be balanced"),
             Self::Recent => ("recent", "the load has not lasted long enough to be moved"),
             Self::NextRound => ("next_round", "the next round moves load to other nodes"),

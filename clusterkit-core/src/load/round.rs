@@ -120,7 +120,7 @@ impl Round {
         match self.waits {
             None => book.shedding = self.shedding,
             // A disk fills up without load, too.
-            Some(Obstacle::Idle | Obstacle::FewSamples) => {}
+            Some(Obstacle::Idle | Obstacle::FewSamples | Obstacle::SlowNode) => {}
             Some(_) => steps.clear(),
         }
         (!steps.is_empty()).then(|| state.load_plan(steps, at))
@@ -178,6 +178,7 @@ impl<'a> Balancer<'a> {
             (state.exceeds_max_down(down.count()), Obstacle::Protected),
             (is_busy, Obstacle::Plan),
             (self.book.samples.len() < WINDOW, Obstacle::FewSamples),
+            (state.live_slow_node().is_some(), Obstacle::SlowNode),
             (is_idle, Obstacle::Idle),
         ];
         let blocked = blocked.into_iter().find(|it| it.0).map(|it| it.1);

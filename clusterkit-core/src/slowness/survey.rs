@@ -6,7 +6,7 @@ use core::cmp::Reverse;
 use core::time::Duration;
 
 use super::rule::{diagnose, symptom};
-use super::{Panel, ROUND, Round, SlowNode};
+use super::{Panel, ROUND, Round};
 use crate::command::Command;
 use crate::coordinator::promotions_without;
 use crate::id::RaftId;
@@ -60,7 +60,7 @@ impl Survey {
     }
 
     fn choose_panel(&self, state: &ClusterState) -> Option<Panel> {
-        let slow = live_slow_node(state).map(|slow| slow.node);
+        let slow = state.live_slow_node().map(|slow| slow.node);
         // A suspect that loses packets may be marked down for a moment, so its panel lasts while it shows symptoms.
         if slow.is_none() && self.fruitless <= 1 && self.suspect().is_some() {
             return self.panel;
@@ -124,7 +124,7 @@ impl Survey {
             self.rounds.remove(0);
         }
         self.rounds.push(round);
-        if let Some(slow) = live_slow_node(state) {
+        if let Some(slow) = state.live_slow_node() {
             self.count_quiet_time(state, slow.node, showing.contains(&slow.node));
             planted!(SlowNodeNeverReturns => return None);
             return (self.quiet >= slow.quiet_time()).then_some(Command::MarkSlow {
@@ -164,7 +164,7 @@ impl Survey {
     /// Returns the time to wait before the next round.
     #[must_use]
     pub fn pause(&self, state: &ClusterState) -> Duration {
-        let is_routine = match live_slow_node(state) {
+        let is_routine = match state.live_slow_node() {
             Some(_) => self.fruitless == 0,
             None => self.fruitless >= FRUITLESS_MAX,
         };
@@ -176,9 +176,4 @@ impl Survey {
             Duration::ZERO
         }
     }
-}
-
-/// A slow node that is down keeps its record, until it returns or another node turns slow.
-fn live_slow_node(state: &ClusterState) -> Option<SlowNode> {
-    state.slow_node().filter(|slow| state.is_live(slow.node))
 }

@@ -33,6 +33,15 @@ impl ClusterState {
             .filter(|slow| slow.until.is_none())
     }
 
+    /// A slow node that is down keeps its record, until it returns or another node turns slow.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn live_slow_node(&self) -> Option<SlowNode> {
+        self.slow_node().filter(|slow| self.is_live(slow.node))
+    }
+
     pub(crate) fn is_slow(&self, node: RaftId) -> bool {
         self.slow_node().is_some_and(|slow| slow.node == node)
     }
@@ -50,9 +59,9 @@ impl ClusterState {
     #[doc(hidden)]
     #[must_use]
     pub fn bypassed_replica(&self, id: PartitionId) -> Option<RaftId> {
-        let (slow, partition) = (self.slow_node()?.node, self.partition(id)?);
+        let (slow, partition) = (self.live_slow_node()?.node, self.partition(id)?);
         planted!(SlowNodeIsAwaited => return None);
-        let follows = self.is_live(slow) && partition.is_member(slow) && partition.primary? != slow;
+        let follows = partition.is_member(slow) && partition.primary? != slow;
         planted!(BypassIgnoresFailures if partition.is_behind(slow) => return follows.then_some(slow));
         let is_sound = |node: &RaftId| {
             *node != slow

@@ -9,7 +9,7 @@ use crate::state::ClusterState;
 use crate::text::counted;
 
 pub(super) fn notice(state: &ClusterState) -> Option<Notice> {
-    let slow = state.slow_node().filter(|slow| state.is_live(slow.node))?;
+    let slow = state.live_slow_node()?;
     let in_sync = state
         .partitions()
         .iter()

@@ -243,7 +243,7 @@ fn cluster_metrics(registry: &mut Registry, view: &View, leadership: Leadership)
         ([("status", status.as_str())], count)
     });
     gauges(registry, "nodes", "Nodes by status", nodes);
-    let slow = state.slow_node().filter(|slow| state.is_live(slow.node));
+    let slow = state.live_slow_node();
     // The encoder does not escape the values of labels.
     let slow = slow.map(|slow| {
         (

@@ -146,7 +146,7 @@ impl<'a> ClusterView<'a> {
     }
 
     pub(crate) fn slow_node(&self) -> Option<RaftId> {
-        self.state().slow_node().map(|slow| slow.node)
+        self.state().live_slow_node().map(|slow| slow.node)
     }
 
     pub(crate) fn acks_quorum(&self) -> bool {
@@ -298,7 +298,7 @@ impl<'a> PartitionView<'a> {
     pub(crate) fn slow_follower(self) -> Option<RaftId> {
         self.cluster
             .slow_node()
-            .filter(|slow| self.is_behind(*slow) && self.cluster.is_live(*slow))
+            .filter(|slow| self.is_behind(*slow))
     }
 
     /// Returns how many members are down, and have no data that a primary should wait for.

@@ -274,7 +274,7 @@ impl<'a> Driver<'a> {
             self.member.handle(Input::Successors(successors), time);
         }
         drop(nodes);
-        if leadership.is_leader && state.slow_node().is_some() {
+        if leadership.is_leader && state.live_slow_node().is_some() {
             self.inner.survey_due.notify_one();
         }
         self.member.handle(Input::State { state, leadership }, time);

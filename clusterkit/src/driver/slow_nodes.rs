@@ -82,7 +82,7 @@ impl Inner {
         let panel = self.survey().next_panel(&view.state, self.clock.now());
         let round = match panel {
             Some(panel) => self.collect_samples(panel).await,
-            None => view.state.slow_node().map(|_| Round::new())?,
+            None => view.state.live_slow_node().map(|_| Round::new())?,
         };
         let view = self.view();
         let command = self.survey().handle_round(
