@@ -31,12 +31,16 @@ impl ClusterState {
         links.filter(move |_| is_blocked)
     }
 
-    /// Returns the number of live in-sync replicas of `partition`, without those behind a link that stays broken.
+    /// Returns the number of live in-sync replicas of `partition`, without those behind a link that stays broken. The
+    /// replica on a slow node counts too: it returns to the ISR sooner than a repair would end.
     #[must_use]
     pub fn usable_replicas(&self, partition: &Partition) -> usize {
         let lasts = |link: &&BrokenLink| link.reported_at.saturating_since(link.since) >= LASTING;
         let live = partition.in_sync().filter(|&node| self.is_live(node));
-        live.count() - self.links_of(partition).filter(lasts).count()
+        let slow = self
+            .live_slow_node()
+            .filter(|slow| partition.primary.is_some() && partition.is_behind(slow.node));
+        live.count() + usize::from(slow.is_some()) - self.links_of(partition).filter(lasts).count()
     }
 
     pub(super) fn links_of<'a>(

@@ -139,6 +139,10 @@ fn the_slow_replica_returns_when_the_partition_cannot_spare_it() {
         let (mut world, [_, peer, slow]) = bypassing();
         cause(&mut world, peer);
         assert_eq!(world.state.bypassed_replica(P), None, "cause {number}");
+        assert!(
+            world.state.usable_replicas(&world.state.partitions()[0]) >= 2,
+            "cause {number} skips the repair delay"
+        );
         world.sync(slow);
         assert!(!world.behind(0).contains(&slow), "cause {number}");
     }
