@@ -143,9 +143,10 @@ impl<'a> Comparison<'a> {
     }
 
     fn has_slow_disk(&self) -> Option<bool> {
+        // A witness with a full disk has no fsyncs.
         let median = |sample: &Sample| quartile(&sample.fsyncs, 2);
         let [first, second] = self.witnesses.map(|witness| median(&self.round[&witness]));
-        Some(self.stands_out(median(self.round.get(&self.suspect)?)?, first?.max(second?)))
+        Some(self.stands_out(median(self.round.get(&self.suspect)?)?, first.max(second)?))
     }
 
     /// Returns whether three quarters of the pings from each witness are slow.

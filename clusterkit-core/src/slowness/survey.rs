@@ -148,15 +148,18 @@ impl Survey {
     }
 
     fn count_quiet_time(&mut self, state: &ClusterState, node: RaftId, has_symptom: bool) {
-        let is_silent = self.panel.is_some()
-            && self
+        let is_unknown = match self.panel {
+            Some(_) => self
                 .rounds
                 .last()
-                .is_none_or(|round| !round.contains_key(&node));
+                .is_none_or(|round| !round.contains_key(&node)),
+            // A cluster that stays too small for a comparison has no slow node.
+            None => state.awaited_nodes().next().is_some(),
+        };
         // One odd round must not restart a wait of minutes.
         if has_symptom && self.symptoms(node) > 1 {
             self.quiet = Duration::ZERO;
-        } else if !has_symptom && !is_silent && !state.awaits_slow_node() {
+        } else if !has_symptom && !is_unknown && !state.awaits_slow_node() {
             self.quiet += ROUND;
         }
     }

@@ -232,3 +232,25 @@ fn the_quiet_time_doubles_with_each_relapse() {
         assert_eq!(world.state.slow_node(), None);
     }
 }
+
+#[test]
+fn a_node_stays_slow_while_its_witness_is_down() {
+    let (mut world, mut survey) = (World::placed(3, 1, &[1, 2, 3]), Survey::default());
+    mark(&mut world, 3);
+    world.down(&[2]);
+    world.sync(3);
+    let mut recovers = |world: &World| {
+        (0..10).any(|_| {
+            assert_eq!(survey.next_panel(&world.state, Instant::ZERO), None);
+            survey
+                .handle_round(&world.state, &MinimalMove::default(), [].into(), AT)
+                .is_some()
+        })
+    };
+    assert!(!recovers(&world));
+    world.ok(Command::Evict {
+        nodes: ids(&[2]),
+        at: AT,
+    });
+    assert!(recovers(&world));
+}
