@@ -226,7 +226,6 @@ impl Inner {
         let took = self.clock.now().saturating_since(sent);
         // Probes time out on a very slow network.
         self.round_trips.record(node.raft_id, took, sent + took);
-        self.delays.retain_members(&self.view().state);
         self.delays.record_round_trip(node, took);
         let offset = |wall| Offset::of(wall, sent + took / 2);
         let reading = Reading {

@@ -81,6 +81,7 @@ pub(crate) async fn run(inner: Arc<Inner>, member: Member, inbox: mpsc::Receiver
         () = Box::pin(inner.release_notices()) => {}
         () = Box::pin(inner.maintain_routes()) => {}
         () = Box::pin(inner.balance_load()) => {}
+        () = Box::pin(inner.measure_distances()) => {}
         () = Box::pin(inner.complain_of_delays()) => {}
         () = Box::pin(inner.survey_nodes()) => {}
         () = Box::pin(inner.apply_options()) => {}

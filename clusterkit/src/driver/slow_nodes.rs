@@ -10,7 +10,9 @@ use clusterkit_core::id::RaftId;
 use clusterkit_core::slowness::{DELAY_MIN, Panel, ROUND, Round, Sample, Survey};
 use clusterkit_core::time::Instant;
 use clusterkit_raft::transport::RpcKind;
+use futures_util::StreamExt as _;
 use futures_util::future::{join, join_all};
+use futures_util::stream::FuturesUnordered;
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
@@ -32,6 +34,12 @@ const REPEATED_WITHIN: Duration = Duration::from_secs(30);
 const PING_PAUSE: Duration = Duration::from_millis(20);
 const PING_TIMEOUT: Duration = Duration::from_millis(700);
 
+/// The pause before each measurement of a distance, so that a large cluster does not open all connections at once.
+const DISTANCE_PAUSE: Duration = Duration::from_millis(150);
+
+/// How long a round waits for its last ping or sample beyond the usual round trip. Lost packets must not delay the verdict.
+const OVERTIME: Duration = Duration::from_millis(150);
+
 #[derive(Serialize, Deserialize)]
 pub(crate) enum SurveyRequest {
     /// To the leader: the nodes that have delayed writes, and for how long.
@@ -41,6 +49,39 @@ pub(crate) enum SurveyRequest {
 }
 
 impl Inner {
+    /// Measures the distance to each new member, before its network can turn slow. Never returns.
+    pub(super) async fn measure_distances(&self) {
+        loop {
+            let view = self.view();
+            let (version, mut peers) = (view.version, Vec::new());
+            // `clusterkit-replica` does that, and no other application complains of delays.
+            if view.state.enforces_min_in_sync() && view.state.finds_slow_nodes() {
+                peers = self.delays.unmeasured(&view.state);
+                peers.retain(|peer| Some(peer.raft_id) != self.local.raft_id());
+            }
+            drop(view);
+            for peer in peers {
+                sleep(DISTANCE_PAUSE).await;
+                // The first ping opens the connection.
+                if self.ping(peer.raft_id, PING_TIMEOUT).await.is_ok()
+                    && let Ok(took) = self.ping(peer.raft_id, PING_TIMEOUT).await
+                {
+                    self.delays.record_round_trip(&peer, took);
+                }
+            }
+            sleep(DISTANCE_PAUSE).await;
+            self.raft.control().changed_for(version, None).await;
+        }
+    }
+
+    /// Returns the time until the response, or until the failure.
+    async fn ping(&self, peer: RaftId, limit: Duration) -> Result<Duration, Duration> {
+        let (sent_at, ping) = (self.clock.now(), encode(KIND, &RelayRequest::Ping));
+        let response = self.ask(peer, relays::PROTOCOL, &ping, limit).await;
+        let took = self.clock.now().saturating_since(sent_at);
+        response.map(|_| took).map_err(|_| took)
+    }
+
     /// Tells the leader about repeated delays. Never returns.
     pub(super) async fn complain_of_delays(self: &Arc<Self>) {
         let mut repeated_until = Instant::ZERO;
@@ -123,9 +164,24 @@ impl Inner {
                 .await?;
             Some((node, decode(KIND, &response).ok()?))
         });
+        let (mut samples, mut round) = (FuturesUnordered::from_iter(samples), Round::new());
         // A round takes its time even if all requests fail at once.
-        let (samples, ()) = join(join_all(samples), sleep(ROUND)).await;
-        samples.into_iter().flatten().collect()
+        let shortest = sleep(ROUND);
+        // Two witnesses can find a slow network. A node returns only with a sample of its own.
+        let needed = panel.len() - usize::from(self.view().state.live_slow_node().is_none());
+        while round.len() < needed
+            && let Some(sample) = samples.next().await
+        {
+            round.extend(sample);
+        }
+        let last = timeout(
+            self.settings.timing.raft_heartbeat * 2 + OVERTIME,
+            samples.next(),
+        )
+        .await;
+        round.extend(last.ok().flatten().flatten());
+        shortest.await;
+        round
     }
 
     async fn ask_about_survey(
@@ -184,22 +240,27 @@ impl Inner {
 
     /// Returns `None` for a peer that never responds: it is paused, dead or cut off, which others deal with.
     async fn time_pings(&self, peer: RaftId, until: Instant) -> Option<(RaftId, Vec<Duration>)> {
-        let (mut delays, mut has_responded) = (Vec::new(), false);
-        let ping = encode(KIND, &RelayRequest::Ping);
+        let (mut delays, mut fastest) = (Vec::new(), None);
         while self.clock.now() < until {
-            let sent_at = self.clock.now();
-            let responded = self
-                .ask(peer, relays::PROTOCOL, &ping, PING_TIMEOUT)
-                .await
-                .is_ok();
-            let took = self.clock.now().saturating_since(sent_at);
-            if responded || took >= PING_TIMEOUT {
-                delays.extend(self.delay_beyond_distance(peer, took));
+            let usual = fastest.unwrap_or(PING_TIMEOUT);
+            let limit = (until + usual + OVERTIME)
+                .saturating_since(self.clock.now())
+                .min(PING_TIMEOUT);
+            let result = self.ping(peer, limit).await;
+            let (Ok(took) | Err(took)) = result;
+            if result.is_ok() {
+                fastest = Some(usual.min(took));
             }
-            has_responded |= responded;
+            if result.is_ok() || took >= limit {
+                delays.extend(self.delay_beyond_distance(
+                    peer,
+                    took,
+                    self.settings.timing.raft_heartbeat,
+                ));
+            }
             sleep(PING_PAUSE).await;
         }
-        has_responded.then_some((peer, delays))
+        fastest.map(|_| (peer, delays))
     }
 
     async fn time_stalls(&self, until: Instant) -> Vec<Duration> {

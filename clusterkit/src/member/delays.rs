@@ -33,6 +33,12 @@ struct Distance {
     round_trip: Duration,
 }
 
+impl Distance {
+    fn is_about(&self, node: &Node) -> bool {
+        self.address == node.address && self.zone == node.zone
+    }
+}
+
 #[derive(Default)]
 struct Fsyncs {
     surveyed_until: Instant,
@@ -47,7 +53,7 @@ impl Delays {
         let mut distances = lock(&self.distances);
         let known = distances
             .get(&peer.raft_id)
-            .filter(|known| known.address == peer.address && known.zone == peer.zone);
+            .filter(|known| known.is_about(peer));
         let round_trip = known.map_or(took, |known| known.round_trip.min(took));
         let (address, zone) = (Arc::clone(&peer.address), Arc::clone(&peer.zone));
         distances.insert(
@@ -61,9 +67,14 @@ impl Delays {
         round_trip
     }
 
-    /// Forgets the nodes that are no longer members.
-    pub(crate) fn retain_members(&self, state: &ClusterState) {
-        lock(&self.distances).retain(|node, _| state.node(*node).is_some());
+    /// Returns the live members whose distance is unknown, and forgets the nodes that are no longer members.
+    pub(crate) fn unmeasured(&self, state: &ClusterState) -> Vec<Arc<Node>> {
+        let mut distances = lock(&self.distances);
+        distances.retain(|node, known| state.node(*node).is_some_and(|node| known.is_about(node)));
+        let unknown = state
+            .nodes()
+            .filter(|node| node.status.is_live() && !distances.contains_key(&node.raft_id));
+        unknown.cloned().collect()
     }
 
     /// Records that `node`, which may be this one, has delayed writes.

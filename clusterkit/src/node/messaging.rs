@@ -58,8 +58,14 @@ impl ClusterKit {
 }
 
 impl Inner {
-    /// Returns how much longer a request to `peer` `took` than the distance explains.
-    pub(crate) fn delay_beyond_distance(&self, peer: RaftId, took: Duration) -> Option<Duration> {
+    /// Returns how much longer a request to `peer` `took` than the distance explains. Between two zones, a round trip up to
+    /// `tolerated` always counts as distance.
+    pub(crate) fn delay_beyond_distance(
+        &self,
+        peer: RaftId,
+        took: Duration,
+        tolerated: Duration,
+    ) -> Option<Duration> {
         let view = self.view();
         let (me, peer) = (
             view.state.node(self.local.raft_id()?)?,
@@ -67,11 +73,7 @@ impl Inner {
         );
         let shortest = self.delays.record_round_trip(peer, took);
         let zones = [clean(&me.zone), clean(&peer.zone)];
-        Some(took.saturating_sub(distance(
-            zones,
-            shortest,
-            self.settings.timing.raft_heartbeat,
-        )))
+        Some(took.saturating_sub(distance(zones, shortest, tolerated)))
     }
 
     pub(crate) async fn ask(

@@ -101,7 +101,8 @@ impl ReplicaHandle {
     /// Records how long `peer` took to accept entries.
     pub fn record_append(&self, peer: RaftId, took: Duration) {
         let inner = &self.0.inner;
-        if let Some(delay) = inner.delay_beyond_distance(peer, took) {
+        // The cause may be another one than the network.
+        if let Some(delay) = inner.delay_beyond_distance(peer, took, Duration::ZERO) {
             inner.delays.record_delay(peer, delay);
         }
     }
