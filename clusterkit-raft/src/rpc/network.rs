@@ -321,7 +321,8 @@ impl RaftNetworkV2<TypeConfig> for Link {
         if !log.backoff().may_campaign() || log.fsyncs().is_stalled() || grace.excuses_silence() {
             return Err(withheld("elections back off"));
         }
-        let timeout = grace.extend(option.hard_ttl().max(self.network.connect_timeout()));
+        // The only other voter may have a slow network.
+        let timeout = grace.extend(option.hard_ttl().max(self.network.connect_timeout() * 2));
         self.call(RpcKind::PreVote, &VoteMessage::new(&rpc), timeout)
             .await
     }
