@@ -81,7 +81,7 @@ pub(crate) async fn verify(cluster: &Cluster) -> Result<Answer, Failure> {
     for (node, count) in skipped {
         let node = escaped(node.as_str());
         say(format_args!(
-            "  not compared: {count} on {node}, which is down, catching up or amid an upgrade"
+            "  not compared: {count} on {node}, which is down, slow, catching up or amid an upgrade"
         ));
     }
     Ok(Answer::is(faulty.is_empty()))
