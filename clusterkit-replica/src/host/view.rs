@@ -286,6 +286,7 @@ impl<'a> PartitionView<'a> {
         assignment.acks_quorum = self.cluster.acks_quorum()
             && self.cluster.min_in_sync() as usize <= assignment.members / 2 + 1;
         (assignment.slow, assignment.bypassed) = (self.cluster.slow_node(), self.bypassed());
+        assignment.is_slow = assignment.slow == self.cluster.me();
         Some(assignment)
     }
 

@@ -35,7 +35,9 @@ pub(crate) struct Assignment {
     pub(crate) is_shrinking: bool,
     /// The node that the cluster has found slow.
     pub(crate) slow: Option<RaftId>,
-    /// That node, while this partition can spare it: it follows, but is not admitted to the ISR.
+    /// Whether that is this node.
+    pub(crate) is_slow: bool,
+    /// The slow node, while this partition can spare it: it follows, but is not admitted to the ISR.
     pub(crate) bypassed: Option<RaftId>,
     /// Whether this node is a member whose disk was neither lost nor restored from a backup.
     pub(super) is_trusted: bool,
@@ -66,6 +68,7 @@ impl Assignment {
             acks_quorum: false,
             is_shrinking: false,
             slow: None,
+            is_slow: false,
             bypassed: None,
             is_trusted: partition.is_member(me) && distrusted.all(|it| it.node != me),
         }

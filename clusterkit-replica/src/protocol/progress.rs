@@ -15,7 +15,7 @@ use crate::position::Position;
 /// How long a required follower may accept no entries before the primary asks to remove it from the ISR.
 pub(super) const LAG_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The same for a node that is known to be slow. It is in the ISR only because the partition needs it.
+/// The same if the follower or the primary is known to be slow. It has its role only because the partition needs it.
 const SLOW_LAG_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long the log stays pinned for a node that fetches a snapshot, after each chunk.
@@ -223,7 +223,7 @@ impl ReplicaState {
         };
         let mut lagging = Vec::new();
         for (node, progress) in &mut primary.followers {
-            let timeout = if self.assignment.slow == Some(*node) {
+            let timeout = if self.assignment.is_slow || self.assignment.slow == Some(*node) {
                 SLOW_LAG_TIMEOUT
             } else {
                 LAG_TIMEOUT
@@ -235,9 +235,11 @@ impl ReplicaState {
                 .copied()
                 .is_some_and(has_expired)
                 || progress.rejecting_since.is_some_and(has_expired);
+            // Only a new stage ends an admission from before the bypass.
+            let is_unwanted = progress.is_admitted && self.assignment.bypassed == Some(*node);
             if progress.is_required(*node, &self.assignment)
                 && progress.match_seq < last
-                && is_stuck
+                && (is_stuck || is_unwanted)
                 && progress
                     .reported_at
                     .is_none_or(|at| now.saturating_since(at) >= LAG_TIMEOUT)

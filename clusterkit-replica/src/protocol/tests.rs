@@ -34,6 +34,7 @@ fn assignment(
         is_below_minimum: false,
         is_shrinking: false,
         slow: None,
+        is_slow: false,
         bypassed: None,
         is_trusted: true,
     }
@@ -165,6 +166,23 @@ fn a_bypassed_follower_gets_entries_and_is_admitted_once_it_is_needed() {
     primary.set_assignment(assignment(1, true, &[], &[(2, 7)]));
     assert!(send(&mut primary, &mut slow, 2));
     assert!(slow.is_admitted(StageId(7), Epoch(1)));
+}
+
+#[test]
+fn an_admission_from_before_the_bypass_is_reported_at_once() {
+    let (mut primary, _) = with_bypassed_follower();
+    let bypassing = primary.assignment.clone();
+    primary.set_assignment(assignment(1, true, &[], &[(2, 7)]));
+    primary.set_assignment(bypassing);
+    write(&mut primary, b"a");
+    assert!(
+        apply(&mut primary).is_empty(),
+        "the follower may report its admission"
+    );
+    assert_eq!(
+        primary.take_lagging(&BTreeMap::new(), Instant::ZERO),
+        [(Epoch(1), RaftId(2))]
+    );
 }
 
 #[test]
