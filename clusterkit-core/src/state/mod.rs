@@ -35,6 +35,7 @@ mod shared;
 mod slow_nodes;
 mod stops;
 mod stores;
+mod synced;
 mod timeline;
 
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
