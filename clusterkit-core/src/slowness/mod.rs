@@ -38,7 +38,7 @@ const DOUBLINGS_MAX: u32 = 7;
 pub type Panel = [RaftId; 3];
 
 /// The samples of those nodes of a panel that have responded.
-pub type Round = BTreeMap<RaftId, Sample>;
+pub type PanelSamples = BTreeMap<RaftId, Sample>;
 
 /// What one node has measured in one round.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

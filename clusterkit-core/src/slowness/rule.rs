@@ -6,7 +6,7 @@
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use super::{DELAY_MIN, Panel, ROUND, Resource, Round, Sample};
+use super::{DELAY_MIN, Panel, PanelSamples, ROUND, Resource, Sample};
 use crate::id::RaftId;
 use crate::planted;
 
@@ -30,7 +30,7 @@ const BUSY_BYTES: u64 = 256 << 10;
 const BUSY_FACTOR: u32 = 5;
 
 /// Returns the resource that has made `suspect` slow in `rounds`, up to the last one.
-pub(super) fn diagnose(panel: Panel, suspect: RaftId, rounds: &[Round]) -> Option<Resource> {
+pub(super) fn diagnose(panel: Panel, suspect: RaftId, rounds: &[PanelSamples]) -> Option<Resource> {
     symptom(panel, suspect, rounds.last()?)?;
     let comparisons = Vec::from_iter(
         rounds
@@ -57,12 +57,12 @@ pub(super) fn diagnose(panel: Panel, suspect: RaftId, rounds: &[Round]) -> Optio
 }
 
 /// Returns the resource in which `suspect` stands out in one round.
-pub(super) fn symptom(panel: Panel, suspect: RaftId, round: &Round) -> Option<Resource> {
+pub(super) fn symptom(panel: Panel, suspect: RaftId, round: &PanelSamples) -> Option<Resource> {
     Comparison::of(panel, suspect, round)?.symptom()
 }
 
 struct Comparison<'a> {
-    round: &'a Round,
+    round: &'a PanelSamples,
     suspect: RaftId,
     /// Both have a sample. That of the suspect may have come too late.
     witnesses: [RaftId; 2],
@@ -77,7 +77,7 @@ struct Losses {
 }
 
 impl<'a> Comparison<'a> {
-    fn of(panel: Panel, suspect: RaftId, round: &'a Round) -> Option<Self> {
+    fn of(panel: Panel, suspect: RaftId, round: &'a PanelSamples) -> Option<Self> {
         let mut others = panel
             .into_iter()
             .filter(|node| *node != suspect && round.contains_key(node));

@@ -6,7 +6,7 @@ use core::cmp::Reverse;
 use core::time::Duration;
 
 use super::rule::{diagnose, symptom};
-use super::{Panel, ROUND, Round};
+use super::{Panel, PanelSamples, ROUND};
 use crate::command::Command;
 use crate::coordinator::promotions_without;
 use crate::id::RaftId;
@@ -32,7 +32,7 @@ pub struct Survey {
     complaints: BTreeMap<(RaftId, RaftId), (Duration, Instant)>,
     /// The panel of `rounds`.
     panel: Option<Panel>,
-    rounds: Vec<Round>,
+    rounds: Vec<PanelSamples>,
     /// The number of rounds since the last symptom.
     fruitless: u32,
     /// For how long the slow node has been fast.
@@ -106,7 +106,7 @@ impl Survey {
         &mut self,
         state: &ClusterState,
         strategy: &dyn PlacementStrategy,
-        round: Round,
+        round: PanelSamples,
         at: UnixMillis,
     ) -> Option<Command> {
         let shows = |node: RaftId| {

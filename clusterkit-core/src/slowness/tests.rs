@@ -12,7 +12,7 @@ const fn ms(millis: u64) -> Duration {
 }
 
 /// Returns a round of fast nodes, after `change` has seen the sample of each one.
-fn round(change: impl Fn(u64, &mut Sample)) -> Round {
+fn round(change: impl Fn(u64, &mut Sample)) -> PanelSamples {
     let sample = |node: RaftId| {
         let peers = PANEL.into_iter().filter(|peer| *peer != node);
         let mut sample = Sample {
@@ -28,7 +28,7 @@ fn round(change: impl Fn(u64, &mut Sample)) -> Round {
 }
 
 /// Returns a round in which so many pings take 200 ms on each link that `is_bad`.
-fn links(count: usize, is_bad: impl Fn([u64; 2]) -> bool) -> Round {
+fn links(count: usize, is_bad: impl Fn([u64; 2]) -> bool) -> PanelSamples {
     round(|node, sample| {
         for (_, pings) in sample
             .pings
@@ -40,16 +40,16 @@ fn links(count: usize, is_bad: impl Fn([u64; 2]) -> bool) -> Round {
     })
 }
 
-fn on_third(mut round: Round, change: impl FnOnce(&mut Sample)) -> Round {
+fn on_third(mut round: PanelSamples, change: impl FnOnce(&mut Sample)) -> PanelSamples {
     change(round.get_mut(&RaftId(3)).unwrap());
     round
 }
 
-fn fast() -> Round {
+fn fast() -> PanelSamples {
     round(|_, _| ())
 }
 
-fn verdicts(rounds: &[Round]) -> [Option<Resource>; 3] {
+fn verdicts(rounds: &[PanelSamples]) -> [Option<Resource>; 3] {
     PANEL.map(|node| diagnose(PANEL, node, rounds))
 }
 

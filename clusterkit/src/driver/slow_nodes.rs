@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use clusterkit_core::command::Command;
 use clusterkit_core::id::RaftId;
-use clusterkit_core::slowness::{DELAY_MIN, Panel, ROUND, Round, Sample, Survey};
+use clusterkit_core::slowness::{DELAY_MIN, Panel, PanelSamples, ROUND, Sample, Survey};
 use clusterkit_core::time::Instant;
 use clusterkit_raft::transport::RpcKind;
 use futures_util::StreamExt as _;
@@ -123,7 +123,7 @@ impl Inner {
         let panel = self.survey().next_panel(&view.state, self.clock.now());
         let round = match panel {
             Some(panel) => self.collect_samples(panel).await,
-            None => view.state.live_slow_node().map(|_| Round::new())?,
+            None => view.state.live_slow_node().map(|_| PanelSamples::new())?,
         };
         let view = self.view();
         let command = self.survey().handle_round(
@@ -157,14 +157,14 @@ impl Inner {
         Some(self.survey().pause(&view.state))
     }
 
-    async fn collect_samples(self: &Arc<Self>, panel: Panel) -> Round {
+    async fn collect_samples(self: &Arc<Self>, panel: Panel) -> PanelSamples {
         let samples = panel.map(|node| async move {
             let response = self
                 .ask_about_survey(node, SurveyRequest::Measure(panel))
                 .await?;
             Some((node, decode(KIND, &response).ok()?))
         });
-        let (mut samples, mut round) = (FuturesUnordered::from_iter(samples), Round::new());
+        let (mut samples, mut round) = (FuturesUnordered::from_iter(samples), PanelSamples::new());
         // A round takes its time even if all requests fail at once.
         let shortest = sleep(ROUND);
         // Two witnesses can find a slow network. A node returns only with a sample of its own.
