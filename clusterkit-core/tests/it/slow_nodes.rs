@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use clusterkit_core::adjust::may_stop;
-use clusterkit_core::command::Command;
+use clusterkit_core::command::{Command, Expected};
 use clusterkit_core::config::{ConfigChange, WritePolicy};
 use clusterkit_core::health::{ApplicationReport, Health, HealthReport};
 use clusterkit_core::id::{PartitionId, RaftId};
 use clusterkit_core::placement::MinimalMove;
 use clusterkit_core::platform::{Prestop, prestop};
 use clusterkit_core::slowness::{Resource, Sample, Survey};
+use clusterkit_core::state::RESTORE_KEY;
 use clusterkit_core::status::Verdict;
 use clusterkit_core::time::Instant;
 
@@ -253,4 +254,22 @@ fn a_node_stays_slow_while_its_witness_is_down() {
         at: AT,
     });
     assert!(recovers(&world));
+}
+
+#[test]
+fn the_slow_replica_is_in_sync_only_for_the_time_of_a_restore() {
+    let (mut world, [.., slow]) = bypassing();
+    world.ok(Command::write_data(
+        RESTORE_KEY.into(),
+        Some([].into()),
+        Expected::Any,
+    ));
+    world.sync(slow);
+    assert!(world.behind(0).is_empty());
+    world.ok(Command::write_data(RESTORE_KEY.into(), None, Expected::Any));
+    assert_eq!(
+        rounds_until_verdict(&mut world, &mut Survey::default(), 1),
+        Some(1)
+    );
+    assert_eq!(world.behind(0), [slow]);
 }
