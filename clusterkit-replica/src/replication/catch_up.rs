@@ -189,7 +189,7 @@ impl Replication {
                 .wait_for(partition, PROGRESS_TIMEOUT, |local| {
                     // The primary may have admitted it before it knew of the bypass.
                     let is_admitted = local.replica.is_admitted(stage, epoch);
-                    let rests = local.replica.epoch() == epoch
+                    let rests = local.replica.epoch() <= epoch
                         && local.condition().counts_as_synced()
                         && self.is_bypassed(partition);
                     (is_admitted || !rests)
