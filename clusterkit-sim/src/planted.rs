@@ -1,12 +1,14 @@
 //! Plants each bug of `table`, and searches for a seed in which its check finds it.
 
+mod row;
 mod scenes;
 mod table;
 
 use clusterkit_sim::{FaultSchedule, Level, SeedOutcome};
 use console::style;
 
-use self::table::{Row, TABLE};
+use self::row::Row;
+use self::table::TABLE;
 use crate::cli::Cli;
 use crate::clock::Stopwatch;
 use crate::runner::Pool;

@@ -50,6 +50,7 @@ mod keys;
 #[cfg(feature = "kv")]
 mod kv;
 mod lasting;
+mod latency;
 mod liveness;
 mod losses;
 mod machine;

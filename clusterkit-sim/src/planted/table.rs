@@ -4,76 +4,10 @@
 //! number of seeds that were needed when the row was written. A bug that is found later than that
 //! shows that the simulator has become worse at finding it.
 
-use clusterkit_sim::{Checker, Level};
+use clusterkit_sim::Checker;
 
+use super::row::{Row, core, etcd, full, objects};
 use super::scenes;
-
-/// One bug of the table.
-pub(super) struct Row {
-    pub(super) name: &'static str,
-    /// The check that must find it.
-    pub(super) check: Checker,
-    pub(super) level: Level,
-    /// Number of seeds within which the simulator must find the bug.
-    pub(super) limit: u64,
-    /// A seed within the limit that has found the bug. It runs first, and saves a long search for as long as it still does.
-    pub(super) known_seed: Option<u64>,
-    /// Effect of the bug, for humans.
-    pub(super) breaks: &'static str,
-    /// Number of nodes and a fixed fault schedule, for bugs that random faults trigger too rarely.
-    pub(super) scene: Option<(u32, &'static str)>,
-    pub(super) is_on_etcd: bool,
-    pub(super) has_objects: bool,
-}
-
-impl Row {
-    const fn with_scene(mut self, nodes: u32, faults: &'static str) -> Self {
-        self.scene = Some((nodes, faults));
-        self
-    }
-
-    const fn with_known_seed(mut self, seed: u64) -> Self {
-        assert!(seed <= self.limit);
-        self.known_seed = Some(seed);
-        self
-    }
-}
-
-const fn core(name: &'static str, check: Checker, limit: u64, breaks: &'static str) -> Row {
-    let level = Level::Core;
-    Row {
-        name,
-        check,
-        level,
-        limit,
-        known_seed: None,
-        breaks,
-        scene: None,
-        is_on_etcd: false,
-        has_objects: false,
-    }
-}
-
-const fn full(name: &'static str, check: Checker, limit: u64, breaks: &'static str) -> Row {
-    Row {
-        level: Level::Full,
-        ..core(name, check, limit, breaks)
-    }
-}
-
-const fn objects(name: &'static str, check: Checker, limit: u64, breaks: &'static str) -> Row {
-    Row {
-        has_objects: true,
-        ..full(name, check, limit, breaks)
-    }
-}
-
-const fn etcd(name: &'static str, check: Checker, limit: u64, breaks: &'static str) -> Row {
-    Row {
-        is_on_etcd: true,
-        ..full(name, check, limit, breaks)
-    }
-}
 
 pub(super) const TABLE: &[Row] = &[
     core(
