@@ -358,3 +358,16 @@ fn two_of_three_nodes_serve_after_a_power_failure_amid_quorum_writes() {
          2.002s stay";
     serves_while_faults_stay(1, faults);
 }
+
+#[test]
+fn writes_bypass_a_slow_leader_and_survive_a_further_crash() {
+    let faults = "0s default-profile\n\
+         1s slow-link node=1 extra=0.05s permille=0 lasts=12s\n\
+         12s crash node=2 unsynced=lost operation=0 lasts=2s\n\
+         12.002s stay";
+    let outcome = run(2, 3, faults).outcome;
+    assert_eq!(outcome.violation, None);
+    for checker in [Checker::SlowNodeIsBypassed, Checker::QuorumServes] {
+        assert!(outcome.checks.passed.contains(&checker), "{checker}");
+    }
+}
