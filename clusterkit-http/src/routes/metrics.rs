@@ -244,22 +244,16 @@ fn cluster_metrics(registry: &mut Registry, view: &View, leadership: Leadership)
     });
     gauges(registry, "nodes", "Nodes by status", nodes);
     let slow = state.live_slow_node();
+    let name = slow
+        .map(|slow| state.name_of(slow.node))
+        .unwrap_or_default();
     // The encoder does not escape the values of labels.
-    let slow = slow.map(|slow| {
-        (
-            state
-                .name_of(slow.node)
-                .replace('\\', r"\\")
-                .replace('"', "\\\""),
-            slow.resource,
-        )
-    });
-    let series = slow.iter().map(|(name, resource)| {
-        (
-            [("peer", name.as_str()), ("resource", resource.as_str())],
-            1,
-        )
-    });
+    let name = name.replace('\\', r"\\").replace('"', "\\\"");
+    let resource = slow.map_or("", |slow| slow.resource.as_str());
+    let series = [(
+        [("peer", name.as_str()), ("resource", resource)],
+        u64::from(slow.is_some()),
+    )];
     gauges(
         registry,
         "slow_node",
