@@ -20,7 +20,7 @@ use clap::{Args, Subcommand};
 
 pub(crate) use figures::percentile;
 pub(crate) use subjects::steady::Burners;
-use subjects::{control_plane, failover_steps, formation, memory, steady, writes};
+use subjects::{control_plane, failover_steps, formation, memory, slow_nodes, steady, writes};
 
 /// Options of `cargo xtask bench`.
 #[derive(Args)]
@@ -42,7 +42,9 @@ enum What {
     Memory(memory::MemoryArgs),
     /// Start empty nodes and measure the time until every partition is fully replicated.
     Settle(formation::SettleArgs),
-    /// Load every core and check that no running node is marked down.
+    /// Measure the writes beside a slow, killed or far node, against etcd. Needs root, etcd and strace.
+    SlowNodes(slow_nodes::SlowNodesArgs),
+    /// Load every core and check that no running node is marked down or called slow.
     Steady(steady::SteadyArgs),
     /// Count acknowledged writes per second, also against another build.
     Writes(writes::WritesArgs),
@@ -58,6 +60,7 @@ pub(crate) fn run(args: &BenchArgs) -> anyhow::Result<()> {
         What::Failover(args) => failover_steps::run(args),
         What::Memory(args) => memory::run(args),
         What::Settle(args) => formation::run(args),
+        What::SlowNodes(args) => slow_nodes::run(args),
         What::Steady(args) => steady::run(args),
         What::Writes(args) => writes::run(args),
     }

@@ -13,6 +13,7 @@ pub(super) mod memory;
 pub(super) mod objects;
 pub(super) mod resp;
 pub(super) mod services;
+pub(super) mod slow_nodes;
 pub(super) mod steady;
 pub(super) mod throughput;
 pub(super) mod writes;

@@ -1,4 +1,4 @@
-//! `cargo xtask bench steady`: checks that no node is marked down while all nodes run.
+//! `cargo xtask bench steady`: checks that no node is marked down or called slow while all nodes run.
 //!
 //! A cluster accepts writes on a machine whose cores are all kept busy by computing threads. The
 //! bench reads removals and elections from the logs of the nodes. It fails if any node is marked
@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use clap::Args;
+use futures_util::future::join_all;
 use serde_json::json;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
@@ -40,6 +41,9 @@ pub(crate) struct SteadyArgs {
     /// Number of threads that compute all the time [default: one per core].
     #[arg(long)]
     burners: Option<usize>,
+    /// Number of further clients, which write as fast as they can.
+    #[arg(long, default_value_t = 0)]
+    writers: u8,
     #[command(flatten)]
     command: CommandArgs,
 }
@@ -47,7 +51,7 @@ pub(crate) struct SteadyArgs {
 /// The results.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Seen {
-    /// Log lines about nodes that were marked down.
+    /// Log lines about nodes that were marked down or called slow.
     removals: Vec<String>,
     /// Number of times that a node became the leader.
     elections: usize,
@@ -59,7 +63,9 @@ struct Seen {
 
 impl Seen {
     fn take(&mut self, line: &Line) {
-        if marks_down(&line.text) {
+        if marks_down(&line.text)
+            || (line.text.contains("a node is unhealthy") && line.text.contains("slow: "))
+        {
             self.removals.push(format!("{}: {}", line.node, line.text));
         } else if line.text.contains("leads the cluster term=") {
             self.elections += 1;
@@ -92,7 +98,7 @@ pub(crate) fn run(args: &SteadyArgs) -> anyhow::Result<()> {
     })?;
     ensure!(
         seen.removals.is_empty(),
-        "running nodes were marked down {} times:\n{}",
+        "running nodes were marked down or called slow {} times:\n{}",
         seen.removals.len(),
         seen.removals.join("\n")
     );
@@ -112,25 +118,35 @@ async fn watch(binary: &Path, args: &SteadyArgs, seen: &mut Seen) -> anyhow::Res
         "a node was marked down while the cluster formed"
     );
     let begun = watched.watch.elapsed();
-    let mut ticks = interval(WRITE_EVERY);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    for number in 0_u64.. {
-        let passed = watched.watch.elapsed() - begun;
-        bar.set_position(passed.as_secs());
-        if passed >= lasts {
-            break;
+    let (records, watch, bar) = (&watched.records, watched.watch, &bar);
+    let writers = (0..=args.writers).map(|writer| async move {
+        let (mut ticks, mut results) = (interval(WRITE_EVERY), Vec::new());
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        while watch.elapsed() < begun + lasts {
+            if writer == 0 {
+                bar.set_position((watch.elapsed() - begun).as_secs());
+                ticks.tick().await;
+            }
+            let (key, took) = (
+                format!("steady/{}", fastrand::u16(..1_000)),
+                Stopwatch::start(),
+            );
+            let written = timeout(WRITE_TIMEOUT, records.put(&key, b"value", WRITE_TIMEOUT)).await;
+            results.push(matches!(written, Ok(Ok(()))).then(|| took.elapsed()));
         }
-        ticks.tick().await;
-        let key = format!("steady/{}", number % 1_000);
-        let took = Stopwatch::start();
-        let write = watched.records.put(&key, b"value", WRITE_TIMEOUT);
-        match timeout(WRITE_TIMEOUT, write).await {
-            Ok(Ok(())) => seen.writes.push(took.elapsed()),
-            Ok(Err(_)) | Err(_) => seen.failed += 1,
+        results
+    });
+    let mut writing = Box::pin(join_all(writers));
+    let results = loop {
+        tokio::select! {
+            results = &mut writing => break results,
+            Some(line) = watched.lines.recv() => seen.take(&line),
         }
-        while let Ok(line) = watched.lines.try_recv() {
-            seen.take(&line);
-        }
+    };
+    drop(writing);
+    for took in results.into_iter().flatten() {
+        seen.failed += usize::from(took.is_none());
+        seen.writes.extend(took);
     }
     bar.finish_and_clear();
     watched.cluster.check_alive()?;
@@ -192,6 +208,7 @@ mod tests {
             "INFO clusterkit::lead: this node leads the cluster term=2",
             "WARN clusterkit::logging: a node is unreachable and was marked down node=node-2",
             "WARN clusterkit::lead: no heartbeats reach this leader, but other members still reach the node: not marking it down nodes=node-2",
+            "WARN clusterkit::logging: a node is unhealthy node=node-2 reason=\"slow: it gets too little CPU\"",
             "INFO started",
         ] {
             seen.take(&Line {
@@ -200,6 +217,6 @@ mod tests {
                 text: text.into(),
             });
         }
-        assert_eq!((seen.removals.len(), seen.elections), (1, 1));
+        assert_eq!((seen.removals.len(), seen.elections), (2, 1));
     }
 }
