@@ -228,12 +228,17 @@ impl Replication {
                     .raise_alarm(AlarmKind::AwaitsReplica, &text, without_quorum.len());
             }
             let overdue = alone_since.iter().filter(|((partition, _), since)| {
-                // Without the bypass, the response of the slow node would have ended the wait.
+                // Without the bypass, the response of the slow node would have ended the wait, unless that is for
+                // the holders of quorum writes.
                 let slow = view
                     .partition(*partition)
                     .and_then(PartitionView::slow_follower);
-                let was_bypassed =
-                    slow.is_some_and(|slow| responses.contains_key(&(*partition, slow)));
+                let was_bypassed = slow
+                    .is_some_and(|slow| responses.contains_key(&(*partition, slow)))
+                    && self
+                        .partitions
+                        .peek(*partition, |local| local.replica.may_lack())
+                        == Some(0);
                 limit.is_some_and(|limit| {
                     now >= **since + if was_bypassed { STARTUP_GRACE } else { limit }
                 })
