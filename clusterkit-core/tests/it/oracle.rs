@@ -132,7 +132,10 @@ impl Oracle {
                     p.in_sync().filter(|&node| s.is_live(node)).count()
                 };
                 let (had, has) = (live(old, before), live(partition, after));
-                let wanted = partition.members().count();
+                let is_bypassed = after
+                    .slow_node()
+                    .is_some_and(|slow| partition.is_behind(slow.node));
+                let wanted = partition.members().count() - usize::from(is_bypassed);
                 assert!(has >= had.min(wanted), "{id}: {had} copies became {has}");
             }
         }
