@@ -26,8 +26,6 @@ const P: PartitionId = PartitionId(0);
 const WALL: UnixMillis = UnixMillis(1);
 const NODES: usize = 4;
 const STEPS: usize = 900;
-/// The most requests in flight for one follower.
-const WINDOW: usize = 3;
 const CALM_EVERY: usize = 300;
 /// Rounds after the last fault within which all replicas must converge.
 const ROUNDS: usize = 400;
@@ -107,6 +105,8 @@ struct World {
     down: [bool; NODES],
     stages: u64,
     requests: u64,
+    /// The most requests in flight for one follower: one for a fast peer.
+    window: usize,
     messages: Vec<Message>,
     reports: Vec<Report>,
     now: Instant,
@@ -161,6 +161,7 @@ impl World {
             down: [false; NODES],
             stages: 1,
             requests: 0,
+            window: if seed % 3 == 2 { 3 } else { 1 },
             messages: Vec::new(),
             reports: Vec::new(),
             now: Instant::ZERO,
@@ -315,7 +316,7 @@ impl World {
                 .values()
                 .filter(|(receiver, _)| *receiver == to)
                 .count()
-                < WINDOW
+                < self.window
                 && let Some(append) = it.replica.next_append(P, to, max_bytes)
             {
                 self.requests += 1;
@@ -508,6 +509,23 @@ impl World {
             disk: it.disk.clone(),
             ..Node::default()
         };
+    }
+
+    /// Interrupts takeovers, which random faults rarely hit: replaces a primary before it has committed its no-op entry, or
+    /// crashes one that has just applied entries of its predecessors, after the first `known` ones.
+    fn interrupt_takeover(&mut self, known: usize) {
+        let applied = self.order.get(known).map(Entry::epoch);
+        for node in 0..NODES {
+            let Node { replica, data, .. } = &self.nodes[node];
+            let has_inherited =
+                data.len() > known && applied.is_some_and(|epoch| epoch < replica.epoch());
+            let is_new = replica.is_primary() && !replica.is_established();
+            if has_inherited && self.chance(50) {
+                self.crash(node);
+            } else if is_new && self.rng.u32(0..150) == 0 {
+                self.mark_down(node);
+            }
+        }
     }
 
     /// Starts a new process of a node that has crashed.
@@ -729,7 +747,9 @@ fn run(world: &mut World) -> Verdict {
         if world.quorum_percent > 0 && step % CALM_EVERY == 0 {
             world.calm()?;
         }
+        let applied = world.order.len();
         world.step()?;
+        world.interrupt_takeover(applied);
     }
     world.slow = None;
     if let Some(old) = old {

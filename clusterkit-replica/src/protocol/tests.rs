@@ -305,12 +305,9 @@ fn a_follower_that_restarts_continues_after_its_log() {
     primary
         .handle_follow(node, stage, restarted.applied_and_last())
         .unwrap();
-    let append = primary.next_append(P, node, 1 << 20);
-    assert_eq!(
-        append.unwrap().entries.len(),
-        1,
-        "only the operation that it lacks"
-    );
+    let append = primary.next_append(P, node, 1 << 20).unwrap();
+    primary.handle_no_reply(node, append.sent());
+    assert_eq!(append.entries.len(), 1, "only the operation that it lacks");
     assert!(send(&mut primary, &mut restarted, 2));
     assert_eq!(apply(&mut restarted), ["a"], "the disk lacks the other one");
     let (.., mark) = restarted.take_unpersisted().unwrap();
