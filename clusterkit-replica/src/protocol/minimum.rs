@@ -73,8 +73,8 @@ impl ReplicaState {
     fn next_checkpoint(&self) -> Option<Checkpoint> {
         let committed = self.log.position(self.completed_seq())?;
         let is_acknowledged = self.primary.iter().any(|it| !it.may_be_lost.is_empty());
-        // Reads will see a committed entry that still waits for the store.
-        let is_settled = self.is_established() && self.applied.seq >= self.commit;
+        // Reads will see a committed entry that still waits for the store, and have seen a quorum write before its commit.
+        let is_settled = self.is_established() && self.applied.seq == self.commit;
         let holds_back = is_settled && self.is_held_back() && !is_acknowledged;
         let next = Checkpoint {
             committed,

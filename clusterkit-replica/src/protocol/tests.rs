@@ -634,3 +634,28 @@ fn after_a_failover_no_replica_with_the_other_data_stays_in_the_isr() {
         assert!(!second.accepts_replacement(position) && !third.accepts_replacement(position));
     }
 }
+
+#[test]
+fn a_checkpoint_does_not_disown_a_quorum_write_that_is_not_committed_yet() {
+    let mut primary = replica(Assignment {
+        acks_quorum: true,
+        ..assignment(1, true, &[2, 3], &[])
+    });
+    let [mut second, mut third] = [(); 2].map(|()| replica(assignment(1, false, &[], &[])));
+    assert!(send(&mut primary, &mut second, 2) && send(&mut primary, &mut third, 3));
+    write(&mut primary, b"acknowledged");
+    primary.mark_quorum_write();
+    assert!(send(&mut primary, &mut second, 2));
+    assert_eq!(apply(&mut primary), ["acknowledged"]);
+    write(&mut primary, b"held back");
+    primary.set_assignment(Assignment {
+        is_below_minimum: true,
+        ..assignment(1, true, &[3], &[])
+    });
+    assert_eq!(primary.take_checkpoint().unwrap().held_back, None);
+    assert!(send(&mut primary, &mut third, 3));
+    assert_eq!(
+        primary.take_checkpoint().unwrap().held_back,
+        Some(primary.last())
+    );
+}
