@@ -1,13 +1,13 @@
 //! Finds a node that is much slower than its peers.
 //!
-//! A node whose writes keep being delayed complains to the leader. The leader then *surveys* a panel of three nodes: the
+//! A node whose writes keep being delayed reports that to the leader. The leader then probes a group of three nodes: the
 //! main suspect and two ordinary ones. In each round, the three ping each other, and time their own timers and fsyncs.
-//! The complaints only choose the panel, so a slow node cannot blame others, and a cluster without delays sends nothing.
+//! The reports only choose the group, so a slow node cannot blame others, and a cluster without delays sends nothing.
 //!
-//! `rule` compares the samples, and `survey` decides over several rounds. `state/slow_nodes.rs` bypasses the node.
+//! `rule` compares the samples, and `outliers` decides over several rounds. `state/slow_nodes.rs` bypasses the node.
 
+mod outliers;
 mod rule;
-mod survey;
 #[cfg(test)]
 mod tests;
 
@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use crate::id::RaftId;
 use crate::time::UnixMillis;
 
-pub use survey::Survey;
+pub use outliers::OutlierDetector;
 
 /// For how long a node measures in one round.
 pub const ROUND: Duration = Duration::from_secs(1);
@@ -35,10 +35,10 @@ const QUIET_ROUNDS: u32 = 5;
 const DOUBLINGS_MAX: u32 = 7;
 
 /// The nodes that a round compares, sorted.
-pub type Panel = [RaftId; 3];
+pub type ProbeGroup = [RaftId; 3];
 
-/// The samples of those nodes of a panel that have responded.
-pub type PanelSamples = BTreeMap<RaftId, Sample>;
+/// The samples of those nodes of a group that have responded.
+pub type GroupSamples = BTreeMap<RaftId, Sample>;
 
 /// What one node has measured in one round.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

@@ -1,4 +1,4 @@
-//! The rule that compares one node of a panel, the suspect, with the other two, its witnesses.
+//! The rule that compares one node of a group, the suspect, with the other two, its witnesses.
 //!
 //! Every limit rises with what the witnesses measure themselves, so a cluster that is slow everywhere has no slow node.
 //! Both witnesses must see a slow network, so one bad link has none either.
@@ -6,7 +6,7 @@
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use super::{DELAY_MIN, Panel, PanelSamples, ROUND, Resource, Sample};
+use super::{DELAY_MIN, GroupSamples, ProbeGroup, ROUND, Resource, Sample};
 use crate::id::RaftId;
 use crate::planted;
 
@@ -30,12 +30,16 @@ const BUSY_BYTES: u64 = 256 << 10;
 const BUSY_FACTOR: u32 = 5;
 
 /// Returns the resource that has made `suspect` slow in `rounds`, up to the last one.
-pub(super) fn diagnose(panel: Panel, suspect: RaftId, rounds: &[PanelSamples]) -> Option<Resource> {
-    symptom(panel, suspect, rounds.last()?)?;
+pub(super) fn diagnose(
+    group: ProbeGroup,
+    suspect: RaftId,
+    rounds: &[GroupSamples],
+) -> Option<Resource> {
+    symptom(group, suspect, rounds.last()?)?;
     let comparisons = Vec::from_iter(
         rounds
             .iter()
-            .filter_map(|round| Comparison::of(panel, suspect, round)),
+            .filter_map(|round| Comparison::of(group, suspect, round)),
     );
     let symptoms = Vec::from_iter(comparisons.iter().filter_map(Comparison::symptom));
     let count = |resource: &Resource| {
@@ -57,12 +61,16 @@ pub(super) fn diagnose(panel: Panel, suspect: RaftId, rounds: &[PanelSamples]) -
 }
 
 /// Returns the resource in which `suspect` stands out in one round.
-pub(super) fn symptom(panel: Panel, suspect: RaftId, round: &PanelSamples) -> Option<Resource> {
-    Comparison::of(panel, suspect, round)?.symptom()
+pub(super) fn symptom(
+    group: ProbeGroup,
+    suspect: RaftId,
+    round: &GroupSamples,
+) -> Option<Resource> {
+    Comparison::of(group, suspect, round)?.symptom()
 }
 
 struct Comparison<'a> {
-    round: &'a PanelSamples,
+    round: &'a GroupSamples,
     suspect: RaftId,
     /// Both have a sample. That of the suspect may have come too late.
     witnesses: [RaftId; 2],
@@ -77,8 +85,8 @@ struct Losses {
 }
 
 impl<'a> Comparison<'a> {
-    fn of(panel: Panel, suspect: RaftId, round: &'a PanelSamples) -> Option<Self> {
-        let mut others = panel
+    fn of(group: ProbeGroup, suspect: RaftId, round: &'a GroupSamples) -> Option<Self> {
+        let mut others = group
             .into_iter()
             .filter(|node| *node != suspect && round.contains_key(node));
         let witnesses = [others.next()?, others.next()?];

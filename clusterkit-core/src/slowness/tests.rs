@@ -5,16 +5,16 @@ use alloc::vec;
 use super::rule::diagnose;
 use super::*;
 
-const PANEL: Panel = [RaftId(1), RaftId(2), RaftId(3)];
+const GROUP: ProbeGroup = [RaftId(1), RaftId(2), RaftId(3)];
 
 const fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)
 }
 
 /// Returns a round of fast nodes, after `change` has seen the sample of each one.
-fn round(change: impl Fn(u64, &mut Sample)) -> PanelSamples {
+fn round(change: impl Fn(u64, &mut Sample)) -> GroupSamples {
     let sample = |node: RaftId| {
-        let peers = PANEL.into_iter().filter(|peer| *peer != node);
+        let peers = GROUP.into_iter().filter(|peer| *peer != node);
         let mut sample = Sample {
             pings: peers.map(|peer| (peer, vec![ms(1); 30])).collect(),
             stalls: vec![ms(1); 90],
@@ -24,11 +24,11 @@ fn round(change: impl Fn(u64, &mut Sample)) -> PanelSamples {
         change(node.0, &mut sample);
         (node, sample)
     };
-    PANEL.map(sample).into()
+    GROUP.map(sample).into()
 }
 
 /// Returns a round in which so many pings take 200 ms on each link that `is_bad`.
-fn links(count: usize, is_bad: impl Fn([u64; 2]) -> bool) -> PanelSamples {
+fn links(count: usize, is_bad: impl Fn([u64; 2]) -> bool) -> GroupSamples {
     round(|node, sample| {
         for (_, pings) in sample
             .pings
@@ -40,17 +40,17 @@ fn links(count: usize, is_bad: impl Fn([u64; 2]) -> bool) -> PanelSamples {
     })
 }
 
-fn on_third(mut round: PanelSamples, change: impl FnOnce(&mut Sample)) -> PanelSamples {
+fn on_third(mut round: GroupSamples, change: impl FnOnce(&mut Sample)) -> GroupSamples {
     change(round.get_mut(&RaftId(3)).unwrap());
     round
 }
 
-fn fast() -> PanelSamples {
+fn fast() -> GroupSamples {
     round(|_, _| ())
 }
 
-fn verdicts(rounds: &[PanelSamples]) -> [Option<Resource>; 3] {
-    PANEL.map(|node| diagnose(PANEL, node, rounds))
+fn verdicts(rounds: &[GroupSamples]) -> [Option<Resource>; 3] {
+    GROUP.map(|node| diagnose(GROUP, node, rounds))
 }
 
 #[test]

@@ -9,7 +9,7 @@ use clusterkit_core::health::{ApplicationReport, Health, HealthReport};
 use clusterkit_core::id::{PartitionId, RaftId};
 use clusterkit_core::placement::MinimalMove;
 use clusterkit_core::platform::{Prestop, prestop};
-use clusterkit_core::slowness::{Resource, Sample, Survey};
+use clusterkit_core::slowness::{OutlierDetector, Resource, Sample};
 use clusterkit_core::state::RESTORE_KEY;
 use clusterkit_core::status::Verdict;
 use clusterkit_core::time::Instant;
@@ -193,14 +193,18 @@ fn a_majority_stays_in_sync_whatever_the_minimum_is() {
 }
 
 /// Returns after how many rounds the leader changes its mind, if the fsyncs of node 4 take so long.
-fn rounds_until_verdict(world: &mut World, survey: &mut Survey, fsync_ms: u64) -> Option<u32> {
+fn rounds_until_verdict(
+    world: &mut World,
+    outliers: &mut OutlierDetector,
+    fsync_ms: u64,
+) -> Option<u32> {
     (1..100).find(|_| {
         // The slow node blames others.
         for accused in ids(&[1, 2]) {
-            survey.handle_complaint(RaftId(4), accused, Duration::from_millis(50), Instant::ZERO);
+            outliers.handle_report(RaftId(4), accused, Duration::from_millis(50), Instant::ZERO);
         }
-        let round = survey
-            .next_panel(&world.state, Instant::ZERO)
+        let round = outliers
+            .next_group(&world.state, Instant::ZERO)
             .unwrap()
             .map(|node| {
                 let mut sample = Sample::default();
@@ -211,7 +215,7 @@ fn rounds_until_verdict(world: &mut World, survey: &mut Survey, fsync_ms: u64) -
                 })];
                 (node, sample)
             });
-        survey
+        outliers
             .handle_round(&world.state, &MinimalMove::default(), round.into(), AT)
             .map(|command| world.ok(command))
             .is_some()
@@ -220,14 +224,17 @@ fn rounds_until_verdict(world: &mut World, survey: &mut Survey, fsync_ms: u64) -
 
 #[test]
 fn the_quiet_time_doubles_with_each_relapse() {
-    let (mut world, mut survey) = (enforcing(), Survey::default());
-    assert_eq!(survey.next_panel(&world.state, Instant::ZERO), None);
+    let (mut world, mut outliers) = (enforcing(), OutlierDetector::default());
+    assert_eq!(outliers.next_group(&world.state, Instant::ZERO), None);
     for quiet in [5, 10, 20] {
-        assert_eq!(rounds_until_verdict(&mut world, &mut survey, 200), Some(4));
-        assert_eq!(world.state.slow_node().unwrap().node, RaftId(4));
-        assert_eq!(rounds_until_verdict(&mut world, &mut survey, 200), None);
         assert_eq!(
-            rounds_until_verdict(&mut world, &mut survey, 1),
+            rounds_until_verdict(&mut world, &mut outliers, 200),
+            Some(4)
+        );
+        assert_eq!(world.state.slow_node().unwrap().node, RaftId(4));
+        assert_eq!(rounds_until_verdict(&mut world, &mut outliers, 200), None);
+        assert_eq!(
+            rounds_until_verdict(&mut world, &mut outliers, 1),
             Some(quiet)
         );
         assert_eq!(world.state.slow_node(), None);
@@ -236,14 +243,14 @@ fn the_quiet_time_doubles_with_each_relapse() {
 
 #[test]
 fn a_node_stays_slow_while_its_witness_is_down() {
-    let (mut world, mut survey) = (World::placed(3, 1, &[1, 2, 3]), Survey::default());
+    let (mut world, mut outliers) = (World::placed(3, 1, &[1, 2, 3]), OutlierDetector::default());
     mark(&mut world, 3);
     world.down(&[2]);
     world.sync(3);
     let mut recovers = |world: &World| {
         (0..10).any(|_| {
-            assert_eq!(survey.next_panel(&world.state, Instant::ZERO), None);
-            survey
+            assert_eq!(outliers.next_group(&world.state, Instant::ZERO), None);
+            outliers
                 .handle_round(&world.state, &MinimalMove::default(), [].into(), AT)
                 .is_some()
         })
@@ -268,7 +275,7 @@ fn the_slow_replica_is_in_sync_only_for_the_time_of_a_restore() {
     assert!(world.behind(0).is_empty());
     world.ok(Command::write_data(RESTORE_KEY.into(), None, Expected::Any));
     assert_eq!(
-        rounds_until_verdict(&mut world, &mut Survey::default(), 1),
+        rounds_until_verdict(&mut world, &mut OutlierDetector::default(), 1),
         Some(1)
     );
     assert_eq!(world.behind(0), [slow]);

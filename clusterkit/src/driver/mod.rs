@@ -82,8 +82,8 @@ pub(crate) async fn run(inner: Arc<Inner>, member: Member, inbox: mpsc::Receiver
         () = Box::pin(inner.maintain_routes()) => {}
         () = Box::pin(inner.balance_load()) => {}
         () = Box::pin(inner.measure_distances()) => {}
-        () = Box::pin(inner.complain_of_delays()) => {}
-        () = Box::pin(inner.survey_nodes()) => {}
+        () = Box::pin(inner.report_delays()) => {}
+        () = Box::pin(inner.detect_outliers()) => {}
         () = Box::pin(inner.apply_options()) => {}
         () = inner.abdicate_on_disk_fault() => {}
         () = inner.local.stop.cancelled() => {}
@@ -276,7 +276,7 @@ impl<'a> Driver<'a> {
         }
         drop(nodes);
         if leadership.is_leader && state.live_slow_node().is_some() {
-            self.inner.survey_due.notify_one();
+            self.inner.round_due.notify_one();
         }
         self.member.handle(Input::State { state, leadership }, time);
     }

@@ -1,4 +1,4 @@
-//! The tasks and messages that find a slow node: complaints to the leader, its survey, and the measurements for that.
+//! The tasks and messages that find a slow node: reports to the leader, its rounds of probes, and the measurements for that.
 //! `clusterkit_core::slowness` decides, and `member/delays.rs` collects what `clusterkit-replica` measures.
 
 use std::sync::{Arc, MutexGuard, PoisonError};
@@ -7,7 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use clusterkit_core::command::Command;
 use clusterkit_core::id::RaftId;
-use clusterkit_core::slowness::{DELAY_MIN, Panel, PanelSamples, ROUND, Sample, Survey};
+use clusterkit_core::slowness::{
+    DELAY_MIN, GroupSamples, OutlierDetector, ProbeGroup, ROUND, Sample,
+};
 use clusterkit_core::time::Instant;
 use clusterkit_raft::transport::RpcKind;
 use futures_util::StreamExt as _;
@@ -21,13 +23,13 @@ use crate::node::inner::Inner;
 use crate::node::relays::{self, RelayRequest};
 use crate::rt::runtime::run_on;
 
-pub(crate) const PROTOCOL: &str = "clusterkit-survey-1";
+pub(crate) const PROTOCOL: &str = "clusterkit-slowness-1";
 const KIND: RpcKind = RpcKind::Program;
 
-/// A complaint has the delays of this time.
-const COMPLAINT_INTERVAL: Duration = Duration::from_millis(400);
+/// A report has the delays of this time.
+const REPORT_INTERVAL: Duration = Duration::from_millis(400);
 
-/// A delay is worth a complaint only if another one came so recently.
+/// A delay is worth a report only if another one came so recently.
 const REPEATED_WITHIN: Duration = Duration::from_secs(30);
 
 /// The pause between two pings to one peer, and their timeout, which allows for two retransmissions.
@@ -41,11 +43,11 @@ const DISTANCE_PAUSE: Duration = Duration::from_millis(150);
 const OVERTIME: Duration = Duration::from_millis(150);
 
 #[derive(Serialize, Deserialize)]
-pub(crate) enum SurveyRequest {
+pub(crate) enum SlownessRequest {
     /// To the leader: the nodes that have delayed writes, and for how long.
-    Complain(Vec<(RaftId, Duration)>),
+    Report(Vec<(RaftId, Duration)>),
     /// From the leader. The response is a [`Sample`].
-    Measure(Panel),
+    Measure(ProbeGroup),
 }
 
 impl Inner {
@@ -54,7 +56,7 @@ impl Inner {
         loop {
             let view = self.view();
             let (version, mut peers) = (view.version, Vec::new());
-            // `clusterkit-replica` does that, and no other application complains of delays.
+            // `clusterkit-replica` does that, and no other application reports delays.
             if view.state.enforces_min_in_sync() && view.state.finds_slow_nodes() {
                 peers = self.delays.unmeasured(&view.state);
                 peers.retain(|peer| Some(peer.raft_id) != self.local.raft_id());
@@ -83,11 +85,11 @@ impl Inner {
     }
 
     /// Tells the leader about repeated delays. Never returns.
-    pub(super) async fn complain_of_delays(self: &Arc<Self>) {
+    pub(super) async fn report_delays(self: &Arc<Self>) {
         let mut repeated_until = Instant::ZERO;
         loop {
             self.delays.noticed.notified().await;
-            sleep(COMPLAINT_INTERVAL).await;
+            sleep(REPORT_INTERVAL).await;
             let (delays, view, now) = (self.delays.take_delays(), self.view(), self.clock.now());
             if !delays.is_empty()
                 && now < std::mem::replace(&mut repeated_until, now + REPEATED_WITHIN)
@@ -96,37 +98,37 @@ impl Inner {
                     .leader
                     .filter(|_| view.state.finds_slow_nodes())
             {
-                self.ask_about_survey(leader, SurveyRequest::Complain(delays))
+                self.send_slowness_request(leader, SlownessRequest::Report(delays))
                     .await;
             }
         }
     }
 
     /// Runs rounds while this node is the leader, and has a suspect or a slow node. Never returns.
-    pub(super) async fn survey_nodes(self: &Arc<Self>) {
+    pub(super) async fn detect_outliers(self: &Arc<Self>) {
         loop {
-            self.survey_due.notified().await;
+            self.round_due.notified().await;
             while let Some(pause) = self.run_round().await {
                 sleep(pause).await;
             }
-            *self.survey() = Survey::default();
+            *self.outliers() = OutlierDetector::default();
         }
     }
 
-    fn survey(&self) -> MutexGuard<'_, Survey> {
-        self.survey.lock().unwrap_or_else(PoisonError::into_inner)
+    fn outliers(&self) -> MutexGuard<'_, OutlierDetector> {
+        self.outliers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the pause before the next round, or `None` if the survey has ended.
+    /// Returns the pause before the next round, or `None` if none is due.
     async fn run_round(self: &Arc<Self>) -> Option<Duration> {
         let view = Some(self.view()).filter(|view| view.leadership.is_leader)?;
-        let panel = self.survey().next_panel(&view.state, self.clock.now());
-        let round = match panel {
-            Some(panel) => self.collect_samples(panel).await,
-            None => view.state.live_slow_node().map(|_| PanelSamples::new())?,
+        let group = self.outliers().next_group(&view.state, self.clock.now());
+        let round = match group {
+            Some(group) => self.collect_samples(group).await,
+            None => view.state.live_slow_node().map(|_| GroupSamples::new())?,
         };
         let view = self.view();
-        let command = self.survey().handle_round(
+        let command = self.outliers().handle_round(
             &view.state,
             &*self.settings.strategy,
             round,
@@ -139,7 +141,7 @@ impl Inner {
                 command,
             ) {
                 (Err(error), _) => {
-                    tracing::debug!(%error, "could not record the result of a survey yet")
+                    tracing::debug!(%error, "could not record the result of a round yet")
                 }
                 (
                     _,
@@ -154,21 +156,21 @@ impl Inner {
                 _ => {}
             }
         }
-        Some(self.survey().pause(&view.state))
+        Some(self.outliers().pause(&view.state))
     }
 
-    async fn collect_samples(self: &Arc<Self>, panel: Panel) -> PanelSamples {
-        let samples = panel.map(|node| async move {
+    async fn collect_samples(self: &Arc<Self>, group: ProbeGroup) -> GroupSamples {
+        let samples = group.map(|node| async move {
             let response = self
-                .ask_about_survey(node, SurveyRequest::Measure(panel))
+                .send_slowness_request(node, SlownessRequest::Measure(group))
                 .await?;
             Some((node, decode(KIND, &response).ok()?))
         });
-        let (mut samples, mut round) = (FuturesUnordered::from_iter(samples), PanelSamples::new());
+        let (mut samples, mut round) = (FuturesUnordered::from_iter(samples), GroupSamples::new());
         // A round takes its time even if all requests fail at once.
         let shortest = sleep(ROUND);
         // Two witnesses can find a slow network. A node returns only with a sample of its own.
-        let needed = panel.len() - usize::from(self.view().state.live_slow_node().is_none());
+        let needed = group.len() - usize::from(self.view().state.live_slow_node().is_none());
         while round.len() < needed
             && let Some(sample) = samples.next().await
         {
@@ -184,14 +186,14 @@ impl Inner {
         round
     }
 
-    async fn ask_about_survey(
+    async fn send_slowness_request(
         self: &Arc<Self>,
         node: RaftId,
-        request: SurveyRequest,
+        request: SlownessRequest,
     ) -> Option<Bytes> {
         let limit = ROUND * 2;
         if self.local.raft_id() == Some(node) {
-            return timeout(limit, self.handle_survey_request(node, request))
+            return timeout(limit, self.handle_slowness_request(node, request))
                 .await
                 .ok();
         }
@@ -200,32 +202,32 @@ impl Inner {
             .ok()
     }
 
-    pub(crate) async fn handle_survey_request(
+    pub(crate) async fn handle_slowness_request(
         self: &Arc<Self>,
         from: RaftId,
-        request: SurveyRequest,
+        request: SlownessRequest,
     ) -> Bytes {
         match request {
-            SurveyRequest::Complain(delays) => {
+            SlownessRequest::Report(delays) => {
                 for (accused, delay) in delays {
-                    self.survey()
-                        .handle_complaint(from, accused, delay, self.clock.now());
+                    self.outliers()
+                        .handle_report(from, accused, delay, self.clock.now());
                 }
-                self.survey_due.notify_one();
+                self.round_due.notify_one();
                 Bytes::new()
             }
-            SurveyRequest::Measure(panel) => {
+            SlownessRequest::Measure(group) => {
                 // The stalls of the thread that responds to pings tell a lack of CPU from a slow network.
-                let sample = run_on(&self.runtimes.messages, Arc::clone(self).measure(panel)).await;
+                let sample = run_on(&self.runtimes.messages, Arc::clone(self).measure(group)).await;
                 encode(KIND, &sample)
             }
         }
     }
 
-    async fn measure(self: Arc<Self>, panel: Panel) -> Sample {
+    async fn measure(self: Arc<Self>, group: ProbeGroup) -> Sample {
         let (now, bytes) = (self.clock.now(), self.delays.bytes());
         self.delays.begin_round(now);
-        let peers = panel
+        let peers = group
             .into_iter()
             .filter(|node| Some(*node) != self.local.raft_id());
         let pings = join_all(peers.map(|peer| self.time_pings(peer, now + ROUND)));

@@ -18,7 +18,7 @@ const FSYNCS_MAX: usize = 64;
 #[derive(Default)]
 pub(crate) struct Delays {
     distances: Mutex<BTreeMap<RaftId, Distance>>,
-    /// The sum and the number of the delays that each node has caused since the last complaint.
+    /// The sum and the number of the delays that each node has caused since the last report.
     unreported: Mutex<BTreeMap<RaftId, (Duration, u32)>>,
     pub(crate) noticed: Notify,
     fsyncs: Mutex<Fsyncs>,
@@ -41,7 +41,7 @@ impl Distance {
 
 #[derive(Default)]
 struct Fsyncs {
-    surveyed_until: Instant,
+    round_ends_at: Instant,
     times: Vec<Duration>,
     last: Duration,
     running_since: Option<Instant>,
@@ -106,14 +106,14 @@ impl Delays {
 
     pub(crate) fn begin_round(&self, now: Instant) {
         let mut fsyncs = lock(&self.fsyncs);
-        fsyncs.surveyed_until = now + ROUND;
+        fsyncs.round_ends_at = now + ROUND;
         fsyncs.times.clear();
     }
 
     /// Returns whether a round is running that has no fsync yet.
     pub(crate) fn needs_fsync(&self, now: Instant) -> bool {
         let fsyncs = lock(&self.fsyncs);
-        now < fsyncs.surveyed_until && fsyncs.times.is_empty()
+        now < fsyncs.round_ends_at && fsyncs.times.is_empty()
     }
 
     pub(crate) fn begin_fsync(&self, now: Instant) {

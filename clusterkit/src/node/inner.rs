@@ -14,7 +14,7 @@ use clusterkit_core::control::View;
 use clusterkit_core::load::rules::{LoadBook, Sketch};
 use clusterkit_core::member::joining::ClusterSearch;
 use clusterkit_core::node::NodeSpec;
-use clusterkit_core::slowness::Survey;
+use clusterkit_core::slowness::OutlierDetector;
 use clusterkit_http::server::Handler;
 use clusterkit_raft::storage::{Identity, Storage};
 use tokio::sync::{Notify, watch};
@@ -55,8 +55,8 @@ pub(crate) struct Inner {
     pub(crate) round_trips: RoundTrips,
     pub(crate) delays: Delays,
     /// The search for a slow node, while this node is the leader.
-    pub(crate) survey: Mutex<Survey>,
-    pub(crate) survey_due: Notify,
+    pub(crate) outliers: Mutex<OutlierDetector>,
+    pub(crate) round_due: Notify,
     pub(crate) transport: Arc<Routes>,
     pub(crate) local: Arc<LocalNode>,
     pub(crate) raft: Arc<RaftHandle>,
@@ -167,8 +167,8 @@ impl Inner {
             }),
             round_trips: RoundTrips::new(settings.timing.raft_heartbeat),
             delays: Delays::default(),
-            survey: Mutex::default(),
-            survey_due: Notify::new(),
+            outliers: Mutex::default(),
+            round_due: Notify::new(),
             settings,
             runtimes,
             clock,

@@ -110,7 +110,7 @@ impl ReplicaHandle {
     /// Runs `write`, which ends with an fsync of the WAL, and records its time.
     pub async fn time_fsync<F: Future>(&self, write: F) -> F::Output {
         let inner = &self.0.inner;
-        // The fsync that a survey has asked for must not keep it going.
+        // The fsync that a round has asked for must not keep it going.
         let accused = inner.local.raft_id().filter(|_| !self.needs_fsync());
         inner.delays.begin_fsync(self.0.now());
         let written = write.await;

@@ -112,7 +112,8 @@ impl PeerHandler for Peers {
                 }
                 if protocol == slow_nodes::PROTOCOL && self.0.local.phase() == Phase::Member {
                     return Ok(Box::pin(
-                        self.0.handle_survey_request(from, decode(kind, &message)?),
+                        self.0
+                            .handle_slowness_request(from, decode(kind, &message)?),
                     )
                     .await);
                 }

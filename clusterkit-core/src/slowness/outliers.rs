@@ -1,4 +1,4 @@
-//! [`Survey`]: the leader's choice of a panel, and its verdict over several rounds. `rule` compares the nodes.
+//! [`OutlierDetector`]: the leader's choice of a group, and its verdict over several rounds. `rule` compares the nodes.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -6,7 +6,7 @@ use core::cmp::Reverse;
 use core::time::Duration;
 
 use super::rule::{diagnose, symptom};
-use super::{Panel, PanelSamples, ROUND};
+use super::{GroupSamples, ProbeGroup, ROUND};
 use crate::command::Command;
 use crate::coordinator::promotions_without;
 use crate::id::RaftId;
@@ -18,8 +18,8 @@ use crate::time::{Instant, UnixMillis};
 /// How many rounds a verdict considers.
 const ROUNDS_KEPT: usize = 6;
 
-/// For how long a complaint counts.
-const COMPLAINT_TTL: Duration = Duration::from_secs(2);
+/// For how long a report counts.
+const REPORT_TTL: Duration = Duration::from_secs(2);
 
 /// After so many rounds in a row without a symptom, the delays have another cause, such as load. Rounds then have pauses.
 const FRUITLESS_MAX: u32 = 3;
@@ -27,49 +27,49 @@ const PAUSE: Duration = Duration::from_secs(2);
 
 /// What one leader knows about slow nodes.
 #[derive(Debug, Default)]
-pub struct Survey {
+pub struct OutlierDetector {
     /// The last delay that one node has reported about another, or about itself, and when that expires.
-    complaints: BTreeMap<(RaftId, RaftId), (Duration, Instant)>,
-    /// The panel of `rounds`.
-    panel: Option<Panel>,
-    rounds: Vec<PanelSamples>,
+    reports: BTreeMap<(RaftId, RaftId), (Duration, Instant)>,
+    /// The group of `rounds`.
+    group: Option<ProbeGroup>,
+    rounds: Vec<GroupSamples>,
     /// The number of rounds since the last symptom.
     fruitless: u32,
     /// For how long the slow node has been fast.
     quiet: Duration,
 }
 
-impl Survey {
+impl OutlierDetector {
     /// Records that `accused` has delayed the writes of `by`, on average by `delay`.
-    pub fn handle_complaint(&mut self, by: RaftId, accused: RaftId, delay: Duration, now: Instant) {
-        self.complaints
-            .insert((by, accused), (delay, now + COMPLAINT_TTL));
+    pub fn handle_report(&mut self, by: RaftId, accused: RaftId, delay: Duration, now: Instant) {
+        self.reports
+            .insert((by, accused), (delay, now + REPORT_TTL));
     }
 
-    /// Returns the panel for the next round. `None` if there is no reason for one, or if too few nodes are live.
-    pub fn next_panel(&mut self, state: &ClusterState, now: Instant) -> Option<Panel> {
-        self.complaints.retain(|_, (_, expiry)| now < *expiry);
-        let panel = self
-            .choose_panel(state)
+    /// Returns the group for the next round. `None` if there is no reason for one, or if too few nodes are live.
+    pub fn next_group(&mut self, state: &ClusterState, now: Instant) -> Option<ProbeGroup> {
+        self.reports.retain(|_, (_, expiry)| now < *expiry);
+        let group = self
+            .choose_group(state)
             .filter(|_| state.finds_slow_nodes());
-        if panel != self.panel {
+        if group != self.group {
             self.rounds.clear();
         }
-        self.panel = panel;
-        panel
+        self.group = group;
+        group
     }
 
-    fn choose_panel(&self, state: &ClusterState) -> Option<Panel> {
+    fn choose_group(&self, state: &ClusterState) -> Option<ProbeGroup> {
         let slow = state.live_slow_node().map(|slow| slow.node);
-        // A suspect that loses packets may be marked down for a moment, so its panel lasts while it shows symptoms.
+        // A suspect that loses packets may be marked down for a moment, so its group lasts while it shows symptoms.
         if slow.is_none() && self.fruitless <= 1 && self.suspect().is_some() {
-            return self.panel;
+            return self.group;
         }
-        if slow.is_none() && self.complaints.is_empty() {
+        if slow.is_none() && self.reports.is_empty() {
             return None;
         }
         let mut blame: BTreeMap<RaftId, u128> = BTreeMap::new();
-        for (&(by, accused), (delay, _)) in &self.complaints {
+        for (&(by, accused), (delay, _)) in &self.reports {
             // A node that accuses two others is more likely to be slow than either of them.
             *blame.entry(by).or_default() += delay.as_millis() * 2;
             *blame.entry(accused).or_default() += delay.as_millis() * 3;
@@ -78,18 +78,18 @@ impl Survey {
         let mut nodes = Vec::from_iter(live.map(|node| node.raft_id));
         nodes.sort_by_key(|node| Reverse((Some(*node) == slow, blame.get(node))));
         let middle = (nodes.len() / 2).max(1);
-        let mut panel = [
+        let mut group = [
             *nodes.first()?,
             *nodes.get(middle)?,
             *nodes.get(middle + 1)?,
         ];
-        panel.sort_unstable();
-        Some(panel)
+        group.sort_unstable();
+        Some(group)
     }
 
     /// Returns a node that has shown a symptom in the recent rounds.
     fn suspect(&self) -> Option<RaftId> {
-        self.panel?
+        self.group?
             .into_iter()
             .find(|node| self.symptoms(*node) > 0)
     }
@@ -97,24 +97,24 @@ impl Survey {
     fn symptoms(&self, node: RaftId) -> usize {
         self.rounds
             .iter()
-            .filter_map(|round| symptom(self.panel?, node, round))
+            .filter_map(|round| symptom(self.group?, node, round))
             .count()
     }
 
-    /// Handles the samples of the last panel, or an empty round if there was none. Returns the command to propose.
+    /// Handles the samples of the last group, or an empty round if there was none. Returns the command to propose.
     pub fn handle_round(
         &mut self,
         state: &ClusterState,
         strategy: &dyn PlacementStrategy,
-        round: PanelSamples,
+        round: GroupSamples,
         at: UnixMillis,
     ) -> Option<Command> {
         let shows = |node: RaftId| {
-            self.panel
-                .and_then(|panel| symptom(panel, node, &round))
+            self.group
+                .and_then(|group| symptom(group, node, &round))
                 .is_some()
         };
-        let showing = Vec::from_iter(self.panel.into_iter().flatten().filter(|node| shows(*node)));
+        let showing = Vec::from_iter(self.group.into_iter().flatten().filter(|node| shows(*node)));
         self.fruitless = if showing.is_empty() {
             self.fruitless.saturating_add(1)
         } else {
@@ -141,7 +141,7 @@ impl Survey {
         }
         self.quiet = Duration::ZERO;
         showing.into_iter().find_map(|node| {
-            let resource = Some(diagnose(self.panel?, node, &self.rounds)?);
+            let resource = Some(diagnose(self.group?, node, &self.rounds)?);
             let promotions = promotions_without(strategy, state, node, at);
             Some(Command::MarkSlow {
                 node,
@@ -153,7 +153,7 @@ impl Survey {
     }
 
     fn count_quiet_time(&mut self, state: &ClusterState, node: RaftId, has_symptom: bool) {
-        let is_unknown = match self.panel {
+        let is_unknown = match self.group {
             Some(_) => self
                 .rounds
                 .last()
@@ -176,7 +176,7 @@ impl Survey {
             Some(_) => self.fruitless == 0,
             None => self.fruitless >= FRUITLESS_MAX,
         };
-        if self.panel.is_none() {
+        if self.group.is_none() {
             ROUND
         } else if is_routine {
             PAUSE
