@@ -31,9 +31,6 @@ pub(crate) const RETRY_FIRST: Duration = Duration::from_secs(10);
 /// The longest wait before a cancelled move starts again.
 pub(crate) const RETRY_MAX: Duration = Duration::from_secs(600);
 
-/// The longest handover from a slow node. The partition takes no writes meanwhile, and the report of that node may not arrive.
-const SLOW_HANDOVER_MAX: Duration = Duration::from_secs(2);
-
 /// How long a broken link stays in the state at least after its last report.
 const LINK_EXPIRY: Duration = Duration::from_millis(1_500);
 
@@ -106,11 +103,8 @@ impl Deadlines {
                 }
             }
         }
+        let handover = Duration::from_millis(config.handover_deadline_ms);
         for (id, open) in state.handovers() {
-            let mut handover = Duration::from_millis(config.handover_deadline_ms);
-            if state.is_slow(open.primary) {
-                handover = handover.min(SLOW_HANDOVER_MAX);
-            }
             match self.handovers.get(&(id, open.asked_at)) {
                 Some(&since) if since + handover <= now => abandoned.push((id, open.stage)),
                 Some(&since) => decision.next = decision.next.min(since + handover),
