@@ -127,14 +127,9 @@ impl OutlierDetector {
         if let Some(slow) = state.live_slow_node() {
             self.count_quiet_time(state, slow.node, showing.contains(&slow.node));
             planted!(SlowNodeNeverReturns => return None);
-            let resource = (self.quiet < slow.quiet_time()).then_some(slow.resource);
-            // The end of a restore is a change of custom data, which takes no replica out of the ISR.
-            let is_overdue = state.partitions_by_id().any(|(id, partition)| {
-                partition.is_in_sync(slow.node) && state.bypassed_replica(id).is_some()
-            });
-            return (resource.is_none() || is_overdue).then_some(Command::MarkSlow {
+            return (self.quiet >= slow.quiet_time()).then_some(Command::MarkSlow {
                 node: slow.node,
-                resource,
+                resource: None,
                 promotions: Vec::new(),
                 at,
             });

@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 
 use super::change::Change;
 use super::records::Segment;
-use super::{ClusterState, DataEntry, Partitions};
+use super::{ClusterState, DataEntry, Partitions, RESTORE_KEY};
 use crate::command::{Applied, BY_MAX_BYTES, Command, Expected, Rejected};
 use crate::config::{
     ClusterConfig, ConfigChange, ConfigError, DATA_KEY_MAX_BYTES, DATA_KEYS_MAX,
@@ -443,6 +443,8 @@ impl ClusterState {
 /// Returns the only partitions that `command` affects. `None` if it may change others, a node or a setting.
 fn affected(command: &Command) -> Option<Vec<PartitionId>> {
     Some(match command {
+        // The end of a restore makes the replicas of a slow node spare.
+        Command::DeleteData { key, .. } if key == RESTORE_KEY => return None,
         Command::SetData { .. } | Command::DeleteData { .. } => Vec::new(),
         Command::StartMoves { moves, .. } => moves.iter().map(|it| it.partition).collect(),
         Command::Admitted { stages, .. } => stages.iter().map(|it| it.0).collect(),

@@ -274,9 +274,5 @@ fn the_slow_replica_is_in_sync_only_for_the_time_of_a_restore() {
     world.sync(slow);
     assert!(world.behind(0).is_empty());
     world.ok(Command::write_data(RESTORE_KEY.into(), None, Expected::Any));
-    assert_eq!(
-        rounds_until_verdict(&mut world, &mut OutlierDetector::default(), 1),
-        Some(1)
-    );
     assert_eq!(world.behind(0), [slow]);
 }
