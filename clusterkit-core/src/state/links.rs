@@ -5,6 +5,7 @@
 use core::time::Duration;
 
 use super::change::Change;
+use super::slow_nodes::has_lost_data;
 use super::{BrokenLink, ClusterState};
 use crate::id::{LogIndex, RaftId};
 use crate::level::LINKS_RECORDED;
@@ -32,14 +33,16 @@ impl ClusterState {
     }
 
     /// Returns the number of live in-sync replicas of `partition`, without those behind a link that stays broken. The
-    /// replica on a slow node counts too: it returns to the ISR sooner than a repair would end.
+    /// replica on a slow node counts too, if it has its data: it returns to the ISR sooner than a repair would end.
     #[must_use]
     pub fn usable_replicas(&self, partition: &Partition) -> usize {
         let lasts = |link: &&BrokenLink| link.reported_at.saturating_since(link.since) >= LASTING;
         let live = partition.in_sync().filter(|&node| self.is_live(node));
-        let slow = self
-            .live_slow_node()
-            .filter(|slow| partition.primary.is_some() && partition.is_behind(slow.node));
+        let slow = self.live_slow_node().filter(|slow| {
+            partition.primary.is_some()
+                && partition.is_behind(slow.node)
+                && !has_lost_data(partition, slow.node)
+        });
         live.count() + usize::from(slow.is_some()) - self.links_of(partition).filter(lasts).count()
     }
 

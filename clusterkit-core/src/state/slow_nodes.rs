@@ -12,8 +12,9 @@ use super::change::Change;
 use super::members::mark_behind;
 use super::{ClusterState, RESTORE_KEY};
 use crate::event::{ChangeReason, EventKind, NodeUnhealthy};
-use crate::id::{PartitionId, RaftId};
+use crate::id::{Epoch, PartitionId, RaftId};
 use crate::level::LIVENESS;
+use crate::partition::Partition;
 use crate::planted;
 use crate::slowness::{Resource, SlowNode};
 
@@ -80,7 +81,9 @@ impl ClusterState {
             .target(id)
             .is_some_and(|row| row.contains(&slow) && row.len() < partition.members().count());
         let has_other_primary = partition.in_sync().any(|node| self.may_be_primary(node));
+        // A lost replica first catches up and joins the ISR once, so that a bypassed one is known to have the data.
         let is_spare = follows
+            && !has_lost_data(partition, slow)
             && !is_shrinking
             && has_other_primary
             && partition.in_sync().filter(is_sound).count() >= needed;
@@ -204,4 +207,12 @@ impl ClusterState {
             }
         }
     }
+}
+
+/// Returns whether the replica on `node` was lost, or comes from an old backup, and has not caught up since.
+pub(super) fn has_lost_data(partition: &Partition, node: RaftId) -> bool {
+    partition
+        .behind
+        .iter()
+        .any(|behind| behind.node == node && behind.since == Epoch(0))
 }

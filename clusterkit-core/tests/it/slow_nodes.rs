@@ -276,3 +276,29 @@ fn the_slow_replica_is_in_sync_only_for_the_time_of_a_restore() {
     world.ok(Command::write_data(RESTORE_KEY.into(), None, Expected::Any));
     assert_eq!(world.behind(0), [slow]);
 }
+
+#[test]
+fn a_slow_replica_that_has_lost_its_data_counts_only_after_it_has_caught_up() {
+    let (mut world, [_, peer, slow]) = bypassing();
+    let reporter = RaftId(slow);
+    world.ok(Command::Lagging {
+        reporter,
+        incarnation: world.state.node(reporter).unwrap().incarnation,
+        copies: vec![(P, world.state.partitions()[0].epoch, reporter)],
+        lost: true,
+        at: AT,
+    });
+    let redundancy = |world: &World| {
+        let answer = may_stop(&world.state, &[spec(peer).id], &[]).unwrap();
+        (
+            answer.is_yes(),
+            world.state.usable_replicas(&world.state.partitions()[0]),
+        )
+    };
+    assert_eq!(redundancy(&world), (false, 2));
+    world.sync(slow);
+    assert_eq!(
+        (redundancy(&world), world.behind(0)),
+        ((true, 3), vec![slow])
+    );
+}
