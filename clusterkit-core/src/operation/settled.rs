@@ -6,6 +6,7 @@ use alloc::format;
 use alloc::string::String;
 
 use crate::coordinator::{may_plan_roles, plan_request};
+use crate::id::PartitionId;
 use crate::node::NodeStatus;
 use crate::partition::Partition;
 use crate::state::ClusterState;
@@ -13,6 +14,7 @@ use crate::state::ClusterState;
 /// Returns the most urgent pending work of the cluster, or `None` when it is settled. In a
 /// settled cluster, every partition has a primary and as many in-sync replicas as possible, every
 /// expected node is up and healthy, and no plan, move, handover or restart is pending.
+/// A slow node is no pending work once it is bypassed.
 #[doc(alias = "converged")]
 #[must_use]
 pub fn unsettled(state: &ClusterState) -> Option<String> {
@@ -24,12 +26,12 @@ pub fn unsettled(state: &ClusterState) -> Option<String> {
     let takers = takers.count();
     let wanted = (state.config().replication_factor as usize).min(takers);
 
-    let headless = |it: &Partition| it.primary.is_none() && !(it.is_unplaced() && takers == 0);
-    let moving = |it: &Partition| !it.joining().is_empty() || !it.leaving().is_empty();
-    let short = |it: &Partition| it.members().count() < wanted;
-    let stale = |it: &Partition| {
-        it.members()
-            .any(|node| it.is_behind(node) && state.is_live(node))
+    let headless = |_, it: &Partition| it.primary.is_none() && !(it.is_unplaced() && takers == 0);
+    let moving = |_, it: &Partition| !it.joining().is_empty() || !it.leaving().is_empty();
+    let short = |_, it: &Partition| it.members().count() < wanted;
+    let stale = |id, partition: &Partition| {
+        let mut behind = partition.behind.iter().map(|behind| behind.node);
+        behind.any(|node| state.is_live(node) && state.bypassed_replica(id) != Some(node))
     };
     partitions(state, "have no primary", headless)
         .or_else(|| nodes(state))
@@ -37,7 +39,7 @@ pub fn unsettled(state: &ClusterState) -> Option<String> {
         .or_else(|| partitions(state, "are under-replicated", short))
         .or_else(|| partitions(state, "have a lagging replica", stale))
         .or_else(|| {
-            let waits = |it: &Partition| state.blocking_links(it).next().is_some();
+            let waits = |_, it: &Partition| state.blocking_links(it).next().is_some();
             partitions(
                 state,
                 "wait for a replica that their primary cannot reach",
@@ -60,9 +62,11 @@ fn handovers(state: &ClusterState) -> Option<String> {
 fn partitions(
     state: &ClusterState,
     what: &str,
-    concerned: impl Fn(&Partition) -> bool,
+    concerned: impl Fn(PartitionId, &Partition) -> bool,
 ) -> Option<String> {
-    let mut found = state.partitions_by_id().filter(|(_, it)| concerned(it));
+    let mut found = state
+        .partitions_by_id()
+        .filter(|(id, it)| concerned(*id, it));
     let (first, _) = found.next()?;
     let count = 1 + found.count();
     Some(format!("{count} partitions {what} (the first is {first})"))
@@ -77,7 +81,6 @@ fn nodes(state: &ClusterState) -> Option<String> {
             {
                 String::from("is down")
             }
-            status if status.is_live() && state.is_slow(node.raft_id) => String::from("is slow"),
             _ if state.intent(node.raft_id).is_some() => {
                 String::from("has a pending handover or restart")
             }

@@ -7,6 +7,7 @@ use clusterkit_core::command::{Command, Expected};
 use clusterkit_core::config::{ConfigChange, WritePolicy};
 use clusterkit_core::health::{ApplicationReport, Health, HealthReport};
 use clusterkit_core::id::{PartitionId, RaftId};
+use clusterkit_core::operation::unsettled;
 use clusterkit_core::placement::MinimalMove;
 use clusterkit_core::platform::{Prestop, prestop};
 use clusterkit_core::slowness::{OutlierDetector, Resource, Sample};
@@ -301,4 +302,13 @@ fn a_slow_replica_that_has_lost_its_data_counts_only_after_it_has_caught_up() {
         (redundancy(&world), world.behind(0)),
         ((true, 3), vec![slow])
     );
+}
+
+#[test]
+fn a_cluster_settles_beside_a_slow_node() {
+    let (mut world, [primary, peer, slow]) = bypassing();
+    world.plan(&[(0, &[primary, peer, slow])]);
+    assert_eq!(unsettled(&world.state), None);
+    report_lagging(&mut world, peer);
+    assert!(unsettled(&world.state).unwrap().contains("lagging replica"));
 }

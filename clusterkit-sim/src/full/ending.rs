@@ -217,6 +217,9 @@ impl World {
             // Afterwards, the cluster may find work to do.
             return Some(String::from("the operator has not ended a pause yet"));
         }
+        if let Some(slow) = first.state.live_slow_node() {
+            return Some(format!("{} is slow", first.state.name_of(slow.node)));
+        }
         unsettled(&first.state)
     }
 
