@@ -14,9 +14,16 @@ pub(super) fn notice(state: &ClusterState) -> Option<Notice> {
         .partitions()
         .iter()
         .filter(|partition| partition.is_in_sync(slow.node));
-    let effect = match in_sync.count() {
-        0 => String::from("writes do not wait for it"),
-        count => {
+    let needed = state.partitions_by_id().filter(|(id, partition)| {
+        partition.is_behind(slow.node) && state.bypassed_replica(*id).is_none()
+    });
+    let effect = match (in_sync.count(), needed.count()) {
+        (0, 0) => String::from("writes do not wait for it"),
+        (0, count) => format!(
+            "it must return to the ISR of {}, and writes may wait for that",
+            counted(count, "partition")
+        ),
+        (count, _) => {
             let reason = state
                 .obstacle_to_bypass()
                 .unwrap_or("they cannot spare it now");

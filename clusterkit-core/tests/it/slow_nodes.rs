@@ -145,6 +145,12 @@ fn the_slow_replica_returns_when_the_partition_cannot_spare_it() {
             world.state.usable_replicas(&world.state.partitions()[0]) >= 2,
             "cause {number} skips the repair delay"
         );
+        let told = format!("{:?}", status(&world.state));
+        assert_eq!(
+            told.contains("must return to the ISR"),
+            world.state.slow_node().is_some(),
+            "{told}"
+        );
         world.sync(slow);
         assert!(!world.behind(0).contains(&slow), "cause {number}");
     }
