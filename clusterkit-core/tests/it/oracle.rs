@@ -132,11 +132,14 @@ impl Oracle {
                     p.in_sync().filter(|&node| s.is_live(node)).count()
                 };
                 let (had, has) = (live(old, before), live(partition, after));
-                let is_bypassed = after
-                    .slow_node()
-                    .is_some_and(|slow| partition.is_behind(slow.node));
-                let wanted = partition.members().count() - usize::from(is_bypassed);
-                assert!(has >= had.min(wanted), "{id}: {had} copies became {has}");
+                let is_bypassed = after.slow_node().is_some_and(|slow| {
+                    !old.is_behind(slow.node) && partition.is_behind(slow.node)
+                });
+                let wanted = had.min(partition.members().count());
+                assert!(
+                    has + usize::from(is_bypassed) >= wanted,
+                    "{id}: {had} copies became {has}"
+                );
             }
         }
     }
