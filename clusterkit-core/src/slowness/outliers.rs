@@ -101,6 +101,16 @@ impl OutlierDetector {
             .count()
     }
 
+    /// Returns whether the samples in `round` show a symptom of a node that has not responded yet.
+    #[must_use]
+    pub fn suspects_missing_node(&self, round: &GroupSamples) -> bool {
+        self.group.is_some_and(|group| {
+            group
+                .into_iter()
+                .any(|node| !round.contains_key(&node) && symptom(group, node, round).is_some())
+        })
+    }
+
     /// Handles the samples of the last group, or an empty round if there was none. Returns the command to propose.
     pub fn handle_round(
         &mut self,

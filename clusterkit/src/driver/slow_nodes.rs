@@ -169,9 +169,8 @@ impl Inner {
         let (mut samples, mut round) = (FuturesUnordered::from_iter(samples), GroupSamples::new());
         // A round takes its time even if all requests fail at once.
         let shortest = sleep(ROUND);
-        // Two witnesses can find a slow network. A node returns only with a sample of its own.
-        let needed = group.len() - usize::from(self.view().state.live_slow_node().is_none());
-        while round.len() < needed
+        // Two witnesses can find a slow network. But a late sample may be that of a witness, if this leader is the slow node.
+        while !self.outliers().suspects_missing_node(&round)
             && let Some(sample) = samples.next().await
         {
             round.extend(sample);
