@@ -241,6 +241,12 @@ impl Departure {
         self.stop_request.is_some_and(|until| now < until)
     }
 
+    /// Returns whether the request to stop has expired at `now`, although the process should keep running.
+    #[must_use]
+    pub fn is_stop_abandoned(self, now: UnixMillis) -> bool {
+        self.was_asked_to_stop() && !self.wants_to_stop(now) && self.should_run()
+    }
+
     /// Returns the names of the reasons that an operator sees at `now`, for a node with `status`.
     pub(crate) fn names(
         self,

@@ -318,3 +318,21 @@ fn a_cluster_settles_beside_a_slow_node() {
     report_lagging(&mut world, peer);
     assert!(unsettled(&world.state).unwrap().contains("lagging replica"));
 }
+
+#[test]
+fn the_bypass_resumes_after_an_abandoned_stop() {
+    let (mut world, [_, peer, slow]) = bypassing();
+    let expiry = AT + Duration::from_secs(30);
+    report(&mut world, peer, |report| {
+        report.stop_request = Some(expiry)
+    });
+    world.sync(slow);
+    let departure = world.state.departure_of(RaftId(peer)).unwrap();
+    assert_eq!(
+        [AT, expiry].map(|now| departure.is_stop_abandoned(now)),
+        [false, true]
+    );
+    assert!(world.behind(0).is_empty());
+    report(&mut world, peer, |report| report.stop_request = None);
+    assert_eq!(world.behind(0), [slow]);
+}

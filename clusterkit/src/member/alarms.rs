@@ -7,7 +7,7 @@ use std::time::Duration;
 use clusterkit_core::alarm::{Alarm, AlarmKind};
 use clusterkit_core::command::Command;
 use clusterkit_core::health::ApplicationReport;
-use clusterkit_core::id::{Incarnation, PartitionId};
+use clusterkit_core::id::{Incarnation, PartitionId, RaftId};
 use clusterkit_core::level::{ALARMS, LIVENESS};
 use clusterkit_core::notice::Notice;
 use clusterkit_core::state::ClusterState;
@@ -19,6 +19,9 @@ use crate::rt::clock::Clock;
 
 /// The shortest time between two proposals.
 const PROPOSAL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// How often a request to stop is checked for its expiry.
+const STOP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(crate) struct OwnAlarms {
@@ -72,6 +75,18 @@ impl OwnAlarms {
             .collect()
     }
 
+    /// The state has no clock, and keeps a slow peer in the ISR for as long as it has the request.
+    fn withdraw_abandoned_stop(&self, state: &ClusterState, me: RaftId, now: UnixMillis) {
+        if state
+            .departure_of(me)
+            .is_some_and(|departure| departure.is_stop_abandoned(now))
+        {
+            // The log may not have a renewal yet.
+            self.stop_request
+                .send_if_modified(|until| until.take_if(|until| *until <= now).is_some());
+        }
+    }
+
     /// Keeps the alarms and the `report` in the log equal to those of the process `incarnation`. Never returns.
     pub(crate) async fn publish(
         &self,
@@ -86,6 +101,7 @@ impl OwnAlarms {
         let (mut notices, awaits_replicas) =
             (self.notices.subscribe(), report.awaits_replicas.take());
         loop {
+            self.withdraw_abandoned_stop(&raft.view().state, node, clock.wall());
             report.halted.clone_from(&halted.borrow_and_update());
             report.stop_request = *stop_request.borrow_and_update();
             let alarms = Vec::from_iter(changes.borrow_and_update().values().cloned());
@@ -118,6 +134,7 @@ impl OwnAlarms {
                     _ = halted.changed() => {}
                     _ = stop_request.changed() => {}
                     _ = notices.changed() => {}
+                    () = tokio::time::sleep(STOP_CHECK_INTERVAL), if report.stop_request.is_some() => {}
                 }
                 continue;
             }
