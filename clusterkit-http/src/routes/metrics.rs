@@ -247,8 +247,6 @@ fn cluster_metrics(registry: &mut Registry, view: &View, leadership: Leadership)
     let name = slow
         .map(|slow| state.name_of(slow.node))
         .unwrap_or_default();
-    // The encoder does not escape the values of labels.
-    let name = name.replace('\\', r"\\").replace('"', "\\\"");
     let resource = slow.map_or("", |slow| slow.resource.as_str());
     let series = [(
         [("peer", name.as_str()), ("resource", resource)],
@@ -373,7 +371,10 @@ fn gauges<'a, const N: usize, T: TryInto<i64>>(
 ) {
     let family = Family::<Vec<(&str, String)>, Gauge>::default();
     for (labels, value) in series {
-        let labels = labels.map(|(name, value)| (name, value.to_owned())).into();
+        // The encoder does not escape the values of labels.
+        let labels = labels
+            .map(|(name, value)| (name, value.replace('\\', r"\\").replace('"', "\\\"")))
+            .into();
         family.get_or_create(&labels).set(clamped(value));
     }
     registry.register(name, help, family);
