@@ -51,20 +51,20 @@ impl Delays {
     /// Records a round trip to `peer`. Returns the shortest one so far.
     pub(crate) fn record_round_trip(&self, peer: &Node, took: Duration) -> Duration {
         let mut distances = lock(&self.distances);
-        let known = distances
-            .get(&peer.raft_id)
-            .filter(|known| known.is_about(peer));
-        let round_trip = known.map_or(took, |known| known.round_trip.min(took));
-        let (address, zone) = (Arc::clone(&peer.address), Arc::clone(&peer.zone));
-        distances.insert(
-            peer.raft_id,
-            Distance {
-                address,
-                zone,
-                round_trip,
-            },
-        );
-        round_trip
+        if let Some(known) = distances
+            .get_mut(&peer.raft_id)
+            .filter(|known| known.is_about(peer))
+        {
+            known.round_trip = known.round_trip.min(took);
+            return known.round_trip;
+        }
+        let distance = Distance {
+            address: Arc::clone(&peer.address),
+            zone: Arc::clone(&peer.zone),
+            round_trip: took,
+        };
+        distances.insert(peer.raft_id, distance);
+        took
     }
 
     /// Returns the live members whose distance is unknown, and forgets the nodes that are no longer members.
