@@ -169,6 +169,22 @@ fn a_bypassed_follower_gets_entries_and_is_admitted_once_it_is_needed() {
 }
 
 #[test]
+fn a_bypassed_follower_is_dropped_only_without_an_admission() {
+    for is_admitted in [false, true] {
+        let (mut primary, _) = with_bypassed_follower();
+        if is_admitted {
+            let bypassing = primary.assignment.clone();
+            primary.set_assignment(assignment(1, true, &[], &[(2, 7)]));
+            primary.set_assignment(bypassing);
+        }
+        write(&mut primary, b"a");
+        primary.drop_bypassed();
+        assert_eq!(primary.bypassed_lag_bytes() > 0, is_admitted);
+        assert_eq!(apply(&mut primary).is_empty(), is_admitted);
+    }
+}
+
+#[test]
 fn an_admission_from_before_the_bypass_is_reported_at_once() {
     let (mut primary, _) = with_bypassed_follower();
     let bypassing = primary.assignment.clone();
