@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use clusterkit_core::slowness::Resource;
 use clusterkit_core::state::RESTORE_KEY;
 
 use super::durability::number;
@@ -64,9 +65,15 @@ impl World {
             .newest()
             .and_then(|state| state.slow_node())
             .map(|found| found.resource);
+        // No write waits for the disk of a store in memory.
+        let is_noticeable = slow.resource != Resource::Disk
+            || self
+                .oracle
+                .newest()
+                .is_some_and(|state| state.nodes().any(|node| node.has_durable_store()));
         checker.ran();
         if delayed.len() * DELAYED_ONE_IN < results.len()
-            && found.is_none_or(|resource| resource == slow.resource)
+            && found == is_noticeable.then_some(slow.resource)
         {
             return Ok(());
         }
