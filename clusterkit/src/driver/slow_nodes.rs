@@ -127,6 +127,7 @@ impl Inner {
             Some(group) => self.collect_samples(group).await,
             None => view.state.live_slow_node().map(|_| GroupSamples::new())?,
         };
+        tracing::trace!(?group, ?round, "probed for a slow node");
         let view = self.view();
         let command = self.outliers().handle_round(
             &view.state,
@@ -208,6 +209,7 @@ impl Inner {
     ) -> Bytes {
         match request {
             SlownessRequest::Report(delays) => {
+                tracing::trace!(%from, ?delays, "writes are delayed");
                 for (accused, delay) in delays {
                     self.outliers()
                         .handle_report(from, accused, delay, self.clock.now());
