@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clusterkit_core::command::Command;
+use clusterkit_core::control::ProposeError;
 use clusterkit_core::id::RaftId;
 use clusterkit_core::slowness::{
     DELAY_MIN, GroupSamples, OutlierDetector, ProbeGroup, ROUND, Sample,
@@ -41,6 +42,9 @@ const DISTANCE_PAUSE: Duration = Duration::from_millis(150);
 
 /// How long a round waits for its last ping or sample beyond the usual round trip. Lost packets must not delay the verdict.
 const OVERTIME: Duration = Duration::from_millis(150);
+
+/// The backoff after a verdict was refused.
+const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 
 #[derive(Serialize, Deserialize)]
 pub(crate) enum SlownessRequest {
@@ -137,27 +141,37 @@ impl Inner {
         );
         let term = view.leadership.term;
         if let Some(command) = command.filter(|_| view.state.term() >= term) {
-            match (
-                self.raft.propose_as_leader(term, command.clone()).await,
-                command,
-            ) {
-                (Err(error), _) => {
-                    tracing::debug!(%error, "could not record the result of a round yet")
-                }
-                (
-                    _,
-                    Command::MarkSlow {
+            match self.commit_verdict(term, &command).await {
+                Err(error) => tracing::debug!(%error, "could not record the result of a round yet"),
+                Ok(()) => {
+                    if let Command::MarkSlow {
                         node,
                         resource: None,
                         ..
-                    },
-                ) => {
-                    tracing::info!(node = view.state.name_of(node), "a slow node is fast again");
+                    } = command
+                    {
+                        tracing::info!(
+                            node = view.state.name_of(node),
+                            "a slow node is fast again"
+                        );
+                    }
                 }
-                _ => {}
             }
         }
         Some(self.outliers().pause(&view.state))
+    }
+
+    /// A leader with a slow network refuses proposals much of the time: its Raft lease expires between two heartbeats.
+    async fn commit_verdict(&self, term: u64, command: &Command) -> Result<(), ProposeError> {
+        let deadline = self.clock.now() + ROUND;
+        loop {
+            match self.raft.propose_as_leader(term, command.clone()).await {
+                Err(ProposeError::NotLeading { .. }) if self.clock.now() < deadline => {
+                    sleep(RETRY_BACKOFF).await
+                }
+                result => return result.map(drop),
+            }
+        }
     }
 
     async fn collect_samples(self: &Arc<Self>, group: ProbeGroup) -> GroupSamples {
