@@ -16,6 +16,9 @@ const FACTOR: u32 = 3;
 /// So many rounds must show a symptom. A single pause shows in two at most.
 const ROUNDS_MIN: usize = 4;
 
+/// The same for packet loss, which must also be significant. Such a node needs seconds to hand over its roles.
+const LOSS_ROUNDS_MIN: usize = 3;
+
 /// TCP repeats a lost packet after 200 ms or more.
 const RETRANSMISSION_MIN: Duration = Duration::from_millis(100);
 
@@ -49,15 +52,17 @@ pub(super) fn diagnose(
             .count()
     };
     let resource = symptoms.iter().copied().max_by_key(count)?;
+    if resource != Resource::PacketLoss {
+        return (symptoms.len() >= ROUNDS_MIN).then_some(resource);
+    }
     let (mut seen, mut among_witnesses) = ([0; 2], 0);
     for losses in comparisons.iter().map(Comparison::losses) {
         seen = [seen[0] + losses.seen[0], seen[1] + losses.seen[1]];
         among_witnesses += losses.among_witnesses;
     }
-    let is_significant = resource != Resource::PacketLoss
-        || (seen[0].min(seen[1]) > 1
-            && seen[0] + seen[1] >= LOSSES_MIN + LOSSES_FACTOR * among_witnesses);
-    (symptoms.len() >= ROUNDS_MIN && is_significant).then_some(resource)
+    let is_significant = seen[0].min(seen[1]) > 1
+        && seen[0] + seen[1] >= LOSSES_MIN + LOSSES_FACTOR * among_witnesses;
+    (symptoms.len() >= LOSS_ROUNDS_MIN && is_significant).then_some(resource)
 }
 
 /// Returns the resource in which `suspect` stands out in one round.

@@ -54,7 +54,7 @@ fn verdicts(rounds: &[GroupSamples]) -> [Option<Resource>; 3] {
 }
 
 #[test]
-fn four_rounds_name_the_node_and_the_resource() {
+fn a_few_rounds_name_the_node_and_the_resource() {
     let far = links(30, |ends| ends.contains(&3));
     for (resource, round) in [
         (
@@ -68,8 +68,15 @@ fn four_rounds_name_the_node_and_the_resource() {
             on_third(far, |sample| sample.stalls[..10].fill(ms(75))),
         ),
     ] {
-        let mut rounds = vec![round; 4];
-        assert_eq!(verdicts(&rounds[..3]), [None; 3], "{resource:?}");
+        let mut rounds = vec![
+            round;
+            if resource == Resource::PacketLoss {
+                3
+            } else {
+                4
+            }
+        ];
+        assert_eq!(verdicts(&rounds[1..]), [None; 3], "{resource:?}");
         assert_eq!(verdicts(&rounds), [None, None, Some(resource)]);
         rounds.push(fast());
         assert_eq!(verdicts(&rounds), [None; 3], "{resource:?} has recovered");

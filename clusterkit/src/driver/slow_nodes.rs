@@ -27,10 +27,13 @@ use crate::rt::runtime::run_on;
 pub(crate) const PROTOCOL: &str = "clusterkit-slowness-1";
 const KIND: RpcKind = RpcKind::Program;
 
-/// A report has the delays of this time.
+/// The delays within this time count as one incident.
+const INCIDENT: Duration = Duration::from_millis(100);
+
+/// The pause after a report.
 const REPORT_INTERVAL: Duration = Duration::from_millis(400);
 
-/// A delay is worth a report only if another one came so recently.
+/// An incident is worth a report only if another one came so recently.
 const REPEATED_WITHIN: Duration = Duration::from_secs(30);
 
 /// The pause between two pings to one peer, and their timeout, which allows for two retransmissions.
@@ -93,7 +96,7 @@ impl Inner {
         let mut repeated_until = Instant::ZERO;
         loop {
             self.delays.noticed.notified().await;
-            sleep(REPORT_INTERVAL).await;
+            sleep(INCIDENT).await;
             let (delays, view, now) = (self.delays.take_delays(), self.view(), self.clock.now());
             if !delays.is_empty()
                 && now < std::mem::replace(&mut repeated_until, now + REPEATED_WITHIN)
@@ -104,6 +107,7 @@ impl Inner {
             {
                 self.send_slowness_request(leader, SlownessRequest::Report(delays))
                     .await;
+                sleep(REPORT_INTERVAL).await;
             }
         }
     }
