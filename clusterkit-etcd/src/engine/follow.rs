@@ -424,7 +424,8 @@ async fn monitor(shared: &Shared) -> Result<Infallible, ReadError> {
         let _ = timeout(interval, shared.hurry.notified()).await;
         let index = poll(shared).await?;
         let applied = shared.until(|known| known.log.position.index >= index);
-        if timeout(shared.link.timeout / 2, applied).await.is_err() {
+        let limit = shared.link.extended(shared.link.timeout / 2);
+        if timeout(limit, applied).await.is_err() {
             return Err(ReadError::Outdated);
         }
         polls = (polls + 1) % SPACE_POLLS;

@@ -24,6 +24,9 @@ const TIMEOUT_MIN: Duration = Duration::from_millis(300);
 /// The pause after every endpoint has failed once.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
+/// For so long after a slow response, requests begin with their longest timeout.
+const SLOW_FOR: Duration = Duration::from_secs(5);
+
 /// The connection of one node to etcd.
 #[derive(Debug)]
 pub(super) struct Link {
@@ -41,6 +44,8 @@ struct Health {
     /// The last error of each endpoint in that time.
     errors: BTreeMap<usize, EtcdError>,
     is_logged: bool,
+    /// When etcd last took more than half of the timeout for a response.
+    slow_at: Option<Instant>,
     /// A full etcd still serves everything but puts, so other successes do not clear this.
     full: Option<EtcdError>,
 }
@@ -69,6 +74,18 @@ impl Link {
 
     pub(super) fn set_home(&self, etcd: Option<EtcdId>) {
         *lock(&self.home) = etcd;
+    }
+
+    /// Returns `timeout`, extended while etcd responds slowly.
+    ///
+    /// A timeout closes the connection, and one lost packet can cause it. With packet loss, a node would otherwise spend
+    /// most of its time connecting. An endpoint that never responds extends nothing.
+    pub(super) fn extended(&self, timeout: Duration) -> Duration {
+        let is_slow = self
+            .health()
+            .slow_at
+            .is_some_and(|at| clock::now() < at + SLOW_FOR);
+        if is_slow { timeout * 4 } else { timeout }
     }
 
     /// Waits until one endpoint has a connection and a login, however slow they are. Returns `false` if none has.
@@ -109,12 +126,17 @@ impl Link {
     /// Ends early with `OtherCluster` if an endpoint belongs to another etcd cluster, and all others fail too.
     async fn retry(&self, etcd: Option<EtcdId>, txn: &TxnRequest, first: Duration) -> Sent {
         let deadline = clock::now() + RETRY_TIMEOUT.max(first * 4);
-        let (mut timeout, mut is_uncertain, mut failures) = (first, false, 0);
+        let (mut timeout, mut is_uncertain, mut failures) = (self.extended(first), false, 0);
         let mut other_cluster = None;
         let result = loop {
             let (begun, at) = (clock::now(), self.client.current());
             let error = match self.record(at, self.client.txn(at, etcd, txn, timeout).await) {
-                Ok(response) => break Ok(response),
+                Ok(response) => {
+                    if clock::now() > begun + first / 2 {
+                        self.health().slow_at = Some(clock::now());
+                    }
+                    break Ok(response);
+                }
                 Err(error) => error,
             };
             match error.kind {
