@@ -17,15 +17,18 @@ from functools import partial
 
 from lab import CLIENT_HOST, Cluster, Server, ip
 
+SLOW_DISK = ("fsync", 200, "takes {} ms for an fsync")
+SLOW_NETWORK = ("delay", 100, "has round trips of {} ms")
 FAULTS = [
     ("fsync", 50, "takes {} ms for an fsync"),
-    ("fsync", 200, "takes {} ms for an fsync"),
+    SLOW_DISK,
     ("fsync", 450, "takes {} ms for an fsync"),
-    ("delay", 100, "has round trips of {} ms"),
+    SLOW_NETWORK,
     ("loss", 5, "loses {} % of its packets"),
     ("loss", 20, "loses {} % of its packets"),
     ("stop", 80, "is stopped for {} of 100 ms"),
 ]
+NO_BYPASS = {"CLUSTERKIT_BYPASS_SLOW_NODES": "false"}
 QUORUM = {"CLUSTERKIT_ACK": "quorum"}
 REGIONS = QUORUM | {
     "CLUSTERKIT_PROFILE": "wan",
@@ -63,7 +66,17 @@ def percent_delayed(times: list[float], usual: list[float]) -> float:
     return 100 * sum(took > limit for took in times) / len(times)
 
 
-async def with_slow_node(rank: int, kind: str, size: int, cluster: Cluster) -> float:
+def median_delay(times: list[float], usual: list[float]) -> float:
+    return statistics.median(times) - statistics.median(usual)
+
+
+async def with_slow_node(
+    figure: Callable[[list[float], list[float]], float],
+    rank: int,
+    kind: str,
+    size: int,
+    cluster: Cluster,
+) -> float:
     await cluster.start()
     usual = await load(cluster, cluster.servers, 2)
     others = await cluster.leader_first()
@@ -74,7 +87,7 @@ async def with_slow_node(rank: int, kind: str, size: int, cluster: Cluster) -> f
     await early
     if not fault.cancel():
         raise RuntimeError(f"the fault {kind} has ended early") from fault.exception()
-    return percent_delayed(times, usual)
+    return figure(times, usual)
 
 
 async def with_killed_follower(cluster: Cluster) -> float:
@@ -112,7 +125,10 @@ async def main() -> None:
     for rank, role in (1, "a follower"), (0, "the leader"):
         for kind, size, text in FAULTS:
             what = f"% of writes delayed while {role} {text.format(size)}"
-            await compare(what, partial(with_slow_node, rank, kind, size), {})
+            await compare(what, partial(with_slow_node, percent_delayed, rank, kind, size), {})
+    for kind, size, text in SLOW_DISK, SLOW_NETWORK:
+        what = f"median delay without the bypass while a follower {text.format(size)}, ms"
+        await compare(what, partial(with_slow_node, median_delay, 1, kind, size), NO_BYPASS)
     what = "% of writes on other primaries delayed by a kill, with quorum"
     await compare(what, with_killed_follower, QUORUM)
     for rate in 4, 60:
