@@ -10,6 +10,7 @@ pub(crate) struct Regression {
     pub(crate) level: Level,
     pub(crate) seed: u64,
     pub(crate) nodes: u32,
+    pub(crate) external_log: bool,
     pub(crate) faults: FaultSchedule,
     /// What the run has found.
     note: &'static str,
@@ -28,11 +29,13 @@ pub(crate) fn read() -> Result<Vec<Regression>, String> {
 
 fn parse(entry: &'static str) -> Option<Regression> {
     let (head, faults) = entry.split_once('\n').unwrap_or((entry, ""));
-    let mut words = head.splitn(4, ' ');
+    let external = head.strip_prefix("external-log ");
+    let mut words = external.unwrap_or(head).splitn(4, ' ');
     Some(Regression {
         level: words.next()?.parse().ok()?,
         seed: words.next()?.strip_prefix("seed=")?.parse().ok()?,
         nodes: words.next()?.strip_prefix("nodes=")?.parse().ok()?,
+        external_log: external.is_some(),
         note: words.next()?,
         faults: faults.parse().ok()?,
     })
@@ -44,13 +47,15 @@ impl fmt::Display for Regression {
             level,
             seed,
             nodes,
+            external_log,
             faults,
             note,
         } = self;
+        let log = if *external_log { " --external-log" } else { "" };
         writeln!(f, "  in the regression: {note}")?;
         writeln!(
             f,
-            "  repeat with: cargo xtask sim --level {level} --nodes {nodes} --seed {seed} --trace --faults"
+            "  repeat with: cargo xtask sim --level {level}{log} --nodes {nodes} --seed {seed} --trace --faults"
         )?;
         write!(f, "  and on standard input:\n{faults}")
     }

@@ -109,6 +109,7 @@ fn run_regressions(cli: &Cli, level: Level, tally: &mut Tally) -> Result<(), Str
         let cli = Cli {
             level: Some(level),
             nodes: Some(regression.nodes),
+            external_log: regression.external_log,
             ..cli.clone()
         };
         Pool::new(&cli).once(regression.seed, Some(&regression.faults))
