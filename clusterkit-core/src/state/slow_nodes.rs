@@ -81,7 +81,7 @@ impl ClusterState {
             .target(id)
             .is_some_and(|row| row.contains(&slow) && row.len() < partition.members().count());
         let has_other_primary = partition.in_sync().any(|node| self.may_be_primary(node));
-        // A lost replica first catches up and joins the ISR once, so that a bypassed one is known to have the data.
+        // A lost replica first catches up and is admitted once, so that a bypassed one is known to have the data.
         let is_spare = follows
             && !has_lost_data(partition, slow)
             && !is_shrinking
@@ -198,14 +198,25 @@ impl ClusterState {
                 self.begin_handover(id, successor, ChangeReason::Failover, change);
                 self.complete_plan_if_done(change);
             }
-            if self.bypassed_replica(id).is_some() {
-                let mut partition = self.partitions[id.index()].clone();
-                let since = partition.epoch;
-                mark_behind(&mut partition, &[slow], since);
-                self.copy_again(id, partition, slow, change);
-                change.published = true;
-            }
+            change.published |= self.leave_isr_if_bypassed(id, slow, change);
         }
+    }
+
+    /// Takes the in-sync replica on `node` out of the ISR if it is bypassed. Returns whether it is.
+    pub(super) fn leave_isr_if_bypassed(
+        &mut self,
+        id: PartitionId,
+        node: RaftId,
+        change: &mut Change,
+    ) -> bool {
+        let is_bypassed = self.bypassed_replica(id) == Some(node);
+        if is_bypassed {
+            let mut partition = self.partitions[id.index()].clone();
+            let since = partition.epoch;
+            mark_behind(&mut partition, &[node], since);
+            self.copy_again(id, partition, node, change);
+        }
+        is_bypassed
     }
 }
 

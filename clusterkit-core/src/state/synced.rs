@@ -36,7 +36,6 @@ impl ClusterState {
                 .behind
                 .retain(|b| !(b.node == node && b.stage == Some(stage)));
             if partition.behind.len() != before {
-                change.published = true;
                 // The member may become primary again, which the last plan could not consider.
                 self.primaries_outdated = true;
                 let primary = partition.primary;
@@ -48,6 +47,9 @@ impl ClusterState {
                     primary,
                 );
                 change.emit_partition(id, partition, node, what);
+                // A slow replica that is spare stays behind, so the topology does not change.
+                let stays_behind = self.leave_isr_if_bypassed(id, node, change);
+                change.published |= !stays_behind;
             }
         }
     }
