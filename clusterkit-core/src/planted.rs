@@ -168,6 +168,8 @@ bugs! {
         MoveFailsGuard = "move-fails-guard",
         /// A node that leaves for its stop does not wait until its data has moved.
         StopWhileLeaving = "stop-while-leaving",
+        /// A node that was killed just after it had left cannot start again.
+        LeaverCannotReturn = "leaver-cannot-return",
         /// A replica takes the lost end of its WAL for never written.
         TrustReplicaWalEnd = "trust-replica-wal-end",
         /// A leader hands over to a node that it has not heard in its term.

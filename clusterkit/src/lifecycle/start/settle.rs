@@ -3,9 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use clusterkit_core::departure::Departure;
 use clusterkit_core::id::RaftId;
 use clusterkit_core::member::joining::Next;
 use clusterkit_core::member::{IDENTIFY_LIMIT, Input, Participation, ROUND_PAUSE};
+use clusterkit_core::planted;
 
 use super::membership::check_versions;
 use super::outcome::{Aborted, abandon};
@@ -51,7 +53,8 @@ async fn announced(inner: &Inner) -> Result<(), StartError> {
             if let Some(member) = &*inner.member.published.load() {
                 let refusal = match &member.status {
                     Participation::Member => return Ok(()),
-                    Participation::Left | Participation::Superseded => Some(JoinError::Removed {
+                    Participation::Left => Some(no_member(inner, "is no longer a member")),
+                    Participation::Superseded => Some(JoinError::Removed {
                         reason: format!("{} is no longer a member", inner.local.spec.id),
                     }),
                     Participation::Refused(refusal, reason) => {
@@ -134,9 +137,10 @@ async fn catch_up(inner: &Inner) -> Result<(), StartError> {
         view
     };
     match tokio::time::timeout(limit, applying).await {
-        Ok(view) if inner.local.was_removed(&view) => Err(StartError::Join(JoinError::Removed {
-            reason: format!("{} was removed while it joined", inner.local.spec.id),
-        })),
+        Ok(view) if inner.local.was_removed(&view) => Err(StartError::Join(no_member(
+            inner,
+            "was removed while it joined",
+        ))),
         Ok(_) => Ok(()),
         Err(_) => Err(StartError::Join(JoinError::Timeout {
             after: limit,
@@ -144,5 +148,23 @@ async fn catch_up(inner: &Inner) -> Result<(), StartError> {
                 "the cluster admitted this node, but did not send it the Raft log in time",
             )],
         })),
+    }
+}
+
+/// Returns the refusal for a directory whose membership has ended. The log decides whether it may join again: the last
+/// process may have been killed before it could record that it had left.
+fn no_member(inner: &Inner, what: &str) -> JoinError {
+    let (view, me) = (inner.view(), inner.raft.control().raft_id());
+    let reason = format!("{} {what}", inner.local.spec.id);
+    // The leader sends no further entries to a former member, so its log may end before its removal.
+    let was_leaving = view
+        .state
+        .departure_of(me)
+        .is_some_and(Departure::is_leaving);
+    planted!(LeaverCannotReturn => return JoinError::Removed { reason });
+    if was_leaving || view.state.may_join_again(me) {
+        JoinError::Dismissed { reason }
+    } else {
+        JoinError::Removed { reason }
     }
 }
