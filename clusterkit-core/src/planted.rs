@@ -170,6 +170,8 @@ bugs! {
         StopWhileLeaving = "stop-while-leaving",
         /// A node that was killed just after it had left cannot start again.
         LeaverCannotReturn = "leaver-cannot-return",
+        /// An old build applies an entry in which it takes a new variant for its fallback.
+        MisreadValue = "misread-value",
         /// A replica takes the lost end of its WAL for never written.
         TrustReplicaWalEnd = "trust-replica-wal-end",
         /// A leader hands over to a node that it has not heard in its term.

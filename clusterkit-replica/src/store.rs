@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, Once, PoisonError, RwLock};
 
 use bytes::Bytes;
 use clusterkit::{PartitionId, UnixMillis, describe};
+use clusterkit_core::planted;
 use clusterkit_raft::codec;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -343,12 +344,12 @@ pub trait Store: Send + Sync + 'static {
     /// Any error of the store. The snapshot transfer starts over.
     fn restore(&self, partition: PartitionId, page: Bytes) -> Result<(), StoreError>;
 
-    /// Returns a field of `page`, the whole snapshot, that [`Self::restore`] would drop.
+    /// Returns a field of `page`, the whole snapshot, that [`Self::restore`] would drop. Fails if it would change a value.
     ///
     /// Unstable: only for the crates of ClusterKit.
     #[doc(hidden)]
-    fn ignored_field(&self, _page: &[u8]) -> Option<String> {
-        None
+    fn ignored_field(&self, _page: &[u8]) -> Result<Option<String>, StoreError> {
+        Ok(None)
     }
 
     /// Deletes the data of `partition`, if there is any.
@@ -367,13 +368,22 @@ pub trait Snapshot: Send {
     fn next_page(&mut self, max_bytes: usize) -> Result<Option<Bytes>, StoreError>;
 }
 
-/// Returns a field of `record` that was ignored when it was decoded to `value`.
+/// Returns a field of `record` that `T` ignores. `again` is the decoded value, encoded again. Fails if `T` changes a value.
 pub(crate) fn ignored_field<T: Serialize + DeserializeOwned>(
     record: &[u8],
-    value: &T,
-) -> Option<String> {
+    again: &[u8],
+) -> Result<Option<String>, String> {
     let decodes = |bytes: &[u8]| codec::decode::<T>("record", bytes).is_ok();
-    codec::ignored_field(record, &codec::encode("record", value).ok()?, decodes).map(String::from)
+    let changed = codec::changed_value(record, again, recode::<T>);
+    planted!(MisreadValue => let changed = None);
+    changed.map_or_else(
+        || Ok(codec::ignored_field(record, again, decodes).map(String::from)),
+        Err,
+    )
+}
+
+fn recode<T: Serialize + DeserializeOwned>(record: &[u8]) -> Option<Vec<u8>> {
+    codec::encode("record", &codec::decode::<T>("record", record).ok()?).ok()
 }
 
 thread_local! {
@@ -450,8 +460,8 @@ impl<T: State> Store for InMemory<T> {
         Ok(())
     }
 
-    fn ignored_field(&self, page: &[u8]) -> Option<String> {
-        ignored_field(page, &codec::decode::<T>("state", page).ok()?)
+    fn ignored_field(&self, page: &[u8]) -> Result<Option<String>, StoreError> {
+        recode::<T>(page).map_or(Ok(None), |again| Ok(ignored_field::<T>(page, &again)?))
     }
 
     fn apply(&self, partition: PartitionId, write: Write<T::Op>) -> T::Answer {

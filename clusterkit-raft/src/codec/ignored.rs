@@ -10,10 +10,10 @@ use std::ops::Range;
 use super::reader::{DEPTH_MAX, Reader, Token};
 
 /// A value that no ordinary type accepts: a map whose key is a list.
-const NONSENSE: &[u8] = b"\x81\x91\xc0\xc0";
+pub(super) const NONSENSE: &[u8] = b"\x81\x91\xc0\xc0";
 
 /// How many fields are tried. Each costs one decoding of the record.
-const PROBES_MAX: usize = 64;
+pub(super) const PROBES_MAX: usize = 64;
 
 struct Field<'a> {
     name: &'a str,
@@ -49,15 +49,16 @@ pub fn ignored_field<'a>(
     found
 }
 
-/// Returns whether `record` and `again`, its value encoded again, have other fields. Another type has then written it.
+/// Returns whether `record` and `again`, its value encoded again, have other fields or widths. Another type has then written it.
 ///
 /// Unstable: only for the crates of ClusterKit.
 #[doc(hidden)]
 #[must_use]
 pub fn has_other_fields(record: &[u8], again: &[u8]) -> bool {
     record != again
-        && count_missing(record, again)
-            .is_some_and(|missing| missing.values().any(|count| *count != 0))
+        && (record.len() != again.len()
+            || count_missing(record, again)
+                .is_some_and(|missing| missing.values().any(|count| *count != 0)))
 }
 
 /// Returns how much more often `record` has each field than `again`.

@@ -6,6 +6,7 @@
 //! frames, for the Raft log and Raft RPCs. docs/reference/formats.md has the rules for both. The JSON
 //! documents are in `clusterkit-http`.
 
+mod changed;
 mod ignored;
 mod reader;
 
@@ -15,6 +16,9 @@ use clusterkit_core::state::ClusterState;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 
+/// Unstable: only for the crates of ClusterKit.
+#[doc(hidden)]
+pub use changed::changed_value;
 /// Unstable: only for the crates of ClusterKit.
 #[doc(hidden)]
 pub use ignored::{has_other_fields, ignored_field};

@@ -28,14 +28,14 @@ pub(crate) struct TimerOp {
 /// A [`Store`] without its types. Most methods are those of that trait.
 pub(crate) trait AnyStore: Any + Send + Sync {
     fn version(&self) -> u32;
-    /// Decodes an operation. If `is_strict`, it must have no field that this build ignores, and the flag
+    /// Decodes an operation. If `is_strict`, this build must ignore no field and change no value, and the flag
     /// tells whether this build would write it with other fields.
     fn read(
         &self,
         record: &[u8],
         is_strict: bool,
     ) -> Result<(Box<dyn Any + Send>, bool), Unreadable>;
-    fn ignored_field(&self, page: &[u8]) -> Option<String>;
+    fn ignored_field(&self, page: &[u8]) -> Result<Option<String>, StoreError>;
     fn apply(&self, partition: PartitionId, due: &mut Due) -> Result<(), StoreError>;
     fn apply_batch(&self, partition: PartitionId, batch: Vec<&mut Due>) -> Result<(), StoreError>;
     fn applies_groups(&self) -> bool;
@@ -138,12 +138,11 @@ impl<S: Store> Adapter<S> {
     fn decode(record: &[u8], is_strict: bool) -> Result<(S::Op, bool), Unreadable> {
         let op = codec::decode("operation", record)
             .map_err(|error| Unreadable::Other(describe(&error)))?;
-        let has_other_fields = is_strict
-            && codec::encode("operation", &op)
-                .is_ok_and(|again| codec::has_other_fields(record, &again));
-        let ignored = has_other_fields
-            .then(|| ignored_field(record, &op))
-            .flatten();
+        let Some(Ok(again)) = is_strict.then(|| codec::encode("operation", &op)) else {
+            return Ok((op, false));
+        };
+        let has_other_fields = codec::has_other_fields(record, &again);
+        let ignored = ignored_field::<S::Op>(record, &again).map_err(Unreadable::Other)?;
         ignored.map_or(Ok((op, has_other_fields)), |field| {
             Err(Unreadable::Field(field))
         })
@@ -271,7 +270,7 @@ impl<S: Store> AnyStore for Adapter<S> {
         Ok((Box::new(op), has_other_fields))
     }
 
-    fn ignored_field(&self, page: &[u8]) -> Option<String> {
+    fn ignored_field(&self, page: &[u8]) -> Result<Option<String>, StoreError> {
         self.store.ignored_field(page)
     }
 

@@ -240,7 +240,11 @@ impl Machine {
     /// As [`Store::check_page`](crate::Store::check_page).
     pub(crate) fn check_page(&self, page: &Bytes) -> Result<bool, StoreError> {
         match untag(page)? {
-            (STORE, name, body) => self.states[self.index_of(name)?].store.check_page(body),
+            (STORE, name, body) => {
+                let store = &self.states[self.index_of(name)?].store;
+                store.ignored_field(&body)?;
+                store.check_page(body)
+            }
             (NAMES, _, names) => {
                 for name in str::from_utf8(&names)?.split(' ') {
                     self.index_of(name)?;
@@ -284,7 +288,7 @@ impl Machine {
         match untag(page) {
             Ok((STORE, name, body)) => self.index_of(name).is_ok_and(|index| {
                 let store = &self.states[index].store;
-                store.ignored_field(&body).is_none() && store.check_page(body).is_ok()
+                matches!(store.ignored_field(&body), Ok(None)) && store.check_page(body).is_ok()
             }),
             Ok((VERSIONS, ..)) => self.check_page(page).is_ok(),
             other => other.is_ok(),
@@ -297,7 +301,7 @@ impl Machine {
             (STORE, name, body) => {
                 let index = self.mark_used(name)?;
                 let store = &self.states[index].store;
-                if let Some(field) = store.ignored_field(&body) {
+                if let Some(field) = store.ignored_field(&body)? {
                     let reason = format!("its snapshot has the {}", Unreadable::Field(field));
                     self.halts
                         .halt_at_snapshot(partition, index, page.clone(), &reason);
