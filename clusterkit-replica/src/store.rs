@@ -352,6 +352,14 @@ pub trait Store: Send + Sync + 'static {
         Ok(None)
     }
 
+    /// Returns whether another build has written `page`, the whole snapshot, so that its canonical snapshot may differ too.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    fn is_from_other_build(&self, _page: &[u8]) -> bool {
+        false
+    }
+
     /// Deletes the data of `partition`, if there is any.
     ///
     /// # Errors
@@ -458,6 +466,18 @@ impl<T: State> Store for InMemory<T> {
     ) -> Result<(), StoreError> {
         self.0.with(partition, |state| state.upgrade(from, to));
         Ok(())
+    }
+
+    fn is_from_other_build(&self, page: &[u8]) -> bool {
+        let Ok(state) = codec::decode::<T>("state", page) else {
+            return true;
+        };
+        codec::encode("state", &state).is_ok_and(|again| {
+            // Otherwise a `HashMap` may have changed the order.
+            let is_canonical =
+                || codec::encode("state", &state.canonical()).is_ok_and(|bytes| bytes == again);
+            again != page && (codec::has_other_fields(page, &again) || is_canonical())
+        })
     }
 
     fn ignored_field(&self, page: &[u8]) -> Result<Option<String>, StoreError> {

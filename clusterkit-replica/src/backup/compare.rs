@@ -9,7 +9,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use clusterkit::{PartitionId, RaftId, describe};
+use clusterkit::{Node, PartitionId, RaftId, describe};
 use clusterkit_http::api::verify::{Comparison, ReplicaDigest};
 use clusterkit_http::api::{Problem, ProblemCode};
 use futures_util::future::try_join_all;
@@ -18,7 +18,7 @@ use xxhash_rust::xxh3::Xxh3;
 use super::transfers::Digest;
 use super::{Backups, Request, Response, try_again, unexpected};
 use crate::position::Position;
-use crate::store::{PAGE_BYTES, Snapshot};
+use crate::store::{PAGE_BYTES, Snapshot, StoreError};
 
 /// A follower ends a hold by itself after this time: its primary may have failed.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(3);
@@ -92,12 +92,62 @@ impl Backups {
             });
             skipped.extend(drifted.map(|replica| replica.node));
         }
+        for follower in followers {
+            let differing = replicas.iter().position(|replica| {
+                replica.node == follower.id
+                    && replica.digest.is_some()
+                    && replica.digest != replicas[0].digest
+            });
+            if let Some(index) = differing
+                && self
+                    .has_other_build(partition, follower)
+                    .await
+                    .map_err(|error| try_again(partition, error))?
+            {
+                skipped.push(replicas.remove(index).node);
+            }
+        }
         Ok(Comparison::new(
             partition,
             position.to_string(),
             replicas,
             skipped,
         ))
+    }
+
+    /// Returns whether `follower` encodes a state in memory in another way than this build, so that its digest means nothing.
+    async fn has_other_build(
+        &self,
+        partition: PartitionId,
+        follower: &Node,
+    ) -> Result<bool, StoreError> {
+        if self
+            .machine
+            .states
+            .iter()
+            .all(|state| !state.is_used() || state.store.may_keep())
+        {
+            return Ok(false);
+        }
+        let _slot = self.replication.fetch_slot().await?;
+        let pages = self
+            .replication
+            .fetch_snapshot(follower.raft_id, partition, None)
+            .await?
+            .pages;
+        if self
+            .host
+            .view()
+            .node(follower.raft_id)
+            .is_none_or(|node| node.incarnation != follower.incarnation)
+        {
+            return Err("a replica has restarted".into());
+        }
+        self.machine
+            .call_store(move |machine| {
+                Ok(pages.iter().any(|page| machine.is_from_other_build(page)))
+            })
+            .await
     }
 
     async fn request_hold(

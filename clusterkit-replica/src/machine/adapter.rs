@@ -36,6 +36,7 @@ pub(crate) trait AnyStore: Any + Send + Sync {
         is_strict: bool,
     ) -> Result<(Box<dyn Any + Send>, bool), Unreadable>;
     fn ignored_field(&self, page: &[u8]) -> Result<Option<String>, StoreError>;
+    fn is_from_other_build(&self, page: &[u8]) -> bool;
     fn apply(&self, partition: PartitionId, due: &mut Due) -> Result<(), StoreError>;
     fn apply_batch(&self, partition: PartitionId, batch: Vec<&mut Due>) -> Result<(), StoreError>;
     fn applies_groups(&self) -> bool;
@@ -272,6 +273,10 @@ impl<S: Store> AnyStore for Adapter<S> {
 
     fn ignored_field(&self, page: &[u8]) -> Result<Option<String>, StoreError> {
         self.store.ignored_field(page)
+    }
+
+    fn is_from_other_build(&self, page: &[u8]) -> bool {
+        self.store.is_from_other_build(page)
     }
 
     fn apply(&self, partition: PartitionId, due: &mut Due) -> Result<(), StoreError> {

@@ -295,6 +295,15 @@ impl Machine {
         }
     }
 
+    /// Returns whether `page` is from a state in memory, and this build would write it in another way.
+    pub(crate) fn is_from_other_build(&self, page: &Bytes) -> bool {
+        let Ok((STORE, name, body)) = untag(page) else {
+            return false;
+        };
+        self.index_of(name)
+            .is_ok_and(|index| self.states[index].store.is_from_other_build(&body))
+    }
+
     /// Adds one page of a snapshot to `partition`.
     pub(crate) fn restore(&self, partition: PartitionId, page: &Bytes) -> Result<(), StoreError> {
         match untag(page)? {
