@@ -490,7 +490,7 @@ impl Coordinator {
             deadlines.may_start(id, now)
                 && (is_current || rescue.covers(id))
                 && !start::drops_needed_replica(state, id, wall)
-                && !state.is_move_halted(id)
+                && !state.is_move_halted(id, wall)
         };
         let may_copy = |id| !self.protected || rescue.covers(id);
         let moves = self

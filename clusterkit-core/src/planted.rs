@@ -172,6 +172,8 @@ bugs! {
         LeaverCannotReturn = "leaver-cannot-return",
         /// An old build applies an entry in which it takes a new variant for its fallback.
         MisreadValue = "misread-value",
+        /// A partition whose replicas have all halted gives its data to no new node.
+        HaltedKeepsData = "halted-keeps-data",
         /// A replica takes the lost end of its WAL for never written.
         TrustReplicaWalEnd = "trust-replica-wal-end",
         /// A leader hands over to a node that it has not heard in its term.

@@ -5,4 +5,4 @@ mod prestop;
 mod synced;
 
 pub use prestop::{Prestop, STOP_REQUEST_TTL, prestop};
-pub use synced::unsynced;
+pub use synced::{outdated, unsynced};

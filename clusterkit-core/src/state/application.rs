@@ -6,6 +6,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
+use core::time::Duration;
 
 use super::ClusterState;
 use super::change::Change;
@@ -13,9 +14,11 @@ use crate::command::Rejected;
 use crate::event::ChangeReason;
 use crate::health::ApplicationReport;
 use crate::id::{Incarnation, PartitionId, RaftId};
+use crate::level::LIVENESS;
 use crate::node::Node;
 use crate::notice::Notice;
 use crate::planted;
+use crate::time::UnixMillis;
 
 impl ClusterState {
     /// Returns the version of each state that has one.
@@ -68,22 +71,61 @@ impl ClusterState {
         primary.is_some_and(|primary| self.is_halted(primary, partition))
     }
 
-    /// Returns whether the move of `partition` must wait: it would promote a halted replica, or might drop the only one that
-    /// has applied all entries. A move that adds a replica does not wait for its planned primary, if it keeps a member that
-    /// can be the primary instead.
-    pub(crate) fn is_move_halted(&self, partition: PartitionId) -> bool {
+    /// Returns whether the move of `partition` must not start at `now`: it would only promote a halted replica, or might drop
+    /// the only one that has applied all entries.
+    pub(crate) fn is_move_halted(&self, partition: PartitionId, now: UnixMillis) -> bool {
         let Some((row, record)) = self.target(partition).zip(self.partition(partition)) else {
             return false;
         };
         let is_halted = |node: &RaftId| self.is_halted(*node, partition);
-        let is_able =
-            |node: &RaftId| record.is_in_sync(*node) && self.is_live(*node) && !is_halted(node);
-        let adds_replica = || {
-            planted!(HaltBlocksCopy => return false);
-            row.iter().any(|node| !record.is_member(*node))
-        };
-        self.has_halted_primary(partition)
-            || (row.first().is_some_and(is_halted) && !(adds_replica() && row.iter().any(is_able)))
+        let has_halted_primary = self.has_halted_primary(partition);
+        if !has_halted_primary && !row.first().is_some_and(is_halted) {
+            return false;
+        }
+        planted!(HaltBlocksCopy => return true);
+        if row.len() == record.members().count() && row.iter().all(|node| record.is_member(*node)) {
+            return true;
+        }
+        if has_halted_primary {
+            // A halted primary hands on its snapshot and its log, which the build of a new member may read.
+            planted!(HaltedKeepsData => return true);
+            let mut dropped = record.members().filter(|node| !row.contains(node));
+            return dropped.any(|node| self.may_end_halt(node, row, now));
+        }
+        // From that level on, the switch waits instead: see `drops_last_applier`.
+        self.feature_level < LIVENESS
+            && row
+                .iter()
+                .all(|node| !record.is_in_sync(*node) || is_halted(node))
+    }
+
+    /// Returns whether a partition whose live replicas have halted should keep `member`, which `row` lacks: its next process
+    /// may have a build that reads the data.
+    fn may_end_halt(&self, member: RaftId, row: &[RaftId], now: UnixMillis) -> bool {
+        self.node(member).is_some_and(|node| {
+            let departure = self.departure(node);
+            let has_successor = row
+                .iter()
+                .filter_map(|other| self.node(*other))
+                .any(|other| other.joined_at > node.status_since);
+            let may_restart = !node.status.is_live()
+                && !has_successor
+                && now < node.status_since + Duration::from_millis(self.config.repair_delay_ms);
+            !departure.is_drained() && (departure.may_return() || may_restart)
+        })
+    }
+
+    /// Returns whether `partition` has a primary that applies entries, while all nodes of `remaining` have halted.
+    pub(super) fn drops_last_applier(
+        &self,
+        partition: PartitionId,
+        mut remaining: impl Iterator<Item = RaftId>,
+    ) -> bool {
+        self.feature_level >= LIVENESS
+            && remaining.all(|node| self.is_halted(node, partition))
+            && self.partitions[partition.index()]
+                .primary
+                .is_some_and(|primary| !self.is_halted(primary, partition))
     }
 
     /// Returns the highest version of each state among the builds of the members.

@@ -179,13 +179,13 @@ impl ClusterState {
     /// its row needs no transfers.
     fn planned_primary(&self, id: PartitionId, partition: &Partition) -> Option<RaftId> {
         if let Stage::Syncing(migration) = &partition.stage {
-            let is_complete = self.is_complete(partition, migration);
+            let is_complete = self.is_complete(id, migration);
             return is_complete
                 .then(|| self.primary_after(id, &migration.target, &migration.joining))?;
         }
         let row = self.target(id)?;
         let needs_copies = row.iter().any(|&node| !partition.is_member(node));
-        (!needs_copies && self.keeps_copies(partition, row, &[]))
+        (!needs_copies && self.keeps_copies(id, row, &[]))
             .then(|| self.primary_after(id, row, &[]))?
     }
 }

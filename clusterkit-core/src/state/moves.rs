@@ -308,32 +308,34 @@ impl ClusterState {
             && self
                 .partition(id)
                 .is_some_and(|partition| match &partition.stage {
-                    Stage::Syncing(migration) => self.is_complete(partition, migration),
+                    Stage::Syncing(migration) => self.is_complete(id, migration),
                     Stage::Stable | Stage::Cleanup { .. } => false,
                 })
     }
 
     /// Tells whether all transfers of `migration` are complete, and the switch keeps enough replicas.
-    pub(super) fn is_complete(&self, partition: &Partition, migration: &Migration) -> bool {
+    pub(super) fn is_complete(&self, id: PartitionId, migration: &Migration) -> bool {
         let ready = |joining: &Joining| {
             planted!(SwitchBeforeSynced => return self.is_live(joining.node));
             joining.synced && self.is_live(joining.node)
         };
         let (target, joining) = (&migration.target, &migration.joining);
-        joining.iter().all(ready) && self.keeps_copies(partition, target, joining)
+        joining.iter().all(ready) && self.keeps_copies(id, target, joining)
     }
 
     /// Tells whether a switch to `target` keeps the current number of live in-sync replicas, or at least as many
-    /// as `target` has nodes.
+    /// as `target` has nodes, and one that has not halted.
     pub(super) fn keeps_copies(
         &self,
-        partition: &Partition,
+        id: PartitionId,
         target: &[RaftId],
         joining: &[Joining],
     ) -> bool {
+        let partition = &self.partitions[id.index()];
         let before = partition.in_sync().filter(|&node| self.is_live(node));
         let wanted = before.count().min(target.len()).max(1);
-        self.eligible_after(partition, target, joining).count() >= wanted
+        let remaining = || self.eligible_after(partition, target, joining);
+        remaining().count() >= wanted && !self.drops_last_applier(id, remaining())
     }
 
     /// Returns the live nodes of `target` that will be in sync after the switch, in their order.
@@ -604,7 +606,7 @@ impl ClusterState {
         if row.iter().any(|node| comes(&node)) {
             return row.iter().filter(comes).all(|&node| self.is_live(node));
         }
-        self.keeps_copies(partition, row, &[])
+        self.keeps_copies(id, row, &[])
     }
 
     pub(super) fn released(

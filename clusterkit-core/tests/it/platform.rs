@@ -165,11 +165,11 @@ fn a_halted_replica_stops_a_rollout_only_if_that_replaces_the_disks() {
             report.is_ephemeral = is_ephemeral;
             report.halted.insert(PartitionId(0));
         });
-        let reason = unsynced(&world.state, node).unwrap_or_default();
+        let reason = unsynced(&world.state, node, world.wall()).unwrap_or_default();
         assert_eq!(reason.contains("has halted 1 replica"), is_ephemeral);
         world.report(node, |report| report.halted.clear());
         world.run(Duration::from_secs(1));
-        assert_eq!(unsynced(&world.state, node), None);
+        assert_eq!(unsynced(&world.state, node, world.wall()), None);
     }
 }
 
@@ -180,12 +180,12 @@ fn a_new_node_is_in_sync_when_it_has_all_its_replicas() {
     let new = world.join("node-4");
     for _ in 0..20 {
         world.run(Duration::from_millis(50));
-        assert!(unsynced(&world.state, new).is_some());
+        assert!(unsynced(&world.state, new, world.wall()).is_some());
     }
-    assert_eq!(unsynced(&world.state, world.nth(1)), None);
+    assert_eq!(unsynced(&world.state, world.nth(1), world.wall()), None);
     world.hurry();
     world.run(Duration::from_secs(1));
-    assert_eq!(unsynced(&world.state, new), None);
+    assert_eq!(unsynced(&world.state, new, world.wall()), None);
 }
 
 #[test]
@@ -197,11 +197,11 @@ fn a_restarted_node_waits_for_its_replicas_but_not_for_a_dead_member() {
     world.run(Duration::from_secs(2));
     world.slow = true;
     world.restart(restarted);
-    assert!(unsynced(&world.state, restarted).is_some());
+    assert!(unsynced(&world.state, restarted, world.wall()).is_some());
     world.hurry();
     world.run(Duration::from_millis(500));
     assert!(!world.state.is_live(dead));
-    assert_eq!(unsynced(&world.state, restarted), None);
+    assert_eq!(unsynced(&world.state, restarted, world.wall()), None);
 }
 
 #[test]

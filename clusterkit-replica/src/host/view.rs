@@ -109,6 +109,12 @@ impl<'a> ClusterView<'a> {
             .collect()
     }
 
+    pub(crate) fn is_ephemeral(&self, node: RaftId) -> bool {
+        self.state()
+            .application_report(node)
+            .is_some_and(|report| report.is_ephemeral)
+    }
+
     pub(crate) fn has_stopping_node(&self) -> bool {
         let state = self.state();
         state.nodes().any(|node| state.is_stopping(node.raft_id))
@@ -263,7 +269,11 @@ impl<'a> PartitionView<'a> {
 
     /// Returns whether `node` is in sync, and has not reported that its replica has stopped applying entries.
     pub(crate) fn is_applied_on(self, node: RaftId) -> bool {
-        self.is_in_sync(node) && !self.cluster.state().is_halted(node, self.id)
+        self.is_in_sync(node) && !self.is_halted(node)
+    }
+
+    pub(crate) fn is_halted(self, node: RaftId) -> bool {
+        self.cluster.state().is_halted(node, self.id)
     }
 
     pub(crate) fn is_below_min_in_sync(self) -> bool {

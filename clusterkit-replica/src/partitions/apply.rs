@@ -52,7 +52,7 @@ impl Batch<'_> {
 }
 
 impl LocalPartition {
-    fn can_apply(&self) -> bool {
+    pub(crate) fn can_apply(&self) -> bool {
         self.replica.can_apply() && self.condition().may_apply()
     }
 

@@ -40,6 +40,9 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// For so long, a copy may just be waiting for its turn at the primary.
 const ORDINARY_RETRIES: Duration = Duration::from_secs(4);
 
+/// How long a replica waits for the report of its halt, which may end meanwhile.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+
 const REPLACED: &str = "another node has become the primary";
 
 #[derive(Debug, thiserror::Error)]
@@ -91,9 +94,35 @@ impl Replication {
             }
             tokio::time::sleep(backoff).await;
         };
+        self.await_halt_reported(partition).await;
         if let Err(error) = copying.admitted(epoch).await {
             tracing::debug!(%partition, %error, "admission to the ISR was not recorded");
         }
+    }
+
+    /// On an ephemeral node, waits until the cluster knows whether the replica has halted at what it has just copied. Otherwise
+    /// the node could pass its readiness probe in between, and the platform would delete a node that reads the data.
+    async fn await_halt_reported(&self, partition: PartitionId) {
+        let view = self.host.view();
+        let Some(me) = view.me().filter(|me| view.is_ephemeral(*me)) else {
+            return;
+        };
+        let copied = self
+            .partitions
+            .peek(partition, |local| local.replica.last());
+        let applying = self
+            .partitions
+            .wait_for(partition, PROGRESS_TIMEOUT, |local| {
+                (!local.can_apply() || Some(local.replica.applied()) >= copied).then_some(())
+            });
+        applying.await;
+        let reported = self.host.wait_until(|view| {
+            self.machine.halts.lasting(partition).is_none()
+                || view
+                    .partition(partition)
+                    .is_none_or(|record| record.is_halted(me))
+        });
+        let _ = tokio::time::timeout(REPORT_TIMEOUT, reported).await;
     }
 
     /// Follows the current primary until it has admitted this replica. Returns its epoch, or `None` if the replica has

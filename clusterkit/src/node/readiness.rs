@@ -11,7 +11,7 @@ use clusterkit_core::health::Health;
 use clusterkit_core::node::NodeStatus;
 use clusterkit_core::notice::Severity;
 use clusterkit_core::operation::unsettled;
-use clusterkit_core::platform::unsynced;
+use clusterkit_core::platform::{outdated, unsynced};
 
 use crate::error::NodeError;
 use crate::member::local::Phase;
@@ -104,10 +104,11 @@ impl Inner {
     /// Returns which replicas this ready node still waits for since its start. Later moves do not count: a load balancer
     /// would take all their targets out at once.
     pub(crate) fn unsynced(&self) -> Option<String> {
+        let (view, me) = (self.view(), self.local.raft_id()?);
         if self.was_synced.load(Ordering::Relaxed) {
-            return None;
+            return outdated(&view.state, me);
         }
-        let missing = unsynced(&self.view().state, self.local.raft_id()?);
+        let missing = unsynced(&view.state, me, self.clock.wall());
         self.was_synced
             .fetch_or(missing.is_none(), Ordering::Relaxed);
         missing
