@@ -17,6 +17,7 @@ use clusterkit_http::backend::Snapshots as _;
 use super::{BackupHandler, Backups, Request, Response, try_again, unexpected};
 use crate::host::WAIT_TIMEOUT;
 use crate::machine::adapter::AnyStore;
+use crate::machine::pages::Fields;
 use crate::store::StoreError;
 
 /// The time between two rounds.
@@ -189,7 +190,9 @@ impl Backups {
                 (!local.replica.is_primary()).then_some(())
             });
             following.await.ok_or("this replica stays the primary")?;
-            self.replication.skip_to_snapshot(partition, source).await
+            self.replication
+                .skip_to_snapshot(partition, source, Fields::All)
+                .await
         };
         let overflowing = async {
             while self

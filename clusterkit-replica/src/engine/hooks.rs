@@ -94,6 +94,7 @@ impl ReplicationHooks {
                         .then_some(())
                 });
                 replicated.await.ok_or("the followers still lack entries")?;
+                engine.replication.await_successor(change.partition).await;
             }
             ChangeStage::Switched => {}
         }

@@ -3,7 +3,9 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
+use clusterkit::alarm::AlarmKind;
 use clusterkit::policy::AckMode;
 use clusterkit::{
     ClusterKit, ClusterState, Epoch, Node, PartitionId, RaftId, Reduction, UnixMillis, View,
@@ -113,6 +115,26 @@ impl<'a> ClusterView<'a> {
         self.state()
             .application_report(node)
             .is_some_and(|report| report.is_ephemeral)
+    }
+
+    /// Returns since when `node` has been leaving the cluster, if it is live.
+    pub(crate) fn leaving_since(&self, node: RaftId) -> Option<UnixMillis> {
+        let node = self.node(node).filter(|node| node.status.is_live())?;
+        self.state()
+            .departure(node)
+            .is_leaving()
+            .then_some(node.status_since)
+    }
+
+    pub(crate) fn repair_delay(&self) -> Duration {
+        Duration::from_millis(self.state().config().repair_delay_ms)
+    }
+
+    pub(crate) fn has_halts(&self, node: RaftId) -> bool {
+        self.state()
+            .current_alarms(node)
+            .iter()
+            .any(|alarm| alarm.kind == AlarmKind::ReplicaHalted)
     }
 
     pub(crate) fn has_stopping_node(&self) -> bool {
@@ -236,6 +258,11 @@ impl<'a> PartitionView<'a> {
 
     pub(crate) const fn primary(self) -> Option<RaftId> {
         self.record.primary
+    }
+
+    /// Returns the node to which the primary is handing over.
+    pub(crate) fn successor(self) -> Option<RaftId> {
+        Some(self.cluster.state().handover(self.id)?.successor)
     }
 
     pub(crate) fn members(self) -> impl Iterator<Item = RaftId> + use<'a> {

@@ -125,6 +125,14 @@ fn decode_upgrades(name: &str, body: &[u8], limit: (&str, u32)) -> Result<Upgrad
     Ok(upgrades)
 }
 
+/// The fields of a snapshot that a build must read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Fields {
+    All,
+    /// The replica halts at the snapshot if that has others.
+    Known,
+}
+
 impl Machine {
     /// Returns a snapshot of `partition`, without the stores that have `kept` their data. Call it between two
     /// operations. With `count`, the number of partitions, it may have what only feature level 7 reads.
@@ -283,12 +291,15 @@ impl Machine {
         }
     }
 
-    /// Returns whether this build reads all of `page`.
-    pub(crate) fn can_read_page(&self, page: &Bytes) -> bool {
+    /// Returns whether this build reads `page`, with these `fields`.
+    pub(crate) fn can_read_page(&self, page: &Bytes, fields: Fields) -> bool {
         match untag(page) {
             Ok((STORE, name, body)) => self.index_of(name).is_ok_and(|index| {
                 let store = &self.states[index].store;
-                matches!(store.ignored_field(&body), Ok(None)) && store.check_page(body).is_ok()
+                store
+                    .ignored_field(&body)
+                    .is_ok_and(|ignored| ignored.is_none() || fields == Fields::Known)
+                    && store.check_page(body).is_ok()
             }),
             Ok((VERSIONS, ..)) => self.check_page(page).is_ok(),
             other => other.is_ok(),

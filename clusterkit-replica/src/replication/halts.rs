@@ -4,6 +4,7 @@
 //! - From the snapshot of a replica that is past the entry, unless that one's build reads the entry: then this node is about
 //!   to be upgraded. So a rollback keeps the writes of the newer build.
 //! - Without an unknown field, if no member knows it. The replica that is furthest ahead goes first.
+//! - From the snapshot of a primary that leaves the cluster: see `succession`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,19 +12,20 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use clusterkit::alarm::AlarmKind;
-use clusterkit::{Epoch, PartitionId, RaftId};
+use clusterkit::{PartitionId, RaftId};
 use clusterkit_core::level::ALARMS;
 use clusterkit_core::text::counted;
 use futures_util::future::join_all;
 
 use crate::host::view::ClusterView;
 use crate::machine::halts::{Cause, Halt, Outcomes};
+use crate::machine::pages::Fields;
 use crate::net::queries::{Query, QueryReply};
 use crate::persist::suspects::Suspects;
 use crate::persist::writer::Disk;
-use crate::position::Position;
 use crate::replication::Replication;
 use crate::replication::discard::Reason;
+use crate::replication::succession::{Succession, Volunteers};
 use crate::store::StoreError;
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -53,8 +55,10 @@ struct Peer {
 #[derive(PartialEq, Eq)]
 enum Retry {
     Soon,
-    /// The primary has another build, so only a change of the primary can help.
+    /// The primary has another build, so only its replacement or its leave can help.
     InNextEpoch,
+    /// The replica has read a snapshot of this leaving primary, and volunteers as its successor.
+    AtHandover(RaftId),
 }
 
 impl Replication {
@@ -70,7 +74,7 @@ impl Replication {
                 _ = drift.changed() => {}
             }
         };
-        let mut waiting: BTreeMap<PartitionId, (Position, Option<Epoch>)> = BTreeMap::new();
+        let (mut waiting, mut volunteers) = (BTreeMap::new(), Volunteers::default());
         loop {
             let mut halted = halts.all();
             if let Some(disk) = disk
@@ -86,33 +90,37 @@ impl Replication {
                     Err(error) => tracing::debug!(%error, "cannot record the suspects yet"),
                 }
             }
-            self.report_halts(&halted);
+            self.report_halts(&halted, &volunteers);
             has_reported_replay = has_reported_replay || self.report_changed_replay();
             if halted.is_empty() {
                 next_change().await;
                 continue;
             }
-            let view = self.host.view();
+            let (view, now) = (self.host.view(), self.host.node().wall());
+            let succession = |partition| Succession::of(&view, partition, now);
             let moment = |partition, halt: &Halt| {
                 (
                     halt.position,
                     view.partition(partition).map(|record| record.epoch()),
+                    succession(partition),
                 )
             };
             halted.retain(|(partition, halt)| {
-                waiting.get(partition) != Some(&moment(*partition, halt))
+                let awaits_handover = volunteers.hides(&view, *partition, halt)
+                    && succession(*partition).is_some_and(|succession| !succession.has_begun);
+                !awaits_handover && waiting.get(partition) != Some(&moment(*partition, halt))
             });
             for chunk in halted.chunks(QUERIES_MAX) {
-                let results = join_all(
-                    chunk
-                        .iter()
-                        .map(|(partition, halt)| self.resolve(*partition, halt, &view)),
-                )
+                let results = join_all(chunk.iter().map(|(partition, halt)| {
+                    self.resolve(*partition, halt, &view, succession(*partition))
+                }))
                 .await;
                 for ((partition, halt), result) in chunk.iter().zip(results) {
                     match result {
                         Ok(Retry::Soon) => {}
+                        Ok(Retry::AtHandover(primary)) => volunteers.set(*partition, Some(primary)),
                         Ok(Retry::InNextEpoch) => {
+                            volunteers.set(*partition, None);
                             waiting.insert(*partition, moment(*partition, halt));
                         }
                         Err(error) => tracing::debug!(%partition, %error, "a replica stays halted"),
@@ -128,7 +136,7 @@ impl Replication {
         }
     }
 
-    fn report_halts(&self, halted: &[(PartitionId, Halt)]) {
+    fn report_halts(&self, halted: &[(PartitionId, Halt)], volunteers: &Volunteers) {
         let sizes = halted.iter().filter_map(|(partition, _)| {
             self.partitions
                 .peek(*partition, |local| local.replica.log_bytes())
@@ -138,10 +146,11 @@ impl Replication {
             .is_full
             .store(sizes.sum::<usize>() > LOGS_MAX_BYTES, Ordering::Relaxed);
         let lasting = Vec::from_iter(halted.iter().filter(|(_, halt)| halt.cause.is_lasting()));
-        let node = self.host.node();
+        let (node, view) = (self.host.node(), self.host.view());
         self.host.report_halted(
             lasting
                 .iter()
+                .filter(|(partition, halt)| !volunteers.hides(&view, *partition, halt))
                 .map(|(partition, _)| *partition)
                 .chain(self.machine.drift.aligning())
                 .collect(),
@@ -183,6 +192,7 @@ impl Replication {
         partition: PartitionId,
         halt: &Halt,
         view: &ClusterView<'_>,
+        succession: Option<Succession>,
     ) -> Result<Retry, StoreError> {
         let found = view.partition(partition).zip(view.me());
         let (record, me) = found.ok_or("this process is not announced")?;
@@ -245,13 +255,25 @@ impl Replication {
             .iter()
             .find(|peer| Some(peer.node) == record.primary() && peer.is_past(halt))
         {
-            let has_skipped =
-                !primary.can_read && self.skip_to_snapshot(partition, primary.node).await?;
-            return Ok(if has_skipped {
-                Retry::Soon
-            } else {
-                Retry::InNextEpoch
-            });
+            let fields = succession.map_or(Fields::All, |succession| succession.fields);
+            let is_due = succession.is_some() || !primary.can_read;
+            let has_snapshot = fields == Fields::Known
+                && halt.cause == Cause::Snapshot
+                && halt.position == primary.outcomes.applied;
+            return Ok(
+                if !(has_snapshot
+                    || (is_due
+                        && self
+                            .skip_to_snapshot(partition, primary.node, fields)
+                            .await?))
+                {
+                    Retry::InNextEpoch
+                } else if succession.is_some() {
+                    Retry::AtHandover(primary.node)
+                } else {
+                    Retry::Soon
+                },
+            );
         }
         let applied = self.machine.halts.outcomes(partition).applied;
         let yields = |peer: &Peer| {
@@ -309,7 +331,8 @@ impl Replication {
                     .halts
                     .halt_after_panic(partition, halt.position, Cause::EarlierPanic);
             }
-            self.skip_to_snapshot(partition, peer.node).await?;
+            self.skip_to_snapshot(partition, peer.node, Fields::All)
+                .await?;
         } else {
             self.resume(partition, halt);
         }
@@ -339,18 +362,21 @@ impl Replication {
     }
 
     /// Replaces the data by the snapshot of `source`, and stays in the ISR. Returns false, and changes nothing,
-    /// unless this build reads all of it.
+    /// unless this build reads it, with these `fields`.
     pub(crate) async fn skip_to_snapshot(
         &self,
         partition: PartitionId,
         source: RaftId,
+        fields: Fields,
     ) -> Result<bool, StoreError> {
         let _slot = self.fetch_slot().await?;
         let mut data = self.fetch_snapshot(source, partition, None).await?;
         let (pages, position) = (data.pages.clone(), data.position);
         if !self
             .machine
-            .call_store(move |machine| Ok(pages.iter().all(|page| machine.can_read_page(page))))
+            .call_store(move |machine| {
+                Ok(pages.iter().all(|page| machine.can_read_page(page, fields)))
+            })
             .await?
         {
             return Ok(false);

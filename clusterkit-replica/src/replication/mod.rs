@@ -15,6 +15,7 @@ mod read_index;
 mod reconcile;
 mod sender;
 mod snapshots;
+mod succession;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};

@@ -1,0 +1,107 @@
+//! A primary leaves the cluster while its successors have halted, as when the first node of a rollout is taken back.
+//!
+//! 1. A halted replica checks that its build reads the primary's snapshot. It then *volunteers*: it stops reporting its halt,
+//!    so that the cluster hands the partition over to it.
+//! 2. The handover ends the primary's writes. The volunteer takes the snapshot, and the primary waits for that.
+//!
+//! A snapshot with unknown fields is accepted only after the repair delay, in which a node that knows them may arrive.
+//! `halts` drops the fields once the primary is gone.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use clusterkit::{PartitionId, RaftId, UnixMillis};
+
+use crate::host::view::ClusterView;
+use crate::machine::halts::{Cause, Halt};
+use crate::machine::pages::Fields;
+use crate::net::queries::{Query, QueryReply};
+use crate::replication::Replication;
+
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The leave of a primary, as another replica sees it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct Succession {
+    /// What this build must read of the primary's snapshot.
+    pub(super) fields: Fields,
+    /// Whether the primary is handing over to this node.
+    pub(super) has_begun: bool,
+}
+
+impl Succession {
+    pub(super) fn of(
+        view: &ClusterView<'_>,
+        partition: PartitionId,
+        now: UnixMillis,
+    ) -> Option<Self> {
+        let record = view.partition(partition)?;
+        let since = view.leaving_since(record.primary()?)?;
+        Some(Self {
+            fields: if now < since + view.repair_delay() {
+                Fields::All
+            } else {
+                Fields::Known
+            },
+            has_begun: record.successor() == Some(view.me()?),
+        })
+    }
+}
+
+/// The replicas of this node that have volunteered, each with the primary that leaves.
+#[derive(Default)]
+pub(super) struct Volunteers(BTreeMap<PartitionId, RaftId>);
+
+impl Volunteers {
+    pub(super) fn set(&mut self, partition: PartitionId, primary: Option<RaftId>) {
+        self.0.remove(&partition);
+        self.0.extend(primary.map(|primary| (partition, primary)));
+    }
+
+    /// Returns whether the cluster must not learn of `halt`.
+    pub(super) fn hides(
+        &self,
+        view: &ClusterView<'_>,
+        partition: PartitionId,
+        halt: &Halt,
+    ) -> bool {
+        self.0
+            .get(&partition)
+            .zip(view.partition(partition))
+            .is_some_and(|(&leaver, record)| {
+                // After the handover, the move still has to drop the former primary.
+                let has_its_snapshot = halt.cause == Cause::Snapshot && record.is_member(leaver);
+                view.leaving_since(leaver).is_some()
+                    && (record.primary() == Some(leaver) || has_its_snapshot)
+            })
+    }
+}
+
+impl Replication {
+    /// As a leaving primary whose writes have ended, waits until a successor that may have volunteered has all of them.
+    pub(crate) async fn await_successor(&self, partition: PartitionId) {
+        let successor = || {
+            let view = self.host.view();
+            view.leaving_since(view.me()?)?;
+            view.partition(partition)?
+                .successor()
+                .filter(|node| view.has_halts(*node))
+        };
+        while let Some(successor) = successor() {
+            let last = self
+                .partitions
+                .peek(partition, |local| local.replica.last());
+            let reply = self
+                .peers
+                .query(successor, &Query::Outcomes(partition, None), QUERY_TIMEOUT)
+                .await;
+            if self.machine.halts.get(partition).is_some()
+                || matches!(reply, Some(QueryReply::Outcomes(outcomes, _)) if Some(outcomes.applied) >= last)
+            {
+                return;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+}
