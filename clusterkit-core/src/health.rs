@@ -141,4 +141,7 @@ pub struct ApplicationReport {
     pub awaits_replicas: Option<bool>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub notices: Vec<Notice>,
+    /// The machine on which the process runs: see `state/machines.rs`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub machine: Option<Arc<str>>,
 }

@@ -3,6 +3,7 @@
 //! Both the endpoint `/v1/status` and the dashboard show it, so they never disagree.
 
 mod flapping;
+mod machines;
 mod notices;
 mod outage;
 mod redundancy;

@@ -56,13 +56,13 @@ pub fn plan_request(state: &ClusterState, basis: u64, at: UnixMillis) -> Option<
     let mut nodes = Vec::new();
     // If no node may be primary, ignore this restriction: the partitions still need primaries.
     let any_eligible = state.nodes().any(|node| state.may_be_primary(node.raft_id));
-    let best_rank = state.best_zone_rank(at);
+    let (best_rank, domain) = (state.best_zone_rank(at), state.failure_domains());
     for node in state.nodes() {
         let rank = state.zone_rank(node.raft_id, at);
         let fit = state.may_be_primary(node.raft_id) || !any_eligible;
         let reluctance = state.primary_share_halvings(node.raft_id, at);
         let is_nearly_full = state.is_nearly_full(node.raft_id);
-        let mut node = placement_node(node);
+        let mut node = placement_node(node).with_zone(domain(node));
         node.is_nearly_full = is_nearly_full;
         let may_be_primary = node.may_be_primary && fit;
         node.fallback_rank = (may_be_primary && rank > best_rank).then_some(rank);

@@ -37,7 +37,8 @@ pub(super) fn keeps_spread(
     from: RaftId,
     to: RaftId,
 ) -> bool {
-    let zone = |node| state.node(node).map(|it| &it.zone);
+    let domain = state.failure_domains();
+    let zone = |node| state.node(node).map(|node| domain(node));
     let others = || partition.members().filter(|it| *it != from);
     let neighbours = |node| others().filter(|it| zone(*it) == zone(node)).count();
     neighbours(to) <= neighbours(from)

@@ -200,6 +200,7 @@ impl ClusterState {
         Arc::make_mut(&mut self.application)
             .reports
             .insert(node, (process, report.clone()));
+        self.set_machine(node, report.machine.clone());
         self.revise_application(change);
         Ok(())
     }

@@ -20,6 +20,7 @@ mod intents;
 mod invariants;
 mod links;
 mod load;
+mod machines;
 mod members;
 mod moves;
 mod partitions;
@@ -488,10 +489,11 @@ impl ClusterState {
     pub fn plan_basis(&self) -> u64 {
         let mut text: Vec<u8> = Vec::with_capacity(4 + self.nodes.len() * 24);
         text.extend(self.config.replication_factor.to_be_bytes());
+        let domain = self.failure_domains();
         for node in self.nodes.values().filter(|node| self.counts(node)) {
             text.extend(node.raft_id.0.to_be_bytes());
             text.extend(node.weight.to_be_bytes());
-            text.extend(node.zone.as_bytes());
+            text.extend(domain(node).as_bytes());
             text.push(u8::from(self.is_nearly_full(node.raft_id)));
         }
         for pause in &self.pauses {

@@ -174,11 +174,14 @@ pub(super) struct Application {
     pub(super) versions: BTreeMap<String, u32>,
     /// The reports of the current processes, unless they are empty.
     pub(super) reports: BTreeMap<RaftId, (Incarnation, ApplicationReport)>,
+    /// The last machine of each member that has reported one. It outlasts the report, so that a restart moves no data.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) machines: BTreeMap<RaftId, Arc<str>>,
 }
 
 impl Application {
     pub(super) fn is_unused(&self) -> bool {
-        self.versions.is_empty() && self.reports.is_empty()
+        self.versions.is_empty() && self.reports.is_empty() && self.machines.is_empty()
     }
 }
 

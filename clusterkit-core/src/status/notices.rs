@@ -8,7 +8,7 @@ use core::cmp::Reverse;
 use core::time::Duration;
 
 use super::text::{are_down, names, rounded};
-use super::{LocalFacts, Status, Verdict, Votes, flapping, slow_node};
+use super::{LocalFacts, Status, Verdict, Votes, flapping, machines, slow_node};
 use crate::load::PARTITIONS_PER_NODE_MIN;
 use crate::node::NodeStatus;
 use crate::notice::{Notice, Severity, ShownNotice};
@@ -39,6 +39,7 @@ impl Status {
         let derived = settings
             .chain(self.unnamed_unhealthy(state))
             .chain(slow_node::notice(state))
+            .chain(machines::crowded(state, votes))
             .chain(flapping::crash_loops(state, now))
             .chain(long_operations(&local.operations, now));
         let mut notices = Vec::from_iter(derived.map(|notice| ShownNotice {

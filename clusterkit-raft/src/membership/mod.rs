@@ -235,6 +235,7 @@ fn standbys(
     // that have not responded count as alive.
     let settled = clock::now().saturating_duration_since(tenure.unchanged_since)
         >= local.options.member_timeout;
+    let domain = view.state.failure_domains();
     let nodes = view.state.nodes().map(|node| {
         let id = node.raft_id;
         let known = membership.get_node(&id.0).is_some();
@@ -246,7 +247,7 @@ fn standbys(
                 && (id == local.options.raft_id || (node.status.is_live() && answers)),
             voter: voters.contains(&id.0),
             learner: known && !voters.contains(&id.0),
-            zone: Arc::clone(&node.zone),
+            zone: domain(node),
         }
     });
     let options = &local.options;
@@ -286,6 +287,7 @@ fn candidates(
         .state
         .nodes()
         .filter(|node| membership.get_node(&node.raft_id.0).is_some());
+    let domain = view.state.failure_domains();
     members
         .map(|node| {
             let id = node.raft_id;
@@ -302,7 +304,7 @@ fn candidates(
                 voter,
                 leader: id == this,
                 caught_up: id == this || lag(metrics, id).is_some_and(|lag| lag <= CAUGHT_UP_LAG),
-                zone: Arc::clone(&node.zone),
+                zone: domain(node),
             }
         })
         .collect()

@@ -100,6 +100,7 @@ impl OwnAlarms {
             (self.halted.subscribe(), self.stop_request.subscribe());
         let (mut notices, awaits_replicas) =
             (self.notices.subscribe(), report.awaits_replicas.take());
+        let machine = report.machine.take();
         loop {
             self.withdraw_abandoned_stop(&raft.view().state, node, clock.wall());
             report.halted.clone_from(&halted.borrow_and_update());
@@ -109,6 +110,7 @@ impl OwnAlarms {
             let released = notices.borrow_and_update().clone();
             if view.state.feature_level() >= LIVENESS {
                 (report.notices, report.awaits_replicas) = (released, awaits_replicas);
+                report.machine.clone_from(&machine);
             }
             let is_announced = view
                 .state
@@ -119,7 +121,8 @@ impl OwnAlarms {
                 .application_report(node)
                 .cloned()
                 .unwrap_or_default()
-                == report;
+                == report
+                && view.state.machine_of(node) == report.machine.as_ref();
             let has_alarms = view.state.current_alarms(node) == alarms;
             let is_due = is_announced
                 && view.state.feature_level() >= ALARMS

@@ -2,6 +2,10 @@
 
 use std::time::Duration;
 
+use clusterkit_core::config::ConfigError;
+use clusterkit_core::node::NODE_TEXT_MAX_BYTES;
+use clusterkit_core::text::clean;
+
 use super::Options;
 
 impl Options {
@@ -13,6 +17,31 @@ impl Options {
     pub const fn ephemeral(mut self, is_ephemeral: bool) -> Self {
         self.application.is_ephemeral = is_ephemeral;
         self
+    }
+
+    /// Names the machine on which this process runs, in at most 256 bytes. Unlike the zone, it may change at each start.
+    ///
+    /// If all nodes are in one zone, or in none, replicas and voters are spread over the machines. The status warns when one
+    /// machine has most of the voters, or most of the replicas of a partition.
+    pub fn machine(mut self, name: impl AsRef<str>) -> Self {
+        let name = clean(name.as_ref());
+        self.application.machine = (!name.is_empty()).then(|| name.into());
+        self
+    }
+
+    pub(super) fn check_machine(&self) -> Result<(), ConfigError> {
+        let too_long = self
+            .application
+            .machine
+            .as_ref()
+            .filter(|name| name.len() > NODE_TEXT_MAX_BYTES);
+        too_long.map_or(Ok(()), |name| {
+            Err(ConfigError::new(
+                "machine",
+                name,
+                format_args!("at most {NODE_TEXT_MAX_BYTES} bytes"),
+            ))
+        })
     }
 
     /// Sets whether a primary of `clusterkit-replica` waits without a limit for a replica that is down, when a crash may have

@@ -44,6 +44,7 @@ impl Options {
 
     fn to_settings(&self, reads_directory: bool) -> Result<Settings, ConfigError> {
         self.requested.policy.validate()?;
+        self.check_machine()?;
         let generates_id = self.application.is_ephemeral && clean(&self.id).is_empty();
         let id = NodeId::new(if generates_id {
             "node"

@@ -155,6 +155,8 @@ variables! {
     "DATA_DIR" "DIR" "Directory for everything that the node keeps. Default: ./clusterkit-data",
         |it, value| it.data_dir(value.parse(input::path)?);
     "ZONE" "TEXT" "Failure domain of the node", |it, value| it.zone(value.text);
+    "CLUSTERKIT_MACHINE" "TEXT" "Machine of the process. It is the failure domain if all nodes are in one zone",
+        |options, value| options.machine(value.text);
     "CLUSTERKIT_WEIGHT" "NUMBER" "Share of the data relative to other nodes. Default: 1", |it, value| it.weight(value.number()?);
     "CLUSTERKIT_SERVICES" "NAME=HOST:PORT,.." "Addresses of the application's services, for clients",
         |it, value| input::list(value.text).try_fold(it, |it, service| {

@@ -339,8 +339,8 @@ pub(super) async fn record_bootstrap(inner: &Inner) -> Result<(), StartError> {
     if !report.versions.is_empty() && inner.view().state.feature_level() >= ALARMS {
         // There is no earlier version to return to.
         report.holds_version = false;
-        // It needs a higher feature level, and follows with the next report.
-        report.awaits_replicas = None;
+        // They need a higher feature level, and follow with the next report.
+        (report.awaits_replicas, report.machine) = (None, None);
         let command = Command::ReportApplication {
             node: inner.raft.control().raft_id(),
             incarnation: inner.local.spec.incarnation,
