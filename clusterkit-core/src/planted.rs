@@ -174,6 +174,8 @@ bugs! {
         MisreadValue = "misread-value",
         /// A partition whose replicas have all halted gives its data to no new node.
         HaltedKeepsData = "halted-keeps-data",
+        /// Ephemeral nodes that are all deleted do not wait for their successors.
+        LastCopyStops = "last-copy-stops",
         /// A replica takes the lost end of its WAL for never written.
         TrustReplicaWalEnd = "trust-replica-wal-end",
         /// A leader hands over to a node that it has not heard in its term.

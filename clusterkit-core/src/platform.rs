@@ -4,5 +4,5 @@
 mod prestop;
 mod synced;
 
-pub use prestop::{Prestop, STOP_REQUEST_TTL, prestop};
+pub use prestop::{DesiredSize, Prestop, STOP_REQUEST_TTL, StopFacts, prestop};
 pub use synced::{outdated, unsynced};

@@ -16,6 +16,7 @@ use clusterkit_core::id::{ClusterId, NodeId, PartitionId, PlanId, RaftId};
 use clusterkit_core::lease::DeathNotice;
 use clusterkit_core::load::{Balancing, LoadStep};
 use clusterkit_core::operation::Operation;
+use clusterkit_core::platform::DesiredSize;
 use clusterkit_core::security::Standing;
 use clusterkit_core::state::ClusterState;
 use clusterkit_core::time::UnixMillis;
@@ -268,7 +269,7 @@ pub trait Backend: Send + Sync + 'static {
     ///
     /// Unstable: only for the crates of ClusterKit.
     #[doc(hidden)]
-    async fn prestop(&self) -> Result<Option<String>, Problem> {
+    async fn prestop(&self, _desired: Option<DesiredSize>) -> Result<Option<String>, Problem> {
         Err(Problem::new(
             ProblemCode::NotFound,
             "this node cannot prepare its stop",

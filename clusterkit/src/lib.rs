@@ -123,6 +123,12 @@ pub mod proxy {
 
 /// Unstable: only for the crates of ClusterKit.
 #[doc(hidden)]
+pub mod platform {
+    pub use clusterkit_core::platform::DesiredSize;
+}
+
+/// Unstable: only for the crates of ClusterKit.
+#[doc(hidden)]
 pub mod replica {
     pub use crate::node::replica_handle::ReplicaHandle;
     pub use crate::node::requests::{Attempt, WaitPermit};

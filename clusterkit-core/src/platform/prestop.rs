@@ -1,6 +1,6 @@
 //! [`prestop`]: the next step of a node that its platform is about to stop.
 //!
-//! A node cannot tell a restart from a scale-in. One stop at a time is taken for a restart, and moves no data. Stops that
+//! Without the [`DesiredSize`], a node cannot tell a restart from a scale-in. One stop at a time is taken for a restart, and moves no data. Stops that
 //! the cluster cannot afford together are taken for a scale-in, and the nodes leave. If they were restarted after all, the
 //! restart cancels the leave, or they join as new nodes.
 //!
@@ -13,7 +13,7 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use crate::adjust::{StopRisk, risks_of_stopping};
-use crate::id::{PartitionId, RaftId};
+use crate::id::{NodeId, PartitionId, RaftId};
 use crate::intent::{RESTART_TTL_MAX, RESTART_TTL_MIN};
 use crate::node::Node;
 use crate::planted;
@@ -41,47 +41,90 @@ pub enum Prestop {
     Wait(String),
 }
 
-/// Returns the next step of `me`. `voters` are the Raft voters, none on an external control plane.
+/// The size to which the platform is bringing the cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(clippy::exhaustive_structs, reason = "unstable")]
+pub struct DesiredSize {
+    pub nodes: u32,
+    /// The members that it will not start again. Ephemeral ones need not be named.
+    pub surplus: Vec<NodeId>,
+}
+
+/// What a node knows about its stop, besides the state.
+#[derive(Clone, Copy, Debug, Default)]
+#[allow(clippy::exhaustive_structs, reason = "unstable")]
+pub struct StopFacts<'a> {
+    pub is_ephemeral: bool,
+    /// Whether the platform may still start new nodes after it has asked all ephemeral ones to stop.
+    pub expects_successor: bool,
+    pub desired: Option<&'a DesiredSize>,
+    /// The Raft voters, none on an external control plane.
+    pub voters: &'a [RaftId],
+}
+
+/// Returns the next step of `me`.
 #[must_use]
-pub fn prestop(
-    state: &ClusterState,
-    me: RaftId,
-    is_ephemeral: bool,
-    voters: &[RaftId],
-    now: UnixMillis,
-) -> Prestop {
+pub fn prestop(state: &ClusterState, me: RaftId, facts: StopFacts<'_>, now: UnixMillis) -> Prestop {
     let Some(node) = state.node(me).filter(|node| node.status.is_live()) else {
         return Prestop::Stop;
     };
-    let cluster = Others { state, me, now };
+    if facts.desired.is_some_and(|desired| desired.nodes == 0) {
+        return Prestop::Stop;
+    }
+    let surplus = facts.desired.iter().flat_map(|desired| &desired.surplus);
+    let surplus = Vec::from_iter(surplus.filter_map(|id| state.node_by_id(id.as_str())));
+    let undrained = surplus
+        .iter()
+        .filter(|node| !state.departure(node).is_leaving());
+    let undrained = Vec::from_iter(undrained.map(|node| node.raft_id));
+    if !undrained.is_empty() {
+        return Prestop::Leave(undrained);
+    }
+    if facts.desired.is_some()
+        && facts
+            .voters
+            .iter()
+            .any(|voter| state.node(*voter).is_none())
+    {
+        // That voter ends its process within seconds, and would take the quorum with it.
+        return Prestop::Wait("a node that has left is still a voter".into());
+    }
+    let (cluster, voters) = (Others { state, me, now }, facts.voters);
     let staying = cluster.staying();
-    if staying == 0 {
+    let leaver = surplus.iter().find(|node| node.status.is_live());
+    if staying == 0 && leaver.is_none() {
+        planted!(LastCopyStops => return Prestop::Stop);
+        if facts.is_ephemeral && facts.expects_successor {
+            return Prestop::Wait(
+                "all nodes are stopping, and no new one has joined to take the data".into(),
+            );
+        }
         // The whole cluster stops.
         return Prestop::Stop;
     }
-    // The nodes that have stopped first are part of the same scale-in.
-    let stopped = cluster.all().filter(|other| {
-        let departure = state.departure(other);
-        !departure.is_drained() && departure.was_asked_to_stop() && cluster.is_stopped(other)
-    });
-    let stopped = Vec::from_iter(stopped.map(|other| other.raft_id));
+    let may_guess = facts.desired.is_none() && staying >= STAYING_MIN;
     if state.departure(node).is_leaving() {
-        if staying >= STAYING_MIN && !stopped.is_empty() {
+        // The nodes that have stopped first are part of the same scale-in.
+        let stopped = cluster.all().filter(|other| {
+            let departure = state.departure(other);
+            !departure.is_drained() && departure.was_asked_to_stop() && cluster.is_stopped(other)
+        });
+        let stopped = Vec::from_iter(stopped.map(|other| other.raft_id));
+        if may_guess && !stopped.is_empty() {
             return Prestop::Leave(stopped);
         }
         planted!(StopWhileLeaving => return Prestop::Stop);
-        let held = state
-            .partitions()
-            .iter()
-            .filter(|partition| partition.involves(me));
-        let left = counted(held.count(), "replica");
-        return Prestop::Wait(format!("{} is leaving the cluster: {left} left", node.id));
+        return await_leave(state, node);
     }
-    if !is_ephemeral && state.departure(node).is_restart_declared() {
+    if !facts.is_ephemeral && state.departure(node).is_restart_declared() {
         return Prestop::Stop;
     }
-    if is_ephemeral || (staying >= STAYING_MIN && cluster.is_scaling_in()) {
+    if facts.is_ephemeral || (may_guess && cluster.is_scaling_in()) {
         return Prestop::Leave(vec![me]);
+    }
+    if let Some(leaver) = leaver {
+        // This node takes a part of that data, and its vote may be needed.
+        return await_leave(state, leaver);
     }
     let answer = risks_of_stopping(state, &[me], voters);
     if answer
@@ -97,6 +140,15 @@ pub fn prestop(
         ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX),
         force: !answer.is_yes(),
     }
+}
+
+fn await_leave(state: &ClusterState, node: &Node) -> Prestop {
+    let held = state
+        .partitions()
+        .iter()
+        .filter(|partition| partition.involves(node.raft_id));
+    let left = counted(held.count(), "replica");
+    Prestop::Wait(format!("{} is leaving the cluster: {left} left", node.id))
 }
 
 /// The other members, as `me` sees them.

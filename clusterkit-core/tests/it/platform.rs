@@ -3,9 +3,11 @@
 use std::time::Duration;
 
 use clusterkit_core::command::Command;
-use clusterkit_core::id::{PartitionId, RaftId};
+use clusterkit_core::id::{NodeId, PartitionId, RaftId};
 use clusterkit_core::intent::Intent;
-use clusterkit_core::platform::{Prestop, STOP_REQUEST_TTL, prestop, unsynced};
+use clusterkit_core::platform::{
+    DesiredSize, Prestop, STOP_REQUEST_TTL, StopFacts, prestop, unsynced,
+};
 
 use crate::cluster::{Cluster, drain};
 
@@ -19,13 +21,25 @@ fn request_stop(world: &mut Cluster, node: u32) {
 }
 
 fn step(world: &Cluster, node: u32) -> Prestop {
-    prestop(
-        &world.state,
-        world.nth(node),
-        false,
-        &voters(world),
-        world.wall(),
-    )
+    let facts = StopFacts {
+        voters: &voters(world),
+        ..StopFacts::default()
+    };
+    prestop(&world.state, world.nth(node), facts, world.wall())
+}
+
+/// Returns the step of `node` in a StatefulSet that goes from five nodes to `size`.
+fn step_towards(world: &Cluster, node: u32, size: u32) -> Prestop {
+    let surplus = (size + 1..=5).map(|number| NodeId::new(format!("node-{number}")).unwrap());
+    let desired = DesiredSize {
+        nodes: size,
+        surplus: surplus.collect(),
+    };
+    let facts = StopFacts {
+        desired: Some(&desired),
+        ..StopFacts::default()
+    };
+    prestop(&world.state, world.nth(node), facts, world.wall())
 }
 
 /// Takes `node` through the steps of an ordinary restart, until its process has ended.
@@ -122,19 +136,40 @@ fn a_new_node_with_a_full_disk_does_not_block_a_leave() {
 }
 
 #[test]
-fn no_node_waits_when_all_stop() {
+fn with_the_desired_size_only_the_surplus_leaves_and_a_restart_waits_for_it() {
+    let mut world = Cluster::settled(5, 3);
+    (4..=5).for_each(|node| request_stop(&mut world, node));
+    assert_eq!(step_towards(&world, 5, 0), Prestop::Stop);
+    assert!(matches!(
+        step_towards(&world, 5, 5),
+        Prestop::Reserve { .. }
+    ));
+
+    (1..=3).for_each(|node| request_stop(&mut world, node));
+    let surplus = Vec::from_iter((2..=5).map(|node| world.nth(node)));
+    assert_eq!(step_towards(&world, 1, 1), Prestop::Leave(surplus));
+    for node in 2..=5 {
+        drain(&mut world, &format!("node-{node}"), true);
+    }
+    assert!((1..=5).all(|node| matches!(step_towards(&world, node, 1), Prestop::Wait(_))));
+    world.run(Duration::from_secs(3));
+    assert_eq!(world.state.nodes().len(), 1);
+    assert_eq!(step_towards(&world, 1, 1), Prestop::Stop);
+}
+
+#[test]
+fn when_all_stop_only_ephemeral_nodes_that_expect_a_successor_wait() {
     let mut world = Cluster::settled(3, 3);
     (1..=3).for_each(|node| request_stop(&mut world, node));
     for node in voters(&world) {
-        for is_ephemeral in [false, true] {
-            let step = prestop(
-                &world.state,
-                node,
+        for (is_ephemeral, expects_successor) in [(false, true), (true, false), (true, true)] {
+            let facts = StopFacts {
                 is_ephemeral,
-                &voters(&world),
-                world.wall(),
-            );
-            assert_eq!(step, Prestop::Stop);
+                expects_successor,
+                ..StopFacts::default()
+            };
+            let step = prestop(&world.state, node, facts, world.wall());
+            assert_eq!(step == Prestop::Stop, !(is_ephemeral && expects_successor));
         }
     }
     // The requests of the others have expired, so these nodes were left running.

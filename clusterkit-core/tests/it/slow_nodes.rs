@@ -9,7 +9,7 @@ use clusterkit_core::health::{ApplicationReport, Health, HealthReport};
 use clusterkit_core::id::{PartitionId, RaftId};
 use clusterkit_core::operation::unsettled;
 use clusterkit_core::placement::MinimalMove;
-use clusterkit_core::platform::{Prestop, prestop};
+use clusterkit_core::platform::{Prestop, StopFacts, prestop};
 use clusterkit_core::slowness::{OutlierDetector, Resource, Sample};
 use clusterkit_core::state::RESTORE_KEY;
 use clusterkit_core::status::Verdict;
@@ -167,7 +167,7 @@ fn a_peer_stops_after_the_slow_replica_has_returned_and_relieves_it_later() {
     report(&mut world, peer, |report| {
         report.stop_request = Some(AT + Duration::from_secs(30))
     });
-    let step = |world: &World| prestop(&world.state, RaftId(peer), false, &[], AT);
+    let step = |world: &World| prestop(&world.state, RaftId(peer), StopFacts::default(), AT);
     assert!(matches!(step(&world), Prestop::Wait(_)));
     world.sync(slow);
     assert!(matches!(

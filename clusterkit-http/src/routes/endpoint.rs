@@ -344,6 +344,7 @@ impl Endpoint {
             Self::Explain => &["key", "node", "partition"],
             Self::Node(_) | Self::Config | Self::Pause(_) | Self::Recovery => &["dry_run"],
             Self::MayStop => &["nodes"],
+            Self::Prestop => &["size", "surplus"],
             Self::RestoreEpochs => &["above"],
             Self::Operations | Self::Load | Self::LoadKeys => &["limit"],
             Self::Move => &["dry_run", "from", "key", "partition", "to"],
@@ -364,7 +365,6 @@ impl Endpoint {
             | Self::Pauses
             | Self::ResetTime
             | Self::BackupDone
-            | Self::Prestop
             | Self::Acknowledge
             | Self::Settled
             | Self::Status

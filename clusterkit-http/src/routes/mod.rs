@@ -311,7 +311,7 @@ impl ClusterApi {
                 self.adjust_cluster(request, &Adjustment::RecordBackup)
                     .await
             }
-            Endpoint::Prestop => self.prestop().await,
+            Endpoint::Prestop => self.prestop(request).await,
             Endpoint::Pauses => self.pauses().await,
             Endpoint::Pause(work) => self.pause(request, work).await,
             Endpoint::DataList => self.data_list(request),

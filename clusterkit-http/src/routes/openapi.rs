@@ -222,6 +222,11 @@ fn parameter(name: &str) -> Value {
             "integer",
             "The number of the restore's run, as in its marker.",
         ),
+        "size" => ("integer", "How many nodes the platform is going to run."),
+        "surplus" => (
+            "string",
+            "The members that the platform will not start again, separated by commas.",
+        ),
         "synced" => (
             "boolean",
             "Also require that a starting node has its own replicas in sync.",

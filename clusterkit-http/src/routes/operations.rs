@@ -5,6 +5,7 @@ use std::sync::Arc;
 use clusterkit_core::adjust::Adjustment;
 use clusterkit_core::id::NodeId;
 use clusterkit_core::pause::Work;
+use clusterkit_core::platform::DesiredSize;
 use clusterkit_core::state::ClusterState;
 
 use super::legacy::NO_EPOCH;
@@ -75,9 +76,26 @@ impl ClusterApi {
         Ok(Response::json(200, &MayStopDocument::new(nodes, result)))
     }
 
-    /// `POST /v1/prestop`.
-    pub(super) async fn prestop(&self) -> RouteResult {
-        let waits_for = self.backend.prestop().await?;
+    /// `POST /v1/prestop?size=3&surplus=a,b`.
+    pub(super) async fn prestop(&self, request: &Request) -> RouteResult {
+        let surplus = params::text(request, "surplus").unwrap_or_default();
+        let desired = match params::text(request, "size") {
+            Some(_) => Some(DesiredSize {
+                nodes: params::number(request, "size", 0, &(0..=u32::MAX))?,
+                surplus: input::list(&surplus)
+                    .map(NodeId::new)
+                    .collect::<Result<_, _>>()?,
+            }),
+            None if surplus.is_empty() => None,
+            None => {
+                return Err(Problem::invalid(
+                    "size",
+                    "",
+                    "given together with `surplus`",
+                ));
+            }
+        };
+        let waits_for = self.backend.prestop(desired).await?;
         let may_stop = waits_for.is_none();
         Ok(Response::json(
             200,

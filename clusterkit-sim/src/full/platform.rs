@@ -170,7 +170,7 @@ impl World {
             while let Some(cluster) = probe
                 .cluster()
                 .filter(|_| platform == Platform::StatefulSet)
-                && cluster.prestop().await.is_some()
+                && cluster.prestop(None).await.is_some()
             {
                 tokio::time::sleep(PROBE_INTERVAL).await;
             }

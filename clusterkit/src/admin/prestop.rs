@@ -1,6 +1,8 @@
 //! Prepares the stop of this node. `clusterkit_core::platform` decides the steps; `clusterkit prestop` and the shutdown of an
 //! ephemeral node repeat them until the cluster can spare the node.
 
+use std::sync::PoisonError;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use clusterkit_core::adjust::Adjustment;
@@ -8,45 +10,66 @@ use clusterkit_core::id::RaftId;
 use clusterkit_core::intent::Intent;
 use clusterkit_core::level::ALARMS;
 use clusterkit_core::notice::Notice;
-use clusterkit_core::platform::{Prestop, STOP_REQUEST_TTL, prestop};
+use clusterkit_core::platform::{DesiredSize, Prestop, STOP_REQUEST_TTL, StopFacts, prestop};
 
 use crate::error::NodeError;
 use crate::member::local::Phase;
 use crate::node::ClusterKit;
-use crate::node::inner::Inner;
+use crate::node::inner::{Inner, PendingStop};
 
 /// How long one step waits for the commit of the request to stop.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// After so long without a lease, a node that is expected back serves nothing that its stop could disturb.
+/// After so long without a lease, a node serves nothing that its stop could disturb.
 const ISOLATION_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How long an ephemeral node waits for a quorum, or for a successor that nobody has promised. That is enough to start a
+/// machine and pull an image.
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_mins(5);
 
 impl ClusterKit {
     /// Takes the next step of `clusterkit prestop`. Returns what this node waits for, `None` when it may stop.
     ///
     /// Unstable: only for the crates of ClusterKit.
     #[doc(hidden)]
-    pub async fn prestop(&self) -> Option<String> {
-        self.inner.prestop().await
+    pub async fn prestop(&self, desired: Option<DesiredSize>) -> Option<String> {
+        self.inner.prestop(desired).await
     }
 }
 
 impl Inner {
     /// Takes the next step towards the stop of this node. Returns what it waits for, `None` when it may stop.
-    pub(crate) async fn prestop(&self) -> Option<String> {
+    pub(crate) async fn prestop(&self, desired: Option<DesiredSize>) -> Option<String> {
         let begun = self.clock.now();
-        let reason = self.step_towards_stop().await?;
+        let stop = self.pending_stop(desired);
+        let reason = self.step_towards_stop(&stop).await?;
         let notice = Notice::new(
             "stop",
             format!("{} waits to stop ({reason})", self.local.spec.id),
         )
-        .with_next("it stops when the cluster can spare it");
+        .with_next("it stops when the cluster can spare it, or when its grace period ends");
         self.notices
             .record_failure(notice, begun..self.clock.now(), Duration::ZERO);
         Some(reason)
     }
 
-    async fn step_towards_stop(&self) -> Option<String> {
+    /// Returns what all steps of this stop have said. The shutdown continues with the size that `clusterkit prestop` has read.
+    fn pending_stop(&self, desired: Option<DesiredSize>) -> PendingStop {
+        let mut pending = self
+            .pending_stop
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let known = pending.take().filter(|_| self.is_asked_to_stop());
+        let stop = PendingStop {
+            since: known
+                .as_ref()
+                .map_or_else(|| self.clock.now(), |known| known.since),
+            desired: desired.or_else(|| known?.desired),
+        };
+        pending.insert(stop).clone()
+    }
+
+    async fn step_towards_stop(&self, stop: &PendingStop) -> Option<String> {
         let me = self
             .local
             .raft_id()
@@ -59,9 +82,20 @@ impl Inner {
             .now()
             .saturating_since(self.ownership.last_contact());
         let node = self.local.spec.id.clone();
-        let adjustment = match prestop(&view.state, me, is_ephemeral, &voters, self.clock.wall()) {
+        let is_recent = self.clock.now() < stop.since + SUCCESSOR_TIMEOUT;
+        let facts = StopFacts {
+            is_ephemeral,
+            expects_successor: stop.desired.is_some()
+                || (self.settings.is_on_kubernetes && is_recent),
+            desired: stop.desired.as_ref(),
+            voters: &voters,
+        };
+        // An ephemeral node may have the last copy, and gives the quorum more time to return.
+        let gives_up = self.recovery_ordered.load(Ordering::Relaxed)
+            || (isolated_for > ISOLATION_TIMEOUT && !(is_ephemeral && is_recent));
+        let adjustment = match prestop(&view.state, me, facts, self.clock.wall()) {
             Prestop::Stop => return None,
-            _ if !is_ephemeral && isolated_for > ISOLATION_TIMEOUT => return None,
+            _ if gives_up => return None,
             _ if !is_requested => {
                 return Some(String::from(
                     "no leader has accepted the request to stop yet",
@@ -74,7 +108,9 @@ impl Inner {
                         return Some(error.to_string());
                     }
                 }
-                return Some(format!("{node} is leaving the cluster"));
+                return Some(String::from(
+                    "data is moving away from the nodes that leave",
+                ));
             }
             Prestop::Reserve {
                 ttl_ms,

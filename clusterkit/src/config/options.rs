@@ -93,6 +93,9 @@ pub struct Options {
     join_timeout: Duration,
     leave_timeout: Option<Duration>,
     forget_delay: Duration,
+    is_on_kubernetes: Option<bool>,
+    /// Whether the environment is that of a pod.
+    is_in_pod: bool,
     pub(crate) leave_on_shutdown: bool,
     pub(crate) hook_grace: Option<Duration>,
     catch_signals: bool,
@@ -164,6 +167,8 @@ impl Options {
             join_timeout: Duration::from_secs(30),
             leave_timeout: None,
             forget_delay: FORGET_DELAY,
+            is_on_kubernetes: None,
+            is_in_pod: false,
             leave_on_shutdown: false,
             hook_grace: None,
             catch_signals: false,

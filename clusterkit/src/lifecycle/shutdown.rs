@@ -174,7 +174,7 @@ impl Inner {
     async fn leave_before_stop(&self) {
         let leaving = async {
             let mut log_at = self.clock.now();
-            while let Some(progress) = self.prestop().await {
+            while let Some(progress) = self.prestop(None).await {
                 if self.clock.now() >= log_at {
                     tracing::info!("stopping: {progress}");
                     log_at = self.clock.now() + PROGRESS_INTERVAL;
@@ -201,7 +201,8 @@ impl Inner {
             () = self.local.cannot_leave.cancelled() => Some("this node has failed"),
             () = is_down => Some("this node reports itself as down"),
             () = leaving => None,
-            () = deserted => Some("too few other members run"),
+            // Kubernetes restarts crashed containers, and starts successors.
+            () = deserted, if !self.settings.is_on_kubernetes => Some("too few other members run"),
             () = tokio::time::sleep(limit) => Some("leave_timeout has expired"),
         };
         if self.local.was_removed(&self.view()) {

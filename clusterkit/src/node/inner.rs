@@ -14,7 +14,9 @@ use clusterkit_core::control::View;
 use clusterkit_core::load::rules::{LoadBook, Sketch};
 use clusterkit_core::member::joining::ClusterSearch;
 use clusterkit_core::node::NodeSpec;
+use clusterkit_core::platform::DesiredSize;
 use clusterkit_core::slowness::OutlierDetector;
+use clusterkit_core::time::Instant;
 use clusterkit_http::server::Handler;
 use clusterkit_raft::storage::{Identity, Storage};
 use tokio::sync::{Notify, watch};
@@ -78,6 +80,7 @@ pub(crate) struct Inner {
     pub(crate) waiting: Mutex<BTreeMap<IpAddr, usize>>,
     /// Whether this process has had all its replicas in sync.
     pub(crate) was_synced: AtomicBool,
+    pub(crate) pending_stop: Mutex<Option<PendingStop>>,
     pub(crate) run_queue: Arc<RunQueue>,
     /// Whether the next start of this node is ordered to recover from a lost quorum.
     pub(crate) recovery_ordered: AtomicBool,
@@ -101,6 +104,13 @@ impl fmt::Debug for Inner {
             .field("phase", &self.local.phase())
             .finish_non_exhaustive()
     }
+}
+
+/// The stop that a platform has asked for: see `admin/prestop.rs`.
+#[derive(Clone)]
+pub(crate) struct PendingStop {
+    pub(crate) since: Instant,
+    pub(crate) desired: Option<DesiredSize>,
 }
 
 impl Inner {
@@ -189,6 +199,7 @@ impl Inner {
             waiting: Mutex::default(),
             was_synced: AtomicBool::new(false),
             run_queue: Arc::default(),
+            pending_stop: Mutex::default(),
             recovery_ordered: AtomicBool::new(false),
             fallbacks: AtomicU64::new(0),
             signals: SignalGate::default(),

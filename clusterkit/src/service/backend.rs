@@ -18,6 +18,7 @@ use clusterkit_core::member::message::{JoinReply, JoinRequest};
 use clusterkit_core::node::NodeSpec;
 use clusterkit_core::operation::Operation;
 use clusterkit_core::placement::Rows;
+use clusterkit_core::platform::DesiredSize;
 use clusterkit_core::security::Standing;
 use clusterkit_core::time::UnixMillis;
 use clusterkit_http::Durations;
@@ -197,8 +198,8 @@ impl Backend for NodeBackend {
         self.inner.unsynced()
     }
 
-    async fn prestop(&self) -> Result<Option<String>, Problem> {
-        Ok(self.inner.prestop().await)
+    async fn prestop(&self, desired: Option<DesiredSize>) -> Result<Option<String>, Problem> {
+        Ok(self.inner.prestop(desired).await)
     }
 
     fn unhealthy_because(&self) -> Option<String> {

@@ -37,7 +37,10 @@ async fn a_failing_hook_a_refused_join_and_a_waiting_stop_are_shown_by_every_nod
 
     let retrying = async {
         loop {
-            assert!(nodes[0].prestop().await.is_some(), "it has the only copies");
+            assert!(
+                nodes[0].prestop(None).await.is_some(),
+                "it has the only copies"
+            );
             let twin = options("node-2", directory.path())
                 .join(nodes[0].address())
                 .join_timeout(LIMIT);

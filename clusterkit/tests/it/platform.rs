@@ -39,7 +39,7 @@ async fn nodes_that_have_left_in_a_scale_in_join_again_on_their_directories() {
     let surplus = cluster.nodes.split_off(3);
     let delete = async |node: &ClusterKit| {
         let mut ticks = tokio::time::interval(Duration::from_millis(50));
-        while node.prestop().await.is_some() {
+        while node.prestop(None).await.is_some() {
             ticks.tick().await;
         }
         check(node, "/v1/ready", 503, &[]).await;

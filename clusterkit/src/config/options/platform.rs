@@ -12,10 +12,20 @@ impl Options {
     /// Declares that this node will not return after its process has ended, as a pod of a Deployment. Default false.
     ///
     /// [`ClusterKit::shutdown`](crate::ClusterKit::shutdown) then first moves its data to other nodes and leaves the cluster,
-    /// however long that takes. It skips that if all nodes stop, or if this node reports itself as down. After a crash, its
+    /// however long that takes. It skips that if all nodes stop outside [Kubernetes](Self::kubernetes), or if this node reports itself as down. After a crash, its
     /// replicas are rebuilt without the [repair delay](Self::repair_delay). With an empty id, the node generates one.
     pub const fn ephemeral(mut self, is_ephemeral: bool) -> Self {
         self.application.is_ephemeral = is_ephemeral;
+        self
+    }
+
+    /// Declares that Kubernetes runs this node: it restarts the process on the same directory, and replaces deleted pods.
+    /// [`from_env`](Self::from_env) finds that out for a node that does not listen on loopback; otherwise the default is false.
+    ///
+    /// Ephemeral nodes that all stop then wait for their successors, for up to 5 minutes, and
+    /// the process ends by itself after `clusterkit recover`.
+    pub const fn kubernetes(mut self, is_on_kubernetes: bool) -> Self {
+        self.is_on_kubernetes = Some(is_on_kubernetes);
         self
     }
 

@@ -61,6 +61,7 @@ pub struct Settings {
     pub(crate) join_timeout: Duration,
     pub(crate) leave_timeout: Option<Duration>,
     pub(crate) forget_delay: Duration,
+    pub(crate) is_on_kubernetes: bool,
     pub(crate) leave_on_shutdown: bool,
     pub(crate) hook_grace: Option<Duration>,
     pub(crate) catch_signals: bool,

@@ -160,6 +160,7 @@ fn outcome(variables: &[(&str, &str)]) -> String {
         it.reception,
         it.load,
         it.application,
+        it.is_on_kubernetes,
     );
     format!("{:?}", (addresses, node, cluster, timeouts, rest))
 }
@@ -387,5 +388,19 @@ fn incomplete_etcd_variables_never_select_raft() {
         (&[etcd, ("CLUSTERKIT_FEATURE_LEVEL", "0")], "feature_level"),
     ] {
         assert_eq!(&*validate(variables).unwrap_err().field, field);
+    }
+}
+
+#[test]
+fn a_local_cluster_in_a_pod_is_not_on_kubernetes() {
+    for (address, expected) in [(":7300", true), ("127.0.0.1:7300", false)] {
+        let variables = [
+            ("NODE_ID", "a"),
+            ("HTTP_ADDR", address),
+            ("KUBERNETES_SERVICE_HOST", "10.0.0.1"),
+        ];
+        let variables = variables.map(|(name, value)| (name.into(), value.into()));
+        let options = Options::from_sources(|_| None, variables, &[]).unwrap();
+        assert_eq!(options.validate().unwrap().is_on_kubernetes, expected);
     }
 }

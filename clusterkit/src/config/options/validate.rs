@@ -133,6 +133,10 @@ impl Options {
             name: self.name.as_deref().map(|name| clean(name).to_owned()),
             id,
             generates_id,
+            // A test in a pod may run a cluster of its own.
+            is_on_kubernetes: self
+                .is_on_kubernetes
+                .unwrap_or_else(|| self.is_in_pod && !listen.is_loopback()),
             listen,
             advertise,
             peer_address,

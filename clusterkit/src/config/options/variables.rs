@@ -192,6 +192,8 @@ variables! {
         |options, value| options.primary_zones(input::list(value.text));
     "CLUSTERKIT_BYPASS_SLOW_NODES" "true|false" "Whether a node that is much slower than its peers gives up its roles, so that replicated writes do not wait for it. Default: true",
         |options, value| options.bypass_slow_nodes(value.is_true()?);
+    "CLUSTERKIT_KUBERNETES" "true|false" "Whether Kubernetes restarts this process and replaces its pod. Default: true in a pod, unless the node listens on loopback",
+        |options, value| options.kubernetes(value.is_true()?);
     "CLUSTERKIT_EPHEMERAL" "true|false" "Whether the node will not return: it leaves the cluster on SIGTERM, and is replaced at once after a crash",
         |options, value| options.ephemeral(value.is_true()?);
     "CLUSTERKIT_AWAIT_REPLICAS" "true|false" "Whether a primary that may have lost writes in a crash waits for another replica beyond the repair delay. Default: false in a new cluster",
@@ -330,6 +332,7 @@ impl Options {
         let given: BTreeMap<_, _> = VARIABLES.iter().filter_map(find).collect();
         let rank = |name: &str| given.get(name).map(|(rank, _)| *rank);
         let mut options = Self::new("", "");
+        options.is_in_pod = environment.contains_key(&OsString::from("KUBERNETES_SERVICE_HOST"));
         for &Variable { name, set, .. } in VARIABLES {
             let is_beaten = RIVALS.iter().any(|&(first, second)| {
                 let second_counts = rank(second) >= rank(first);
