@@ -314,7 +314,7 @@ pub(crate) async fn recover(
             );
         }
         format!(
-            "The process of {} still runs: stop it, and start it again. The other survivors follow it by themselves.",
+            "The process of {} still runs: stop it, and start it again. On Kubernetes it restarts by itself: do not delete its pod. The other survivors follow it by themselves.",
             it.node
         )
     });

@@ -345,8 +345,10 @@ impl Inner {
             .map_err(|panic| failed(panic.into()))?
             .map_err(|error| failed(Box::new(error)))?;
         self.recovery_ordered.store(true, Ordering::Relaxed);
-        if lost.is_empty() {
-            // The restored nodes wait for this one, and a supervisor can do the rest.
+        // `kubectl` cannot restart a container, and Kubernetes restarts none in a pod that is being deleted.
+        let is_restarted = self.settings.is_on_kubernetes && !self.is_asked_to_stop();
+        if lost.is_empty() || is_restarted {
+            // The other nodes wait for this one, and a supervisor can do the rest.
             self.local.fail(String::from(
                 "a recovery was ordered: start this node again to complete it",
             ));

@@ -2,6 +2,7 @@
 
 use clusterkit_core::control::View;
 use clusterkit_core::health::Health;
+use clusterkit_core::member::joining::HOLD;
 use clusterkit_core::status::{LocalFacts, Status, Verdict, Votes};
 use clusterkit_core::time::UnixMillis;
 use clusterkit_http::api::backup::RestoreMarker;
@@ -38,6 +39,22 @@ impl Inner {
         )
     }
 
+    /// Returns the command that continues without the members that do not respond, if they have the quorum.
+    fn recovery_advice(&self, view: &View, votes: &Votes) -> Option<String> {
+        let (me, now) = (self.local.raft_id()?, self.clock.now());
+        let is_silent = |node| node != me && !self.discovery.search().has_met(node, now);
+        let silent_voters = votes
+            .voters
+            .iter()
+            .filter(|voter| is_silent(**voter))
+            .count();
+        let is_lasting = now.saturating_since(self.ownership.last_contact()) > HOLD;
+        let silent = view.state.nodes().filter(|node| is_silent(node.raft_id));
+        let names = Vec::from_iter(silent.map(|node| node.id.as_str())).join(" ");
+        (is_lasting && !names.is_empty() && !votes.voters.is_empty() && silent_voters * 2 >= votes.voters.len())
+            .then(|| format!(". Only if those nodes and their disks are gone for good, run `clusterkit recover {names}` on this node"))
+    }
+
     pub(super) fn status(&self, view: &View) -> StatusDocument {
         let stats = self.raft.try_control().map(|control| control.stats());
         let stats = stats.map(|stats| (stats.voters, stats.learners));
@@ -64,6 +81,11 @@ impl Inner {
             .retain(|standby| view.state.is_live(*standby));
         if !votes.have_majority {
             status.since = Some(self.last_sync());
+            if let Some((next, advice)) =
+                status.next.as_mut().zip(self.recovery_advice(view, &votes))
+            {
+                next.push_str(&advice);
+            }
             // Such a node asks for no lease, so it cannot tell whether there is a quorum.
             let own = self.health.borrow().reported.clone();
             if own.health == Health::Down {
