@@ -20,6 +20,22 @@ use crate::time::Instant;
 const FANOUT: usize = 5;
 
 impl ClusterSearch {
+    /// Returns whether this node waits for a cluster that it has heard of, although all seeds have responded in this round,
+    /// and none of them belongs to a cluster.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_outlived_cluster(&self) -> bool {
+        self.member_of_stopped().is_some()
+            && !self.seeds.is_empty()
+            && self.seeds.values().all(|has_answered| *has_answered)
+            && self
+                .contacts
+                .values()
+                .all(|contact| contact.greeting.cluster.is_none())
+    }
+
     /// Begins a round and returns the addresses to contact. `seeds` are the current addresses of the
     /// seeds. `may_be_more`: whether one of them is a host name that may resolve to more nodes
     /// later.

@@ -207,6 +207,15 @@ pub(super) async fn bootstrap_or_join(
                     Err(error) => return Err(StartError::Join(error).into()),
                 }
             }
+            // The seeds are all pods that exist, and the disks of the others are gone.
+            Next::Wait(_)
+                if settings.is_on_kubernetes
+                    && settings.application.is_ephemeral
+                    && inner.discovery.search().has_outlived_cluster() =>
+            {
+                tracing::error!("all pods of the cluster are gone, with their data: starting over");
+                return Err(Aborted::Retry);
+            }
             Next::Wait(why) => why,
             next => format!("{next:?}"),
         };
