@@ -10,6 +10,7 @@ use clusterkit_core::event::EventKind;
 use clusterkit_core::state::ClusterState;
 use clusterkit_core::text::clean;
 
+use crate::config::options::Protection;
 use crate::member::local::Phase;
 use crate::node::inner::Inner;
 
@@ -127,6 +128,21 @@ impl Inner {
         {
             warn(&format!("events_kept = {kept}"), None);
         }
+        if self.has_unknown_token(state) {
+            warnings.push(String::from(
+                "the cluster does not know the configured TOKEN, so no new node can join with it: put the earlier one back, or one from `clusterkit token create --role join --name next --for 8760h`",
+            ));
+        }
         warnings
+    }
+
+    /// A member keeps the token with which it has joined, and ignores another one in its options.
+    fn has_unknown_token(&self, state: &ClusterState) -> bool {
+        let (Protection::Secured(Some(token)), Some(credentials)) =
+            (&self.settings.protection, &self.security.credentials)
+        else {
+            return false;
+        };
+        credentials.token().as_ref() != Some(token) && state.security().token(&token.id()).is_none()
     }
 }
