@@ -153,6 +153,13 @@ impl Cluster {
         Ok(())
     }
 
+    /// Returns the ids of the members, none if the node does not know them.
+    pub(crate) async fn member_ids(&self) -> Vec<String> {
+        let found = self.get::<NodeListDocument>("/v1/nodes").await;
+        let members = found.into_iter().flat_map(|found| found.read.nodes);
+        members.map(|member| member.node.id.to_string()).collect()
+    }
+
     /// Sends all further requests to the node with the most up-to-date Raft log. All named nodes must respond.
     pub(crate) async fn select_most_up_to_date(&self) -> Result<(), Failure> {
         let (http, nodes) = (self.http(), self.nodes.borrow().clone());

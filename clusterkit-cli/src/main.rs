@@ -21,6 +21,7 @@ mod cluster;
 mod commands;
 mod failure;
 mod output;
+mod workload;
 
 use std::process::ExitCode;
 

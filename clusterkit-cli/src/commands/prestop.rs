@@ -1,26 +1,60 @@
 //! `clusterkit prestop`: asks one node to prepare its stop, until it may stop. The node decides what that takes.
 
+use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
 use clusterkit_http::Method;
+use clusterkit_http::api::describe;
 use clusterkit_http::api::v1::PrestopDocument;
+use clusterkit_http::input::escaped;
+use clusterkit_http::query::escape;
 
 use crate::args::common::Format;
+use crate::clock::Stopwatch;
 use crate::cluster::Cluster;
 use crate::commands::change::NONE;
 use crate::failure::{Answer, Failure};
-use crate::output::say;
+use crate::output::{say, tell};
+use crate::workload::Workload;
 
 /// Kubernetes takes a pod out of its Services while `preStop` runs. Until then, new connections arrive.
 const DEREGISTRATION_TIME: Duration = Duration::from_secs(2);
 
+/// How often the workload is read again during a long stop.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
+
 pub(crate) async fn prestop(cluster: &Cluster) -> Result<Answer, Failure> {
     let deregistered = tokio::time::sleep(DEREGISTRATION_TIME);
     cluster.select_first();
+    if Workload::configured().is_some() {
+        // Kubernetes drops a terminating pod by itself, and a node that leaves could end its process before that.
+        tokio::time::sleep(DEREGISTRATION_TIME).await;
+    }
+    let (query, read_at) = (
+        RefCell::new(desired_size(cluster).await),
+        Cell::new(Stopwatch::start()),
+    );
+    let next_step = async || {
+        if read_at.get().elapsed() > REFRESH_INTERVAL {
+            query.replace(desired_size(cluster).await);
+            read_at.set(Stopwatch::start());
+        }
+        let path = format!(
+            "/v1/prestop{}",
+            query.borrow().as_deref().unwrap_or_default()
+        );
+        match step(cluster, &path).await {
+            // An older node refuses the parameters.
+            Err(Failure::Refused(_)) if query.take().is_some() => {
+                step(cluster, "/v1/prestop").await
+            }
+            result => result,
+        }
+    };
     // Unlike the later requests, the first one fails if the address is wrong.
-    if step(cluster).await?.is_some() {
+    if next_step().await?.is_some() {
         cluster
-            .wait_while(async || match step(cluster).await {
+            .wait_while(async || match next_step().await {
                 // A node that has left ends its process.
                 Err(Failure::Unreachable(_)) if cluster.is_gone().await => Ok(None),
                 result => result,
@@ -35,10 +69,33 @@ pub(crate) async fn prestop(cluster: &Cluster) -> Result<Answer, Failure> {
     Ok(Answer::Yes)
 }
 
+/// Returns the query that tells the node the desired size of its workload. Without one, the node guesses.
+async fn desired_size(cluster: &Cluster) -> Option<String> {
+    let name = Workload::configured()?;
+    let read = Workload::read(&name).await.inspect_err(|error| {
+        tell(escaped(&format!(
+            "cannot read {name}, so the desired size is unknown: {}",
+            describe(&**error)
+        )));
+    });
+    let Some(workload) = read.ok()? else {
+        // A deleted Deployment may be applied again, and its new pods then need the data.
+        return name
+            .starts_with("statefulset/")
+            .then(|| String::from("?size=0"));
+    };
+    let surplus = workload.surplus(&cluster.member_ids().await)?.join(",");
+    Some(format!(
+        "?size={}&surplus={}",
+        workload.size(),
+        escape(&surplus)
+    ))
+}
+
 /// Returns what the node waits for, `None` when it may stop.
-async fn step(cluster: &Cluster) -> Result<Option<String>, Failure> {
+async fn step(cluster: &Cluster, path: &str) -> Result<Option<String>, Failure> {
     match cluster
-        .change::<PrestopDocument>(Method::Post, "/v1/prestop", NONE)
+        .change::<PrestopDocument>(Method::Post, path, NONE)
         .await
     {
         Ok(response) => Ok(response.read.waits_for),

@@ -80,6 +80,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         "clusterkit-cli",
         // The last two only for tests, and for the template of `clusterkit new`.
         &[
+            "clusterkit-tls",
             "clusterkit-core",
             "clusterkit-http",
             "clusterkit-client",

@@ -50,8 +50,9 @@ const RIVALS: [(&str, &str); 2] = [("HTTP_PORT", "HTTP_ADDR"), ("TOKEN", "TOKEN_
 pub(super) const SWITCH: &str = "true|false";
 
 /// The variables of the commands `clusterkit` and `clusterkit-agent`, without the prefix. They may be set where a node starts.
-const OF_COMMANDS: [&str; 6] = [
+const OF_COMMANDS: [&str; 7] = [
     "CONNECT",
+    "WORKLOAD",
     "OPERATOR",
     "CLI_TOKEN_FILE",
     "AGENT_API",
