@@ -41,7 +41,7 @@ pub(crate) fn since(at: &str) -> Option<Duration> {
     Some(Duration::try_from(since).unwrap_or_default())
 }
 
-fn now() -> Timestamp {
+pub(crate) fn now() -> Timestamp {
     #[allow(clippy::disallowed_methods, reason = "clock.rs is where time is read")]
     Timestamp::now()
 }

@@ -5,6 +5,7 @@ pub(crate) mod load;
 pub(crate) mod normalize;
 mod setting;
 
+use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -167,6 +168,9 @@ pub(crate) enum Command {
         /// An empty or new directory on this machine.
         #[arg(value_parser = input::path)]
         dir: PathBuf,
+        /// Put the backup into a new directory in DIR, and then delete all but the newest COUNT backups of this cluster there.
+        #[arg(long, value_name = "COUNT")]
+        keep: Option<NonZeroUsize>,
     },
     /// Fill a new cluster from a backup. If it is interrupted, run it again.
     Restore {

@@ -1,6 +1,9 @@
 //! `backup`, `restore` and `verify`. `clusterkit-client` implements them; this file shows their progress and results.
 
+mod series;
+
 use std::collections::BTreeMap;
+use std::num::NonZeroUsize;
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -13,7 +16,7 @@ use clusterkit_http::input::escaped;
 use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
 
 use crate::args::common::Format;
-use crate::clock::Stopwatch;
+use crate::clock::{self, Stopwatch};
 use crate::cluster::Cluster;
 use crate::failure::{Answer, Failure};
 use crate::output::{say, tell};
@@ -35,11 +38,43 @@ pub(crate) async fn backup(cluster: &Cluster, directory: &Path) -> Result<Answer
     Ok(Answer::Yes)
 }
 
+/// Adds a backup to the series in `directory`, and then deletes the oldest ones.
+pub(crate) async fn backup_in_series(
+    cluster: &Cluster,
+    directory: &Path,
+    keep: NonZeroUsize,
+) -> Result<Answer, Failure> {
+    let newest = series::directory_at(directory, clock::now());
+    backup(cluster, &newest).await?;
+    let deleted = series::prune(directory, &newest, keep).map_err(|error| {
+        Failure::Refused(format!(
+            "cannot delete the oldest backups in {}: {error}",
+            directory.display()
+        ))
+    })?;
+    for old in deleted {
+        tell(escaped(&format!("deleted {}", old.display())));
+    }
+    Ok(Answer::Yes)
+}
+
 pub(crate) async fn restore(
     cluster: &Cluster,
     directory: &Path,
     overwrite: bool,
 ) -> Result<Answer, Failure> {
+    let backups = series::list(directory).unwrap_or_default();
+    let names = backups
+        .iter()
+        .filter(|backup| series::is_complete(backup))
+        .filter_map(|backup| backup.file_name()?.to_str());
+    let names = Vec::from_iter(names).join(", ");
+    if !names.is_empty() && !series::is_complete(directory) {
+        return Err(Failure::Refused(format!(
+            "{} is a series of backups, so name one in it: {names}",
+            directory.display()
+        )));
+    }
     let (client, bar) = with_progress(cluster.backups().overwrite(overwrite));
     let result = client.restore(directory).await;
     bar.finish_and_clear();
