@@ -118,6 +118,13 @@ pub(super) fn draw_faults(
         }
         7 => faults.push((at * u32::from(rng.chance(500)), Fault::MixedProfiles {})),
         8 if has_store && !is_on_etcd => faults = vec![(at, Fault::RestoreMajority {})],
+        10 if rng.split("releases").chance(600) => {
+            let platform = Fault::Platform { ephemeral: true };
+            faults = vec![
+                (FAULTS_BEGIN, Fault::MixedBuilds {}),
+                (FAULTS_BEGIN, platform),
+            ];
+        }
         9 | 10 => {
             faults.push((at, Fault::MixedBuilds {}));
             for (turn, &node) in (0..).zip(victims.iter().cycle().take(7)) {

@@ -1,10 +1,9 @@
 //! The application of a run with [`Fault::MixedBuilds`](crate::Fault::MixedBuilds): each process draws the old or the new
 //! build, until all take the new one at the end. Every acknowledged balance must then be there, on equal replicas.
 //!
-//! Each run draws a [`Difference`] between the builds.
+//! Each run draws a [`Difference`] between the builds. In a Deployment, `platform::releases` chooses the build of each pod.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::marker::PhantomData;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -31,15 +30,18 @@ const SCALE: u64 = 10;
 /// What the new build adds.
 #[derive(Clone, Copy, Debug)]
 enum Difference {
+    /// An operation, and a variant that the old build would take for its fallback.
     Operation,
     /// The operation, a fee and another unit.
     Version,
-    /// A field in the operation, and in the records on disk.
+    /// A field in the operation, in the state, and in the records on disk.
     Field,
 }
 
 /// The operation of one build. Each one opens the account with its number.
 trait Build: Clone + Serialize + DeserializeOwned + Send + 'static {
+    /// What the state in memory has beside the balances.
+    type Extra: Clone + Default + Serialize + DeserializeOwned + Send;
     const VERSION: u32 = 0;
     /// The record of an account on disk, beside its balance.
     const RECORD: &str = "{}";
@@ -50,13 +52,41 @@ trait Build: Clone + Serialize + DeserializeOwned + Send + 'static {
 
 #[derive(Clone, Serialize, Deserialize)]
 enum Old {
-    Open { account: u64 },
+    Open {
+        account: u64,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        offer: Option<OldOffer>,
+    },
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+enum OldOffer {
+    #[serde(other)]
+    Unknown,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+enum Offer {
+    Bonus,
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct NoMemo {}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Memo {
+    #[serde(default)]
+    memo: u8,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
 enum New<const VERSION: u32> {
     Bonus(u64),
-    Open { account: u64 },
+    Open {
+        account: u64,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        offer: Option<Offer>,
+    },
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -69,6 +99,8 @@ enum WithMemo {
 }
 
 impl Build for WithMemo {
+    type Extra = Memo;
+
     const RECORD: &str = r#"{"memo":0}"#;
 
     fn of(account: u64) -> Self {
@@ -82,41 +114,50 @@ impl Build for WithMemo {
 }
 
 impl Build for Old {
+    type Extra = NoMemo;
+
     fn of(account: u64) -> Self {
-        Self::Open { account }
+        Self::Open {
+            account,
+            offer: None,
+        }
     }
 
     fn parts(&self) -> (u64, bool) {
-        let Self::Open { account } = *self;
+        let Self::Open { account, .. } = *self;
         (account, false)
     }
 }
 
 impl<const VERSION: u32> Build for New<VERSION> {
+    type Extra = NoMemo;
+
     const VERSION: u32 = VERSION;
 
     fn of(account: u64) -> Self {
         if account.is_multiple_of(5) {
             Self::Bonus(account)
         } else {
-            Self::Open { account }
+            let offer = account.is_multiple_of(7).then_some(Offer::Bonus);
+            Self::Open { account, offer }
         }
     }
 
     fn parts(&self) -> (u64, bool) {
         match *self {
             Self::Bonus(account) => (account, true),
-            Self::Open { account } => (account, false),
+            Self::Open { account, ref offer } => (account, offer.is_some()),
         }
     }
 }
 
 #[derive(Clone, Serialize, Deserialize)]
-struct Accounts<B>(BTreeMap<u64, u64>, PhantomData<B>);
+#[serde(bound = "")]
+struct Accounts<B: Build>(BTreeMap<u64, u64>, B::Extra);
 
-impl<B> Default for Accounts<B> {
+impl<B: Build> Default for Accounts<B> {
     fn default() -> Self {
-        Self(BTreeMap::new(), PhantomData)
+        Self(BTreeMap::new(), B::Extra::default())
     }
 }
 
@@ -167,9 +208,9 @@ impl<B: Build> DiskState for Accounts<B> {
     }
 }
 
-impl<B> Accounts<B> {
+impl<B: Build> Accounts<B> {
     fn change<T>(data: &mut Transaction<'_>, change: impl FnOnce(&mut Self) -> T) -> T {
-        let mut accounts = Self(parse(data.get("")), PhantomData);
+        let mut accounts = Self(parse(data.get("")), B::Extra::default());
         let result = change(&mut accounts);
         data.put("", serde_json::json!(accounts.0).to_string());
         result
@@ -250,9 +291,11 @@ impl Program for Builds {
             .partitions(PARTITIONS)
             .repair_delay(Duration::from_secs(3))
             .expect(process.nodes() as usize);
-        let is_new = process.is_closing()
-            || (process.true_time() > Duration::from_secs(1)
-                && process.environment().entropy.id()[0] < 170);
+        let is_new = process.is_upgraded().unwrap_or_else(|| {
+            process.is_closing()
+                || (process.true_time() > Duration::from_secs(1)
+                    && process.environment().entropy.id()[0] < 170)
+        });
         process.observer().note(format_args!("new build: {is_new}"));
         let ended = match (is_new, self.difference) {
             (false, _) => Box::pin(self.run::<Old>(&process, options, is_new)).await,

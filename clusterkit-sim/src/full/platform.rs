@@ -2,13 +2,18 @@
 //!
 //! It knows only readiness and the grace period, and no operator helps. Only a reclaimed machine excuses a write of unknown outcome.
 
+mod accidents;
+mod releases;
+
 use std::sync::Arc;
 use std::time::Duration;
+
+use clusterkit_core::platform::DesiredSize;
 
 use super::program::{Platform, Probe};
 use super::world::World;
 use crate::coverage::Checker;
-use crate::{Unsynced, Violation};
+use crate::{FaultKind, Unsynced, Violation};
 
 /// The time between the deletion of a pod and its SIGKILL.
 const GRACE: Duration = Duration::from_secs(20);
@@ -30,13 +35,23 @@ impl World {
         let Some(platform) = self.shared.platform else {
             return Ok(());
         };
-        let mut rng = self.rng.split("platform");
         self.await_ready()?;
         Checker::PlatformProceeds.ran();
+        if platform == Platform::Deployment && self.faults.has(FaultKind::MixedBuilds) {
+            self.play_releases()?;
+        } else {
+            self.play_planned_steps(platform)?;
+            self.await_no_dead_member()?;
+            self.play_accident(platform)?;
+        }
+        self.await_no_dead_member()
+    }
+
+    fn play_planned_steps(&mut self, platform: Platform) -> Result<(), Violation> {
+        let mut rng = self.rng.split("platform");
         let mut is_calm = true;
         for _ in 0..STEPS {
-            let pause = self.now + rng.duration(Duration::ZERO..=Duration::from_millis(800));
-            self.wait_for("a pause", |world| world.now >= pause)?;
+            self.pause(rng.duration(Duration::ZERO..=Duration::from_millis(800)))?;
             let (pods, step, begun_at) = (self.pods(), rng.below(5), self.now);
             self.note(format_args!(
                 "platform: step {step} with {} pods",
@@ -67,6 +82,15 @@ impl World {
                     .push(begun_at..self.now);
             }
         }
+        Ok(())
+    }
+
+    fn pause(&mut self, time: Duration) -> Result<(), Violation> {
+        let end = self.now + time;
+        self.wait_for("a pause", |world| world.now >= end)
+    }
+
+    fn await_no_dead_member(&mut self) -> Result<(), Violation> {
         let pods = self.pods().len();
         self.wait_for("the end of all other memberships", |world| {
             world
@@ -79,6 +103,18 @@ impl World {
     /// Returns the pods that are not deleted, the oldest first.
     fn pods(&self) -> Vec<usize> {
         Vec::from_iter((0..self.nodes.len()).filter(|&index| !self.nodes[index].retired))
+    }
+
+    /// Returns whether the machines of the pods may leave no way to spread three replicas, or five voters.
+    pub(super) fn is_crowded(&self) -> bool {
+        let machines = self.shared.machines;
+        (0..machines).any(|machine| {
+            let here = self
+                .pods()
+                .into_iter()
+                .filter(|&pod| self.nodes[pod].number % machines == machine);
+            machines < 3 || !(1..=2).contains(&here.count())
+        })
     }
 
     fn roll(&mut self, platform: Platform) -> Result<(), Violation> {
@@ -131,15 +167,19 @@ impl World {
             return Ok(());
         }
         self.wiped(self.nodes[index].number);
-        self.take_down(index, Unsynced::Lost, true);
-        let node = &mut self.nodes[index];
-        node.disk.wipe();
-        (node.member, node.retired, node.dismissed) = (None, true, true);
+        self.destroy_pod(index);
         match platform {
             Platform::Deployment => self.create_pod(platform),
             Platform::StatefulSet => self.recreate_pod(index),
         }
         Ok(())
+    }
+
+    fn destroy_pod(&mut self, index: usize) {
+        self.take_down(index, Unsynced::Lost, true);
+        let node = &mut self.nodes[index];
+        node.disk.wipe();
+        (node.member, node.retired, node.dismissed) = (None, true, true);
     }
 
     fn create_pod(&mut self, platform: Platform) {
@@ -159,8 +199,17 @@ impl World {
         self.start(index);
     }
 
-    /// Runs the pod's `preStop`, and then sends SIGTERM.
     fn delete_pod(&mut self, platform: Platform, index: usize) {
+        self.delete_pod_towards(platform, index, None);
+    }
+
+    /// Runs the pod's `preStop`, which may know the `desired` size, and then sends SIGTERM.
+    fn delete_pod_towards(
+        &mut self,
+        platform: Platform,
+        index: usize,
+        desired: Option<DesiredSize>,
+    ) {
         let number = self.nodes[index].number;
         self.note(format_args!("platform: deletes node-{number}"));
         let node = &mut self.nodes[index];
@@ -170,7 +219,7 @@ impl World {
             while let Some(cluster) = probe
                 .cluster()
                 .filter(|_| platform == Platform::StatefulSet)
-                && cluster.prestop(None).await.is_some()
+                && cluster.prestop(desired.clone()).await.is_some()
             {
                 tokio::time::sleep(PROBE_INTERVAL).await;
             }
@@ -198,14 +247,20 @@ impl World {
 
     fn await_ready(&mut self) -> Result<(), Violation> {
         self.wait_for("ready pods", |world| {
-            world.nodes.iter().filter(|node| !node.retired).all(|node| {
-                // The clock of the machine decides whether a lease is live.
-                let _entered = node.machine.enter();
-                node.probe
-                    .cluster()
-                    .is_some_and(|cluster| cluster.is_synced())
-            })
+            world
+                .pods()
+                .into_iter()
+                .all(|index| world.is_pod_ready(index))
         })
+    }
+
+    fn is_pod_ready(&self, index: usize) -> bool {
+        let node = &self.nodes[index];
+        // The clock of the machine decides whether a lease is live.
+        let _entered = node.machine.enter();
+        node.probe
+            .cluster()
+            .is_some_and(|cluster| cluster.is_synced())
     }
 
     fn wait_for(&mut self, what: &str, is_done: impl Fn(&Self) -> bool) -> Result<(), Violation> {

@@ -2,7 +2,7 @@
 //!
 //! Users implement it. `cargo xtask sim` runs the implementation in `kv`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 use std::ops::Range;
@@ -153,6 +153,10 @@ pub(super) struct Shared {
     pub(super) has_latency: bool,
     /// The platform that runs the nodes, if there is one.
     pub(super) platform: Option<Platform>,
+    /// Over how many machines it spreads the pods, 0 if they do not know theirs.
+    pub(super) machines: u32,
+    /// The numbers of its pods that have the new one of two `builds`.
+    pub(super) upgraded: Mutex<BTreeSet<u32>>,
     /// Whether a fault destroys the data of a node.
     pub(super) destroys_data: bool,
     /// Lines for the trace.
@@ -209,6 +213,10 @@ impl fmt::Debug for Shared {
 }
 
 impl Shared {
+    pub(super) fn upgraded(&self) -> MutexGuard<'_, BTreeSet<u32>> {
+        self.upgraded.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     pub(super) fn verdicts(&self) -> MutexGuard<'_, Verdicts> {
         self.verdicts.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -326,7 +334,12 @@ impl Process {
             options = options.bootstrap(false);
         }
         if self.shared.platform.is_some() {
-            options = options.forget_delay(Platform::FORGET_DELAY);
+            options = options
+                .forget_delay(Platform::FORGET_DELAY)
+                .kubernetes(true);
+        }
+        if let Some(machine) = self.number.checked_rem(self.shared.machines) {
+            options = options.machine(format!("machine-{machine}"));
         }
         if self.shared.is_on_etcd {
             options = options.control_plane(super::etcd::control_plane(self.network()));
@@ -358,6 +371,12 @@ impl Process {
             options = options.token(&keys.joining);
         }
         options
+    }
+
+    /// Returns whether its pod has the new build, if it belongs to a Deployment.
+    pub(super) fn is_upgraded(&self) -> Option<bool> {
+        (self.shared.platform == Some(Platform::Deployment))
+            .then(|| self.shared.upgraded().contains(&self.number))
     }
 
     /// As [`SimClient::is_closing`].

@@ -109,10 +109,13 @@ impl World {
             });
             return Ok(());
         }
+        let is_crowded = self.is_crowded();
         let is_quiet = |status: &StatusDocument| {
             status.state == "healthy"
                 && status.alarms.is_empty()
-                && status.notices.iter().all(|notice| notice.kind == "setting")
+                && status.notices.iter().all(|notice| {
+                    notice.kind == "setting" || (is_crowded && notice.kind == "machine")
+                })
         };
         while let Some((index, status)) = self
             .statuses()

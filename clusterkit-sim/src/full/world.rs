@@ -249,6 +249,10 @@ impl World {
             disks_lost: AtomicUsize::new(0),
             verdicts: Mutex::default(),
             platform,
+            machines: platform
+                .filter(|_| zones == 0)
+                .map_or(0, |_| [0, 0, 2, 3][root.split("machines").index(4)]),
+            upgraded: Mutex::default(),
             destroys_data: DESTROY_DATA.iter().any(|&kind| faults.has(kind)),
             has_latency: faults.has(FaultKind::Latency),
             has_lasting_faults: cast.serves_records && faults.has(FaultKind::Stay),

@@ -132,3 +132,6 @@ pub(super) const CRASH_BESIDE_SLOW_NODE: &str = "\
 pub(super) const SLOW_NETWORK: &str = "\
     0s default-profile\n\
     2.5s latency extra=0.02s lasts=8s\n";
+
+/// A Deployment rolls two builds out and back.
+pub(super) const RELEASES: &str = "1.2s mixed-builds\n1.2s platform ephemeral=true";

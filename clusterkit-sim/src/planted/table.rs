@@ -367,6 +367,35 @@ pub(super) const TABLE: &[Row] = &[
         )
     },
     full(
+        "last-copy-stops",
+        Checker::PlatformProceeds,
+        10,
+        "deleting all pods loses all data",
+    )
+    .with_scene(3, "1.2s platform ephemeral=true"),
+    full(
+        "leaver-cannot-return",
+        Checker::PlatformProceeds,
+        50,
+        "a pod crashes at every start after a scale-in",
+    )
+    .with_scene(5, "1.2s platform ephemeral=false")
+    .with_known_seed(15),
+    full(
+        "halted-keeps-data",
+        Checker::PlatformProceeds,
+        20,
+        "the good build cannot heal a bad rollout",
+    )
+    .with_scene(3, scenes::RELEASES),
+    full(
+        "misread-value",
+        Checker::BuildsAgree,
+        30,
+        "an old build changes acknowledged values",
+    )
+    .with_scene(3, scenes::RELEASES),
+    full(
         "halt-blocks-copy",
         Checker::CallsEnd,
         50,

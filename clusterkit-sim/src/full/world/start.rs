@@ -20,7 +20,11 @@ impl World {
         let nodes = || self.nodes.iter().filter(|node| !node.is_copy);
         // Some lists name only the first node.
         let gone = nodes().filter(move |node| node.dismissed && node.number <= first);
-        nodes().filter(|node| !node.dismissed).chain(gone)
+        let is_terminating =
+            |node: &Node| self.shared.platform.is_some() && node.machine.is_running();
+        nodes()
+            .filter(move |node| !node.dismissed || is_terminating(node))
+            .chain(gone)
     }
 
     /// Starts node `index`, unless it runs or must stay away.

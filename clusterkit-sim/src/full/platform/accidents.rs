@@ -1,0 +1,104 @@
+//! What people do to a platform on a bad day. None of it excuses a lost write.
+
+use std::time::Duration;
+
+use clusterkit_core::id::NodeId;
+use clusterkit_core::platform::DesiredSize;
+
+use super::GRACE;
+use crate::full::program::Platform;
+use crate::full::world::World;
+use crate::{Rng, Unsynced, Violation};
+
+/// How long new pods may take to start.
+const START_MAX: Duration = Duration::from_millis(1_500);
+
+impl World {
+    pub(super) fn play_accident(&mut self, platform: Platform) -> Result<(), Violation> {
+        let mut rng = self.rng.split("platform accident");
+        let (accident, delay) = (rng.below(4), rng.duration(Duration::ZERO..=START_MAX));
+        self.note(format_args!("platform: accident {accident}"));
+        match (accident, platform) {
+            (0, _) => self.crash_late(platform, delay)?,
+            (_, Platform::Deployment) => self.delete_all(delay)?,
+            (_, Platform::StatefulSet) => self.apply_smaller(&mut rng)?,
+        }
+        self.await_ready()
+    }
+
+    /// All pods crash in a loop, an undo starts one good pod, and the operator then gives the others the good image.
+    fn crash_late(&mut self, platform: Platform, delay: Duration) -> Result<(), Violation> {
+        let pods = self.pods();
+        for &index in &pods {
+            self.crash(index, Unsynced::Kept);
+        }
+        match platform {
+            Platform::Deployment => self.create_pod(platform),
+            Platform::StatefulSet => self.start(pods[0]),
+        }
+        self.pause(delay)?;
+        for index in pods {
+            self.start(index);
+        }
+        Ok(())
+    }
+
+    fn delete_all(&mut self, delay: Duration) -> Result<(), Violation> {
+        let pods = self.pods();
+        for &index in &pods {
+            self.delete_pod(Platform::Deployment, index);
+        }
+        self.pause(delay)?;
+        for _ in pods {
+            self.create_pod(Platform::Deployment);
+        }
+        self.await_deleted()
+    }
+
+    /// Scales a StatefulSet to any smaller size while it restarts a pod that stays, and then back. One pod is interrupted at
+    /// the end of its leave, if that costs no quorum.
+    fn apply_smaller(&mut self, rng: &mut Rng) -> Result<(), Violation> {
+        let (platform, pods) = (Platform::StatefulSet, self.pods());
+        let (staying, surplus) = pods.split_at(rng.index(pods.len()));
+        let ids = surplus
+            .iter()
+            .filter_map(|&index| NodeId::new(format!("node-{}", self.nodes[index].number)).ok());
+        let desired = DesiredSize {
+            nodes: u32::try_from(staying.len()).unwrap_or(u32::MAX),
+            surplus: ids.collect(),
+        };
+        for &index in surplus.iter().chain(staying.last()) {
+            self.delete_pod_towards(platform, index, Some(desired.clone()));
+        }
+        if let Some(&index) = surplus.last().filter(|_| staying.len() >= 3) {
+            self.interrupt_leave(index, rng.chance(500))?;
+        }
+        self.await_deleted()?;
+        if let Some(&index) = staying.last() {
+            self.recreate_pod(index);
+            self.await_ready()?;
+            self.await_no_dead_member()?;
+        }
+        self.scale(platform, pods.len(), false)
+    }
+
+    /// Kills a pod just after the end of its membership, or else sends SIGTERM just before it.
+    fn interrupt_leave(&mut self, index: usize, kills: bool) -> Result<(), Violation> {
+        let deadline = self.now + GRACE;
+        while let Some(view) = self.nodes[index]
+            .probe
+            .cluster()
+            .map(|cluster| cluster.log_view())
+            && let Some(member) = self.nodes[index].member
+            && self.now < deadline
+        {
+            if kills && view.state.node(member).is_none() {
+                self.crash(index, Unsynced::Kept);
+            } else if !kills && !view.state.holds_anything(member) {
+                self.nodes[index].probe.stop();
+            }
+            self.turn()?;
+        }
+        Ok(())
+    }
+}
