@@ -71,6 +71,20 @@ groups:
         annotations:
           summary: "{{ $labels.peer }} is much slower than its peers ({{ $labels.resource }})."
           description: To see whether writes wait for it, run `clusterkit status`. Repair or replace the machine.
+      - alert: ClusterKitMachineCrowded
+        expr: max by (cluster) (clusterkit_notices{kind="machine"}) > 0
+        for: 10m
+        labels: { severity: ticket }
+        annotations:
+          summary: One machine has most of the voters, or most of the replicas of a partition.
+          description: To see which node to move, run `clusterkit status`.
+      - alert: ClusterKitStopWaits
+        expr: max by (cluster) (clusterkit_notices{kind="stop"}) > 0
+        for: 10m
+        labels: { severity: ticket }
+        annotations:
+          summary: Nodes have waited to stop for 10 minutes. Each is killed when its grace period ends.
+          description: To see what it waits for, run `clusterkit status`.
       - alert: ClusterKitHooksFail
         expr: sum by (cluster, instance) (increase(clusterkit_hooks_failed_total[10m]) + increase(clusterkit_hooks_panicked_total[10m])) > 0
         labels: { severity: ticket }

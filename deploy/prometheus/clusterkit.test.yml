@@ -127,6 +127,34 @@ tests:
               summary: Requests keep failing because of the cluster.
               description: To see the last error, run `clusterkit status`.
 
+  - name: a notice about a machine lasts
+    interval: 1m
+    input_series:
+      - { series: 'clusterkit_notices{cluster="main", instance="a", kind="machine"}', values: 1x20 }
+    alert_rule_test:
+      - { eval_time: 9m, alertname: ClusterKitMachineCrowded }
+      - eval_time: 11m
+        alertname: ClusterKitMachineCrowded
+        exp_alerts:
+          - exp_labels: { severity: ticket, cluster: main }
+            exp_annotations:
+              summary: One machine has most of the voters, or most of the replicas of a partition.
+              description: To see which node to move, run `clusterkit status`.
+
+  - name: a notice about a stop lasts
+    interval: 1m
+    input_series:
+      - { series: 'clusterkit_notices{cluster="main", instance="a", kind="stop"}', values: 1x20 }
+    alert_rule_test:
+      - { eval_time: 9m, alertname: ClusterKitStopWaits }
+      - eval_time: 11m
+        alertname: ClusterKitStopWaits
+        exp_alerts:
+          - exp_labels: { severity: ticket, cluster: main }
+            exp_annotations:
+              summary: Nodes have waited to stop for 10 minutes. Each is killed when its grace period ends.
+              description: To see what it waits for, run `clusterkit status`.
+
   - name: a disk turns slow
     interval: 1m
     input_series:

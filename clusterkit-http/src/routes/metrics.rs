@@ -146,6 +146,16 @@ fn status_metrics(registry: &mut Registry, status: &StatusDocument) {
         ([("kind", kind.as_str())], raised.count())
     });
     gauges(registry, "alarms", "Raised alarms by kind", alarms);
+    let notices = ["machine", "stop"].map(|kind| {
+        let shown = status.notices.iter().filter(|notice| notice.kind == kind);
+        ([("kind", kind)], shown.count())
+    });
+    gauges(
+        registry,
+        "notices",
+        "Notices in the status by kind",
+        notices,
+    );
     gauge(
         registry,
         "quorum_ok",
