@@ -1,8 +1,37 @@
-# A Deployment with an autoscaler. Its pods have no volumes, and hand their data over when they stop.
-# docs/guides/operations/deploy.md shows how to use it.
+# A Deployment with an autoscaler. Its pods hand their data over when they stop.
+# Rendered from deploy/chart: see docs/guides/operations/kubernetes.md.
 #
 #   kubectl create secret generic my-service --from-literal=token="$(clusterkit token generate)"
-#   kubectl apply -f deploy/kubernetes.deployment.yml
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: my-service
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: { app: my-service }
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: my-service
+---
+# `clusterkit prestop` reads the desired size.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: my-service
+rules:
+  - { apiGroups: [apps], resources: [deployments], resourceNames: [my-service], verbs: [get] }
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: my-service
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: my-service }
+subjects:
+  - { kind: ServiceAccount, name: my-service }
+---
 apiVersion: v1
 kind: Service
 metadata:
@@ -26,14 +55,95 @@ spec:
   ports:
     - { name: cluster, port: 7300 }
 ---
-apiVersion: policy/v1
-kind: PodDisruptionBudget
+apiVersion: apps/v1
+kind: Deployment
 metadata:
   name: my-service
 spec:
-  maxUnavailable: 1
+  # No `replicas`: the autoscaler sets them.
+  strategy:
+    # An old pod stops only when a new one has its data.
+    rollingUpdate: { maxSurge: 1, maxUnavailable: 0 }
+  progressDeadlineSeconds: 1805
+  minReadySeconds: 5
   selector:
     matchLabels: { app: my-service }
+  template:
+    metadata:
+      labels: { app: my-service }
+    spec:
+      # Long enough for `preStop` to copy all data of one pod. A pod that needs less ends sooner.
+      terminationGracePeriodSeconds: 1800
+      serviceAccountName: my-service
+      # Otherwise each Service in the namespace sets variables such as HTTP_PORT or KV_PORT.
+      enableServiceLinks: false
+      securityContext: { runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, fsGroup: 65532, seccompProfile: { type: RuntimeDefault } }
+      # Cordoned and tainted machines do not count, so a drain leaves no pod pending.
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: DoNotSchedule
+          nodeTaintsPolicy: Honor
+          labelSelector:
+            matchLabels: { app: my-service }
+          matchLabelKeys: [pod-template-hash]
+        - maxSkew: 1
+          topologyKey: topology.kubernetes.io/zone
+          whenUnsatisfiable: ScheduleAnyway
+          nodeTaintsPolicy: Honor
+          labelSelector:
+            matchLabels: { app: my-service }
+          matchLabelKeys: [pod-template-hash]
+      containers:
+        - name: my-service
+          image: REGISTRY/my-service:1
+          securityContext: { allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: { drop: [ALL] } }
+          env:
+            - name: NODE_ID
+              valueFrom: { fieldRef: { fieldPath: metadata.name } }
+            - name: CLUSTERKIT_MACHINE
+              valueFrom: { fieldRef: { fieldPath: spec.nodeName } }
+            # Kubernetes 1.35 and later copy this label from the pod's machine. Without it, the node has no zone.
+            - name: ZONE
+              valueFrom: { fieldRef: { fieldPath: "metadata.labels['topology.kubernetes.io/zone']" } }
+            - { name: CLUSTERKIT_EPHEMERAL, value: "true" }
+            - { name: CLUSTERKIT_KUBERNETES, value: "true" }
+            - { name: CLUSTERKIT_WORKLOAD, value: "deployment/my-service" }
+            - { name: JOIN_ADDR, value: "my-service-nodes:7300" }
+            - { name: EXPECT, value: "3" }
+            - name: TOKEN
+              valueFrom: { secretKeyRef: { name: my-service, key: token } }
+            - { name: PORT, value: "7301" }
+          ports:
+            - { name: cluster, containerPort: 7300 }
+            - { name: service, containerPort: 7301 }
+          resources:
+            requests:
+              cpu: 500m
+              ephemeral-storage: 10Gi
+              memory: 256Mi
+          lifecycle:
+            preStop:
+              # Waits until the cluster can spare this node, and moves its data away if the pod does not return.
+              exec: { command: [/clusterkit, prestop] }
+          # Liveness, not readiness: a node that waits for the others must not be restarted. An unresponsive process cannot
+          # prepare its stop, so both probes shorten the grace period.
+          startupProbe:
+            httpGet: { path: /v1/live, port: cluster, scheme: HTTPS }
+            periodSeconds: 2
+            failureThreshold: 150
+            terminationGracePeriodSeconds: 10
+          livenessProbe:
+            httpGet: { path: /v1/live, port: cluster, scheme: HTTPS }
+            periodSeconds: 10
+            terminationGracePeriodSeconds: 10
+          readinessProbe:
+            httpGet: { path: "/v1/ready?synced=true", port: cluster, scheme: HTTPS }
+            periodSeconds: 2
+          volumeMounts:
+            - { name: data, mountPath: /data }
+      volumes:
+        - { name: data, emptyDir: {} }
 ---
 apiVersion: autoscaling/v2
 kind: HorizontalPodAutoscaler
@@ -50,76 +160,3 @@ spec:
     # Each step copies data, which takes CPU too.
     scaleUp: { stabilizationWindowSeconds: 60 }
     scaleDown: { policies: [{ type: Pods, value: 1, periodSeconds: 300 }] }
----
-apiVersion: apps/v1
-kind: Deployment
-metadata:
-  name: my-service
-spec:
-  # No `replicas`: the autoscaler sets them.
-  strategy:
-    # An old pod stops only when a new one has its data.
-    rollingUpdate: { maxSurge: 1, maxUnavailable: 0 }
-  progressDeadlineSeconds: 1800
-  selector:
-    matchLabels: { app: my-service }
-  template:
-    metadata:
-      labels: { app: my-service }
-    spec:
-      # Long enough to copy all data of one pod. A pod that needs less ends sooner.
-      terminationGracePeriodSeconds: 1800
-      # Otherwise each Service in the namespace sets variables such as HTTP_PORT or KV_PORT.
-      enableServiceLinks: false
-      securityContext: { runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, fsGroup: 65532 }
-      topologySpreadConstraints:
-        - maxSkew: 1
-          topologyKey: topology.kubernetes.io/zone
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector:
-            matchLabels: { app: my-service }
-        - maxSkew: 1
-          topologyKey: kubernetes.io/hostname
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector:
-            matchLabels: { app: my-service }
-      containers:
-        - name: my-service
-          image: REGISTRY/my-service:1
-          securityContext: { allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: { drop: [ALL] } }
-          env:
-            - name: NODE_ID
-              valueFrom: { fieldRef: { fieldPath: metadata.name } }
-            # Kubernetes 1.35 and later copy this label from the pod's machine. Without it, the node has no zone.
-            - name: ZONE
-              valueFrom: { fieldRef: { fieldPath: "metadata.labels['topology.kubernetes.io/zone']" } }
-            - { name: CLUSTERKIT_EPHEMERAL, value: "true" }
-            - { name: JOIN_ADDR, value: "my-service-nodes:7300" }
-            - { name: EXPECT, value: "3" }
-            - { name: PORT, value: "7301" }
-            - name: TOKEN
-              valueFrom: { secretKeyRef: { name: my-service, key: token } }
-          ports:
-            - { name: cluster, containerPort: 7300 }
-            - { name: service, containerPort: 7301 }
-          resources: { requests: { cpu: 500m } }
-          lifecycle:
-            # New connections arrive until the Service has dropped the pod. Needs Kubernetes 1.30.
-            preStop: { sleep: { seconds: 2 } }
-          # Liveness, not readiness: a node that waits for the others must not be restarted.
-          startupProbe:
-            httpGet: { path: /v1/live, port: cluster, scheme: HTTPS }
-            periodSeconds: 2
-            failureThreshold: 150
-          livenessProbe:
-            httpGet: { path: /v1/live, port: cluster, scheme: HTTPS }
-            periodSeconds: 10
-            # An unresponsive process cannot hand its data over, so do not wait for it.
-            terminationGracePeriodSeconds: 10
-          readinessProbe:
-            httpGet: { path: "/v1/ready?synced=true", port: cluster, scheme: HTTPS }
-            periodSeconds: 2
-          volumeMounts:
-            - { name: data, mountPath: /data }
-      volumes:
-        - { name: data, emptyDir: {} }

@@ -93,7 +93,7 @@ enum Step {
     Examples,
     /// The dashboard in a browser. Needs chromedriver.
     Dashboard,
-    /// The manifests in `deploy`. Needs kubernetes-validate.
+    /// The manifests in `deploy`, and that the chart renders them. Needs kubernetes-validate and Helm.
     Kubernetes,
     /// The unit file in `deploy`. Needs systemd-analyze.
     Systemd,
@@ -198,6 +198,8 @@ impl Step {
             Self::Dashboard => scenarios(&["dashboard"]),
             Self::Kubernetes => {
                 needs("kubernetes-validate --version")?;
+                needs("helm version")?;
+                run_command(&mut command("python3 -B xtask/kubernetes/render.py"))?;
                 run_command(&mut command(
                     "kubernetes-validate --strict deploy/kubernetes.yml deploy/kubernetes.deployment.yml \
                      deploy/kubernetes.backup.yml deploy/agent/kubernetes.yml",

@@ -1,0 +1,78 @@
+{{- define "clusterkit.kind" -}}
+{{- $kinds := dict "statefulset" "StatefulSet" "deployment" "Deployment" -}}
+{{- get $kinds (.Values.kind | trim | lower) | required (printf "kind is `%s`, must be StatefulSet or Deployment" .Values.kind) -}}
+{{- end -}}
+
+{{- define "clusterkit.image" -}}
+{{- .Values.image | trim | required "image is empty, must name the image of the application" -}}
+{{- end -}}
+
+{{/* The image with the node and the CLI. */}}
+{{- define "clusterkit.nodeImage" -}}
+{{- .Values.agent.image | trim | default (include "clusterkit.image" .) -}}
+{{- end -}}
+
+{{- define "clusterkit.servicePort" -}}
+{{- if .Values.agent.image }}http{{ else }}service{{ end -}}
+{{- end -}}
+
+{{/* Helm reads every number as a float, and would print a large one with an exponent. */}}
+{{- define "clusterkit.env" -}}
+{{- range $name, $value := . }}
+- { name: {{ $name | quote }}, value: {{ ternary $value (toJson $value) (kindIs "string" $value) | quote }} }
+{{- end }}
+{{- end -}}
+
+{{- define "clusterkit.pod" -}}
+# Otherwise each Service in the namespace sets variables such as HTTP_PORT or KV_PORT.
+enableServiceLinks: false
+securityContext: { runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, fsGroup: 65532, seccompProfile: { type: RuntimeDefault } }
+{{- range $key, $value := pick .Values "imagePullSecrets" "nodeSelector" "tolerations" }}
+{{- if $value }}
+{{ $key }}: {{ toJson $value }}
+{{- end }}
+{{- end }}
+{{- end -}}
+
+{{- define "clusterkit.containerSecurity" -}}
+securityContext: { allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: { drop: [ALL] } }
+{{- end -}}
+
+{{/*
+What `clusterkit token generate` prints: a seed of 32 bytes and 3 bytes of its SHA-256, in base32. Templates have no raw bytes, so the
+last five digits are computed. They hold the checksum and the last bit of the seed, which is 0 in "x".
+*/}}
+{{- define "clusterkit.newToken" -}}
+{{- $seed := printf "%sx" (randAlphaNum 31) -}}
+{{- $checksum := printf "join%s" $seed | sha256sum | trunc 6 | printf "0x%s" | int64 -}}
+ck1_join_{{ b32enc $seed | trunc 51 | lower }}
+{{- range list 1048576 32768 1024 32 1 -}}
+{{- index (splitList "" "abcdefghijklmnopqrstuvwxyz234567") (mod (div $checksum .) 32) -}}
+{{- end -}}
+{{- end -}}
+
+{{/* The pod of a job that runs `command` on the volume with the backups. */}}
+{{- define "clusterkit.backupPod" -}}
+{{- $name := .root.Release.Name -}}
+metadata:
+  labels: { client-of: {{ $name }} }
+spec:
+  restartPolicy: Never
+  automountServiceAccountToken: false
+  {{- include "clusterkit.pod" .root | nindent 2 }}
+  containers:
+    - name: {{ first .command }}
+      image: {{ include "clusterkit.nodeImage" .root }}
+      command: {{ prepend .command "/clusterkit" | toJson }}
+      {{- include "clusterkit.containerSecurity" . | nindent 6 }}
+      env:
+        - { name: CLUSTERKIT_CONNECT, value: "{{ $name }}-nodes:7300" }
+        - { name: CLUSTERKIT_CLI_TOKEN_FILE, value: /secret/token }
+      resources: { requests: { cpu: 100m, memory: 64Mi } }
+      volumeMounts:
+        - { name: backups, mountPath: /backups }
+        - { name: token, mountPath: /secret, readOnly: true }
+  volumes:
+    - { name: backups, persistentVolumeClaim: { claimName: {{ .root.Values.backup.existingClaim | default (printf "%s-backups" $name) }} } }
+    - { name: token, secret: { secretName: {{ $name }}-backup } }
+{{- end -}}

@@ -1,0 +1,49 @@
+{{- $name := .Release.Name }}
+{{- $backup := .Values.backup }}
+{{- if and $backup.enabled (not $backup.existingClaim) }}
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  name: {{ $name }}-backups
+  annotations: { helm.sh/resource-policy: keep }
+spec:
+  accessModes: [ReadWriteOnce]
+  resources: { requests: { storage: {{ $backup.size }} } }
+  {{- with .Values.storage.className }}
+  storageClassName: {{ . }}
+  {{- end }}
+{{- end }}
+{{- if $backup.enabled }}
+{{- if lt (int $backup.keep) 1 }}
+{{- fail (printf "backup.keep is `%v`, must be at least 1" $backup.keep) }}
+{{- end }}
+---
+apiVersion: batch/v1
+kind: CronJob
+metadata:
+  name: {{ $name }}-backup
+spec:
+  schedule: {{ quote $backup.schedule }}
+  concurrencyPolicy: Forbid
+  jobTemplate:
+    spec:
+      backoffLimit: 2
+      template:
+        {{- $command := list "backup" "/backups" (printf "--keep=%d" (int $backup.keep)) }}
+        {{- include "clusterkit.backupPod" (dict "root" . "command" $command) | nindent 8 }}
+{{- end }}
+{{- with .Values.restore.backup }}
+{{- $pod := include "clusterkit.backupPod" (dict "root" $ "command" (list "restore" (printf "/backups/%s" (trim . | trimPrefix "/backups/")))) }}
+---
+apiVersion: batch/v1
+kind: Job
+metadata:
+  # The pod of a Job cannot change, so another pod needs another name.
+  name: {{ trunc 46 $name }}-restore-{{ sha256sum $pod | trunc 8 }}
+  labels: { restores: {{ $name }} }
+spec:
+  # A further attempt continues an interrupted one.
+  backoffLimit: 4
+  template: {{- nindent 4 $pod }}
+{{- end }}

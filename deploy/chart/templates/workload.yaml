@@ -1,0 +1,178 @@
+{{- $name := .Release.Name }}
+{{- $kind := include "clusterkit.kind" . }}
+{{- $isStateful := eq $kind "StatefulSet" }}
+{{- $hasAgent := not (empty .Values.agent.image) }}
+{{- $node := ternary .Values.agent .Values.AsMap $hasAgent }}
+{{- $secret := .Values.existingSecret | default $name }}
+{{- $other := ternary "Deployment" "StatefulSet" $isStateful }}
+{{- if lookup "apps/v1" $other .Release.Namespace $name }}
+{{- fail (printf "kind is `%s`, must stay %s: the new pods would not get the data. Restore a backup into a new release" $kind $other) }}
+{{- end }}
+{{- if not (regexMatch "^[0-9]+$" (toString .Values.replicas)) }}
+{{- fail (printf "replicas is `%v`, must be a whole number from 0 up" .Values.replicas) }}
+{{- end -}}
+apiVersion: apps/v1
+kind: {{ $kind }}
+metadata:
+  name: {{ $name }}
+spec:
+  {{- if .Values.autoscaling.enabled }}
+  # No `replicas`: the autoscaler sets them.
+  {{- else }}
+  replicas: {{ .Values.replicas }}
+  {{- end }}
+  {{- if $isStateful }}
+  serviceName: {{ $name }}-nodes
+  # The nodes start together and agree which one bootstraps the cluster. Updates still roll one pod at a time.
+  podManagementPolicy: Parallel
+  {{- else }}
+  strategy:
+    # An old pod stops only when a new one has its data.
+    rollingUpdate: { maxSurge: 1, maxUnavailable: 0 }
+  progressDeadlineSeconds: {{ add .Values.minReadySeconds 1800 }}
+  {{- end }}
+  minReadySeconds: {{ .Values.minReadySeconds }}
+  selector:
+    matchLabels: { app: {{ $name }} }
+  template:
+    metadata:
+      labels: { app: {{ $name }} }
+      {{- with .Values.podAnnotations }}
+      annotations: {{ toJson . }}
+      {{- end }}
+    spec:
+      # Long enough for `preStop` to copy all data of one pod. A pod that needs less ends sooner.
+      terminationGracePeriodSeconds: {{ int .Values.terminationGracePeriodSeconds }}
+      {{- if .Values.rbac }}
+      serviceAccountName: {{ $name }}
+      {{- end }}
+      {{- include "clusterkit.pod" . | nindent 6 }}
+      # Cordoned and tainted machines do not count, so a drain leaves no pod pending.
+      topologySpreadConstraints:
+        {{- range $key, $rule := dict "topology.kubernetes.io/zone" "ScheduleAnyway" "kubernetes.io/hostname" "DoNotSchedule" }}
+        - maxSkew: 1
+          topologyKey: {{ $key }}
+          whenUnsatisfiable: {{ $rule }}
+          nodeTaintsPolicy: Honor
+          labelSelector:
+            matchLabels: { app: {{ $name }} }
+          {{- if not $isStateful }}
+          matchLabelKeys: [pod-template-hash]
+          {{- end }}
+        {{- end }}
+      {{- if $hasAgent }}
+      # The application is the pod's sidecar, so Kubernetes stops it only after the agent has handed over.
+      initContainers:
+        - name: app
+          restartPolicy: Always
+          image: {{ include "clusterkit.image" . }}
+          securityContext: { allowPrivilegeEscalation: false, capabilities: { drop: [ALL] } }
+          {{- with .Values.envFrom }}
+          envFrom: {{ toJson . }}
+          {{- end }}
+          env:
+            # It must listen at 127.0.0.1:3000.
+            - { name: PORT, value: "3000" }
+            - { name: CLUSTERKIT_AGENT_API, value: "127.0.0.1:7302" }
+            - name: CLUSTERKIT_AGENT_TOKEN
+              valueFrom: { secretKeyRef: { name: {{ $secret }}, key: api } }
+            {{- with .Values.env }}{{ include "clusterkit.env" . | trim | nindent 12 }}{{ end }}
+          resources: {{- toYaml .Values.resources | nindent 12 }}
+          # Restarts an application that hangs. `httpGet` cannot reach 127.0.0.1. Only a timeout fails this probe, not a
+          # refused connection. It needs `sh`, and `wget` or `bash`: replace it if the image has neither.
+          livenessProbe:
+            exec:
+              command:
+                - sh
+                - -c
+                - |
+                  wget -q -O /dev/null "http://127.0.0.1:$PORT/clusterkit-health" ||
+                    bash -c 'exec 3<>/dev/tcp/127.0.0.1/$PORT && printf "GET /clusterkit-health HTTP/1.0\r\n\r\n" >&3 && cat <&3' ||
+                    true
+            timeoutSeconds: 5
+            periodSeconds: 10
+            failureThreshold: 6
+            terminationGracePeriodSeconds: 10
+      {{- end }}
+      containers:
+        - name: {{ ternary "agent" $name $hasAgent }}
+          image: {{ include "clusterkit.nodeImage" . }}
+          {{- if $hasAgent }}
+          args: {{ concat (list "--listen=:7301" "--upstream=3000") .Values.agent.args | toJson }}
+          {{- else if .Values.envFrom }}
+          envFrom: {{ toJson .Values.envFrom }}
+          {{- end }}
+          {{- include "clusterkit.containerSecurity" . | nindent 10 }}
+          env:
+            - name: NODE_ID
+              valueFrom: { fieldRef: { fieldPath: metadata.name } }
+            - name: CLUSTERKIT_MACHINE
+              valueFrom: { fieldRef: { fieldPath: spec.nodeName } }
+            # Kubernetes 1.35 and later copy this label from the pod's machine. Without it, the node has no zone.
+            - name: ZONE
+              valueFrom: { fieldRef: { fieldPath: "metadata.labels['topology.kubernetes.io/zone']" } }
+            {{- if $isStateful }}
+            - name: NAMESPACE
+              valueFrom: { fieldRef: { fieldPath: metadata.namespace } }
+            - { name: ADVERTISE_ADDR, value: "$(NODE_ID).{{ $name }}-nodes.$(NAMESPACE).svc:7300" }
+            {{- else }}
+            - { name: CLUSTERKIT_EPHEMERAL, value: "true" }
+            {{- end }}
+            - { name: CLUSTERKIT_KUBERNETES, value: "true" }
+            - { name: CLUSTERKIT_WORKLOAD, value: "{{ lower $kind }}/{{ $name }}" }
+            - { name: JOIN_ADDR, value: "{{ $name }}-nodes:7300" }
+            {{- /* With EXPECT=1, a new pod would bootstrap an empty cluster beside one that crashes. */}}
+            {{- if ne (int .Values.replicas) 1 }}
+            - { name: EXPECT, value: "{{ min 3 (int .Values.replicas | default 3) }}" }
+            {{- end }}
+            - name: TOKEN
+              valueFrom: { secretKeyRef: { name: {{ $secret }}, key: token } }
+            {{- if $hasAgent }}
+            - { name: CLUSTERKIT_AGENT_API, value: "127.0.0.1:7302" }
+            - name: CLUSTERKIT_AGENT_TOKEN
+              valueFrom: { secretKeyRef: { name: {{ $secret }}, key: api } }
+            {{- else }}
+            - { name: PORT, value: "7301" }
+            {{- end }}
+            {{- if .Values.monitoring.enabled }}
+            - { name: CLUSTERKIT_PLAIN_READS, value: "true" }
+            {{- end }}
+            {{- with $node.env }}{{ include "clusterkit.env" . | trim | nindent 12 }}{{ end }}
+          ports:
+            - { name: cluster, containerPort: 7300 }
+            - { name: {{ include "clusterkit.servicePort" . }}, containerPort: 7301 }
+          {{- $storage := ternary dict (dict "requests" (dict "ephemeral-storage" .Values.storage.size)) $isStateful }}
+          resources: {{- mergeOverwrite $storage ($node.resources | default dict) | toYaml | nindent 12 }}
+          lifecycle:
+            preStop:
+              # Waits until the cluster can spare this node, and moves its data away if the pod does not return.
+              exec: { command: [/clusterkit, prestop] }
+          # Liveness, not readiness: a node that waits for the others must not be restarted. An unresponsive process cannot
+          # prepare its stop, so both probes shorten the grace period.
+          startupProbe:
+            httpGet: { path: /v1/live, port: cluster, scheme: HTTPS }
+            periodSeconds: 2
+            failureThreshold: 150
+            terminationGracePeriodSeconds: 10
+          livenessProbe:
+            httpGet: { path: /v1/live, port: cluster, scheme: HTTPS }
+            periodSeconds: 10
+            terminationGracePeriodSeconds: 10
+          readinessProbe:
+            httpGet: { path: "/v1/ready?synced=true", port: cluster, scheme: HTTPS }
+            periodSeconds: 2
+          volumeMounts:
+            - { name: data, mountPath: /data }
+  {{- if $isStateful }}
+  volumeClaimTemplates:
+    - metadata: { name: data }
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources: { requests: { storage: {{ .Values.storage.size }} } }
+        {{- with .Values.storage.className }}
+        storageClassName: {{ . }}
+        {{- end }}
+  {{- else }}
+      volumes:
+        - { name: data, emptyDir: {} }
+  {{- end }}

@@ -1,0 +1,70 @@
+# The name of the release names all objects. docs/guides/operations/kubernetes.md shows how to use the chart.
+
+# The application. Without the agent, it is built with deploy/Dockerfile.
+image: ""
+imagePullSecrets: []
+
+# A StatefulSet gives each pod a volume. The pods of a Deployment have none, and hand their data over when they stop.
+kind: StatefulSet
+replicas: 3
+storage:
+  # The volume of each pod. A Deployment requests as much ephemeral storage.
+  size: 10Gi
+  className: ""
+autoscaling:
+  # An autoscaler then sets the number of pods, from `replicas` up.
+  enabled: false
+  maxReplicas: 10
+
+# Variables of the application, such as {CLUSTERKIT_PARTITIONS: 256}, and Secrets or ConfigMaps with more.
+env: {}
+envFrom: []
+resources:
+  requests: { cpu: 500m, memory: 256Mi }
+nodeSelector: {}
+tolerations: []
+podAnnotations: {}
+
+# Long enough to copy all data of the pods that stop together. A pod that needs less ends sooner.
+terminationGracePeriodSeconds: 1800
+# A rollout goes on when a pod has been ready for so long. The longer, the fewer bad releases reach all pods.
+minReadySeconds: 5
+
+# A Secret with the key `token`, and for the agent `api`. Without it, the chart generates one and keeps it.
+# Tools that render the chart without a cluster, such as Argo CD, need it.
+existingSecret: ""
+
+# Lets the pods read their workload, so that `clusterkit prestop` knows the desired size.
+rbac: true
+
+agent:
+  # An image from deploy/agent/Dockerfile. The application then runs behind it, and listens at 127.0.0.1:3000.
+  image: ""
+  args: ["--key=segment:1", "--hooks=/clusterkit"]
+  # Options of the node.
+  env: {}
+  resources:
+    requests: { cpu: 100m, memory: 128Mi }
+
+networkPolicy:
+  # The cluster's port then admits only the release's own pods, and these peers, such as Prometheus or SDK clients.
+  enabled: false
+  clusterPortFrom: []
+
+monitoring:
+  # A PodMonitor and the alerts, for the Prometheus operator. The nodes then serve their metrics without a token.
+  enabled: false
+  labels: {}
+
+backup:
+  # A CronJob. It and the restore need the Secret RELEASE-backup, whose key `token` has the role `operate`.
+  enabled: false
+  schedule: "0 3 * * *"
+  keep: 14
+  size: 100Gi
+  # Otherwise the chart creates the claim RELEASE-backups, and keeps it.
+  existingClaim: ""
+
+restore:
+  # The name of a backup on that volume. A Job restores it, unless the cluster has data.
+  backup: ""
