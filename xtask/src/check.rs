@@ -121,6 +121,8 @@ enum Step {
     Balancing,
     /// The files of `deploy` as containers. Needs Docker.
     Containers,
+    /// The Helm chart on a real control plane. Needs root, etcd, Helm, and the servers and the client of Kubernetes.
+    Chart,
     /// The example `bucket`, a package with large dependencies.
     Bucket,
     /// 4,000 seeds of the simulator, and 100 with the objects of the agent.
@@ -243,6 +245,7 @@ impl Step {
                 xtask("cluster-test --release --scenario balancing --scenario dashboard-load")
             }
             Self::Containers => scenarios(&["containers"]),
+            Self::Chart => chart(),
             Self::Bucket => {
                 // In the target directory of the workspace, what both need is compiled once.
                 let shared = format!("{BUCKET} --target-dir target");
@@ -398,6 +401,25 @@ fn resp() -> anyhow::Result<()> {
     let mut pytest = command(&format!("{PYTEST} {TESTS}"));
     pytest.env("RESP", build("resp")?);
     run_command(pytest.env("CLI", build("clusterkit")?))
+}
+
+fn chart() -> anyhow::Result<()> {
+    // The network has no way out, and all processes end with the namespaces.
+    const ISOLATED: &str = "unshare --net --pid --mount-proc --kill-child";
+    needs_etcd()?;
+    for probe in [
+        "kube-apiserver --version",
+        "kubectl version --client",
+        "helm version",
+        &format!("{ISOLATED} ip link"),
+    ] {
+        needs(probe)?;
+    }
+    let mut cases = command(&format!("{ISOLATED} python3 -B xtask/kubernetes/cases.py"));
+    let build = |name| ProgramArgs::of(false, None).prepare_program(name);
+    build(AGENT)?;
+    build("clusterkit")?;
+    run_command(cases.args(build("kv")?.parent()))
 }
 
 /// Lints the Python files in `paths` by the rules of the Python client.
