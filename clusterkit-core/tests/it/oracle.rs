@@ -133,7 +133,9 @@ impl Oracle {
                 };
                 let (had, has) = (live(old, before), live(partition, after));
                 let is_bypassed = after.slow_node().is_some_and(|slow| {
-                    !old.is_behind(slow.node) && partition.is_behind(slow.node)
+                    !old.is_behind(slow.node)
+                        && partition.is_behind(slow.node)
+                        && has * 2 > partition.members().count()
                 });
                 let wanted = had.min(partition.members().count());
                 assert!(
