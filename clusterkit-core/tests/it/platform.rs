@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
+use clusterkit_core::alarm::{Alarm, AlarmKind};
 use clusterkit_core::command::Command;
 use clusterkit_core::id::{NodeId, PartitionId, RaftId};
 use clusterkit_core::intent::Intent;
 use clusterkit_core::platform::{
-    DesiredSize, Prestop, STOP_REQUEST_TTL, StopFacts, prestop, unsynced,
+    DesiredSize, Prestop, STOP_REQUEST_TTL, StopFacts, outdated, prestop, unsynced,
 };
+use clusterkit_core::status::{Status, Votes};
 
 use crate::cluster::{Cluster, drain};
 
@@ -260,4 +262,58 @@ fn a_restart_changes_only_the_primaries_of_the_restarted_node() {
             assert_eq!(primaries(&world), before, "node {node} of {count}");
         }
     }
+}
+
+#[test]
+fn a_late_halt_stops_the_rollout_only_on_a_node_that_is_newer_than_the_writer() {
+    for (number, is_stopped) in [(1, false), (3, true)] {
+        let mut world = Cluster::settled(3, 3);
+        let (node, at) = (world.nth(number), world.wall());
+        let all = world.state.partitions_by_id().map(|(id, _)| id).collect();
+        world.report(node, |report| {
+            (report.is_ephemeral, report.halted) = (true, all)
+        });
+        let alarms = vec![Alarm::new(AlarmKind::ReplicaHalted, "halted", 1, at)];
+        let incarnation = world.state.node(node).unwrap().incarnation;
+        world
+            .apply(&Command::SetAlarms {
+                node,
+                incarnation,
+                alarms,
+                at,
+            })
+            .unwrap();
+        assert_eq!(outdated(&world.state, node).is_some(), is_stopped);
+    }
+}
+
+#[test]
+fn replicas_spread_over_machines_and_the_status_names_a_crowded_one() {
+    let mut world = Cluster::settled(4, 3);
+    for (node, machine) in (1..).zip(["a", "a", "b", "c"]) {
+        world.report(world.nth(node), |report| {
+            report.machine = Some(machine.into())
+        });
+    }
+    let warnings = |world: &Cluster, voters: [u32; 3]| {
+        let voters = voters.map(|node| world.nth(node)).into();
+        let votes = Votes {
+            voters,
+            have_majority: true,
+            ..Votes::default()
+        };
+        Status::of(&world.state, &votes, world.wall())
+            .warnings
+            .join("; ")
+    };
+    let crowded = "the machine a runs node-1, node-2, and so has most of the";
+    assert!(warnings(&world, [2, 3, 4]).contains(&format!("{crowded} replicas")));
+    world.run(Duration::from_secs(3));
+    assert!(!warnings(&world, [2, 3, 4]).contains("machine"));
+    assert!(warnings(&world, [1, 2, 3]).contains(&format!("{crowded} voters")));
+
+    let basis = world.state.plan_basis();
+    stop(&mut world, 2);
+    world.restart(world.nth(2));
+    assert_eq!(world.state.plan_basis(), basis, "a restart moves no data");
 }

@@ -14,6 +14,7 @@ use clusterkit_replica::{
     DiskState, Error, Fresh, InMemory, OnDisk, Options, PartitionId, Position, Replica, State,
     Transaction, Write,
 };
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::{interval, timeout};
 
@@ -474,4 +475,75 @@ async fn a_named_state_has_a_version_of_its_own() {
     new.shutdown().await;
     let refusal = describe(&with_fees::<Sum>(alone(&directory)).await.unwrap_err());
     assert!(refusal.contains("`fees` has version 1"), "{refusal}");
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Price<F>(F);
+
+impl<F: Clone + Default + Serialize + DeserializeOwned + Send + 'static> State for Price<F> {
+    type Op = F;
+    type Answer = u64;
+
+    fn apply(&mut self, write: Write<F>) -> u64 {
+        self.0 = write.op;
+        0
+    }
+}
+
+#[tokio::test]
+async fn an_old_build_rounds_neither_an_entry_nor_a_snapshot() {
+    let directory = tempfile::tempdir().unwrap();
+    let wide = serving::<Price<f64>>(alone(&directory)).await;
+    wide.write(P, 1_234_567.89).await.unwrap();
+    crash(wide, directory.path()).await;
+    let narrow = start::<Price<f32>>(alone(&directory)).await.unwrap();
+    let text = alarm(narrow.cluster(), AlarmKind::ReplicaHalted).await;
+    assert!(text.contains("round 1234567.89 to 1234567.875"), "{text}");
+    narrow.shutdown().await;
+
+    serving::<Price<f64>>(alone(&directory))
+        .await
+        .shutdown()
+        .await;
+    let refusal = describe(&start::<Price<f32>>(alone(&directory)).await.unwrap_err());
+    assert!(refusal.contains("round 1234567.89"), "{refusal}");
+    let wide = serving::<Price<f64>>(alone(&directory)).await;
+    assert_eq!(latest(&wide).await.0.to_string(), "1234567.89");
+    wide.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_canary_raises_no_false_alarm_and_leaves_its_writes_to_the_old_build() {
+    let [first, second] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let options = alone(&first)
+        .ephemeral(true)
+        .repair_delay(Duration::from_secs(1));
+    let canary = serving::<Tipped>(options).await;
+    let options = Options::new("node-2", "127.0.0.1:0").data_dir(second.path());
+    let old = start::<Sum>(options.join(canary.cluster().address()))
+        .await
+        .unwrap();
+    eventually(async || (canary.cluster().topology().in_sync(P).count() == 2).then_some(())).await;
+    let compared = canary
+        .cluster()
+        .admin()
+        .backups()
+        .verify_replicas()
+        .await
+        .unwrap();
+    assert_eq!(
+        (compared[0].differing().len(), compared[0].skipped.len()),
+        (0, 1)
+    );
+
+    for op in [TippedOp::Deposit { cents: 100, tip: 7 }, TippedOp::Double] {
+        latest(&canary).await;
+        canary.write(P, op).await.unwrap();
+    }
+    alarm(canary.cluster(), AlarmKind::ReplicaHalted).await;
+    timeout(Duration::from_secs(60), canary.shutdown())
+        .await
+        .unwrap();
+    assert_eq!(latest(&old).await.cents, 214);
+    old.shutdown().await;
 }

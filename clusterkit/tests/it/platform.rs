@@ -107,3 +107,34 @@ async fn an_edited_option_takes_effect_or_the_status_gives_the_command() {
     check(&cluster.nodes[0], "/v1/status", 200, &commands).await;
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_last_pod_waits_for_its_successor() {
+    let pod = |options| ephemeral(options).kubernetes(true);
+    let mut cluster = Nodes::form_with(1, pod).await;
+    let last = cluster.nodes[0].clone();
+    last.set_data("kept", &b"1"[..]).await.unwrap();
+    assert!(last.prestop(None).await.is_some());
+    let ((), added) = tokio::join!(last.shutdown(), cluster.add("", ephemeral));
+    added.unwrap();
+    wait_until("the successor has all partitions", || {
+        is_settled(&cluster.nodes[1], 1)
+    })
+    .await;
+    check(&cluster.nodes[1], "/v1/data/kept", 200, &[]).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_warns_of_a_regenerated_token() {
+    let directory = tempfile::tempdir().unwrap();
+    for is_regenerated in [false, true] {
+        let token = clusterkit::Token::generate(clusterkit::Grant::Join).unwrap();
+        let node = ClusterKit::start(options("node-1", directory.path()).token(&token))
+            .await
+            .unwrap();
+        let warnings = node.status_document().warnings.join("; ");
+        assert_eq!(warnings.contains("TOKEN"), is_regenerated, "{warnings}");
+        node.shutdown().await;
+    }
+}
