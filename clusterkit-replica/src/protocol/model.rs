@@ -427,7 +427,8 @@ impl World {
             _ if is_lost => {}
             Ok(epoch) => self.nodes[node].follows = Some((stage, epoch)),
             Err(NotFollowed::NeedsData) if is_source => {
-                if let Ok(position) = from.replica.pin_log(id(node), stage, self.now) {
+                let is_halted = from.condition(self.flaws).is_halted();
+                if let Ok(position) = from.replica.pin_log(id(node), stage, is_halted, self.now) {
                     let data = from.data.clone();
                     let log = from.replica.entries_after(position, usize::MAX);
                     let log = log.filter(|_| position < ends.1).unwrap_or_default();

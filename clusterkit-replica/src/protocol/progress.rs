@@ -288,11 +288,12 @@ impl ReplicaState {
     }
 
     /// Retains the log after the applied position for `node`, which fetches a snapshot under `stage`. Returns that
-    /// position.
+    /// position. A primary that `is_halted` applies nothing further.
     pub(crate) fn pin_log(
         &mut self,
         node: RaftId,
         stage: StageId,
+        is_halted: bool,
         now: Instant,
     ) -> Result<Position, NotFollowed> {
         let primary = self.primary.as_mut().ok_or(NotFollowed::NotPrimary)?;
@@ -307,7 +308,11 @@ impl ReplicaState {
                 .followers
                 .values()
                 .any(|it| it.reported_at.is_some());
-        let min_applied = if cannot_commit { 0 } else { primary.noop_seq };
+        let min_applied = if cannot_commit || is_halted {
+            0
+        } else {
+            primary.noop_seq
+        };
         if !(min_applied..=self.commit).contains(&self.applied.seq) {
             // The node retries. Older builds could not decode a more precise variant.
             return Err(NotFollowed::UnknownStage);

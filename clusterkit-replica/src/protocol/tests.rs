@@ -427,7 +427,7 @@ fn the_log_stays_pinned_during_a_snapshot_transfer_but_not_beyond_its_limit() {
         let (stage, node) = (StageId(7), RaftId(2));
         let mut primary = replica(assignment(1, true, &[], &[(2, 7)]));
         apply(&mut primary);
-        let at = primary.pin_log(node, stage, Instant::ZERO).unwrap();
+        let at = primary.pin_log(node, stage, false, Instant::ZERO).unwrap();
         (0..mebibytes).for_each(|_| write(&mut primary, &MEBIBYTE));
         apply(&mut primary);
         if asks {
@@ -444,7 +444,8 @@ fn the_log_stays_pinned_during_a_snapshot_transfer_but_not_beyond_its_limit() {
 #[test]
 fn a_node_gets_no_snapshot_that_may_lack_acknowledged_operations() {
     let mut primary = replica(assignment(2, true, &[3], &[(2, 7)]));
-    let pin = |primary: &mut ReplicaState| primary.pin_log(RaftId(2), StageId(7), Instant::ZERO);
+    let pin =
+        |primary: &mut ReplicaState| primary.pin_log(RaftId(2), StageId(7), false, Instant::ZERO);
     assert!(pin(&mut primary).is_err(), "nothing is committed yet");
     let mut third = replica(assignment(2, false, &[], &[]));
     assert!(send(&mut primary, &mut third, 3) && apply(&mut primary).is_empty());
@@ -567,7 +568,7 @@ fn a_primary_that_cannot_commit_admits_the_replica_that_ends_the_wait() {
         primary.take_lagging(&unresponsive, now),
         [(Epoch(2), RaftId(3))]
     );
-    let at = primary.pin_log(node, stage, now).unwrap();
+    let at = primary.pin_log(node, stage, false, now).unwrap();
     let mut other = replica(assignment(2, false, &[], &[]));
     primary.handle_follow(node, stage, (at, at)).unwrap();
     assert!(send(&mut primary, &mut other, 2));

@@ -88,8 +88,9 @@ impl Replication {
         if !has_room {
             return Ok(false);
         }
+        let is_halted = self.machine.halts.lasting(partition).is_some();
         let pin = move |replica: &mut ReplicaState| match stage {
-            Some(stage) => replica.pin_log(to, stage, now).map(drop),
+            Some(stage) => replica.pin_log(to, stage, is_halted, now).map(drop),
             None => Ok(()),
         };
         let snapshot = self
