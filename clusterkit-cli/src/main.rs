@@ -89,6 +89,20 @@ async fn run(Cli { common, command }: Cli) -> Result<Answer, Failure> {
     if let Command::Token(TokenCommand::Generate) = command {
         return commands::data::generate_token();
     }
+    // A node writes its token only once it has joined.
+    if workload::Workload::configured().is_some()
+        && common
+            .token_file
+            .as_ref()
+            .is_some_and(|file| !file.exists())
+    {
+        output::tell("the node of this pod has not joined a cluster yet: its log says why");
+        match command {
+            Command::Prestop => return Ok(Answer::Yes),
+            Command::Status(_) => workload::advise(None).await,
+            _ => {}
+        }
+    }
     let cluster = Cluster::new(&common, command.waits()).await?;
     match command {
         Command::Status(args) => commands::inspect::status(&cluster, &args).await,

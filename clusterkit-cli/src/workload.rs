@@ -13,6 +13,9 @@ use clusterkit_http::query::escape;
 use clusterkit_tls::TlsClient;
 use serde::Deserialize;
 
+use crate::cluster::Cluster;
+use crate::output::{escaped_lines, tell};
+
 /// Names the workload as `kubectl` does, such as `statefulset/my-service`.
 const VARIABLE: &str = "CLUSTERKIT_WORKLOAD";
 
@@ -149,7 +152,7 @@ impl Workload {
     }
 
     /// Returns what ends an outage of the cluster with these `members`, if Kubernetes does not end it by itself.
-    pub(crate) fn advice(&self, members: &[String]) -> Option<String> {
+    fn advice(&self, members: &[String]) -> Option<String> {
         let Metadata {
             name, namespace, ..
         } = &self.metadata;
@@ -196,8 +199,23 @@ impl Workload {
 
 const STALLED: &str = "A rollout stalls while the pods of another revision crash. If they do, this updates them and keeps their data:";
 
+/// In a pod, prints the `kubectl` command that may end an outage. `cluster` is `None` if the node does not respond.
+pub(crate) async fn advise(cluster: Option<&Cluster>) {
+    let Some(name) = Workload::configured() else {
+        return;
+    };
+    let advice = match (Workload::read(&name).await, cluster) {
+        (Ok(Some(workload)), Some(cluster)) => workload.advice(&cluster.member_ids().await),
+        (Ok(workload), _) => workload.and_then(|workload| workload.advice(&[])),
+        (Err(_), _) => Some(general_advice(&name)),
+    };
+    if let Some(advice) = advice {
+        tell(escaped_lines(&advice));
+    }
+}
+
 /// Returns [`Workload::advice`] for a pod that may not read its workload `name`.
-pub(crate) fn general_advice(name: &str) -> String {
+fn general_advice(name: &str) -> String {
     let command = if name.starts_with("statefulset/") {
         "delete pod CRASHING_POD..."
     } else {

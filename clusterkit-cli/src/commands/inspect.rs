@@ -29,18 +29,18 @@ use crate::cluster::{Cluster, Document};
 use crate::commands::change::{NONE, done, first_reason};
 use crate::failure::{Answer, Failure};
 use crate::output::{escaped_lines, say, table, tell};
-use crate::workload::{Workload, general_advice};
+use crate::workload;
 
 pub(crate) async fn status(cluster: &Cluster, args: &StatusArgs) -> Result<Answer, Failure> {
     let fetch = async || cluster.get::<StatusDocument>("/v1/status").await;
     let found = match &args.wait {
-        None => {
-            let found = fetch().await;
-            if found.is_err() {
-                advise_on_workload(cluster).await;
+        None => match fetch().await {
+            Ok(found) => found,
+            Err(failure) => {
+                workload::advise(None).await;
+                return Err(failure);
             }
-            found?
-        }
+        },
         Some(wanted) => {
             let lasting = args.lasting.unwrap_or_default();
             let has_it: Cell<Option<Stopwatch>> = Cell::new(None);
@@ -66,25 +66,10 @@ pub(crate) async fn status(cluster: &Cluster, args: &StatusArgs) -> Result<Answe
     };
     cluster.show(&found, describe);
     if found.read.state == "unavailable" {
-        advise_on_workload(cluster).await;
+        workload::advise(Some(cluster)).await;
     }
     let is_fine = matches!(found.read.state.as_str(), "healthy" | "moving");
     Ok(Answer::is(is_fine || args.wait.is_some()))
-}
-
-/// In a pod, prints the `kubectl` command that may end an outage.
-async fn advise_on_workload(cluster: &Cluster) {
-    let Some(name) = Workload::configured() else {
-        return;
-    };
-    let advice = match Workload::read(&name).await {
-        Ok(Some(workload)) => workload.advice(&cluster.member_ids().await),
-        Ok(None) => None,
-        Err(_) => Some(general_advice(&name)),
-    };
-    if let Some(advice) = advice {
-        tell(escaped_lines(&advice));
-    }
 }
 
 /// Returns the cluster status in one line.
