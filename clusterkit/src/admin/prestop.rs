@@ -27,6 +27,9 @@ const ISOLATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// machine and pull an image.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_mins(5);
 
+/// Pods that are deleted together learn of it within this time. A node that left sooner would move all its data to the last one.
+const STOP_SPREAD: Duration = Duration::from_secs(1);
+
 impl ClusterKit {
     /// Takes the next step of `clusterkit prestop`. Returns what this node waits for, `None` when it may stop.
     ///
@@ -102,6 +105,12 @@ impl Inner {
                 ));
             }
             Prestop::Wait(reason) => return Some(reason),
+            Prestop::Leave(_)
+                if self.settings.is_on_kubernetes
+                    && self.clock.now() < stop.since + STOP_SPREAD =>
+            {
+                return Some(String::from("further pods may be about to stop"));
+            }
             Prestop::Leave(nodes) => {
                 for leaving in nodes.iter().filter_map(|id| view.state.node(*id)) {
                     if let Err(error) = self.drain(&leaving.id, true, true, None).await {
