@@ -19,7 +19,9 @@
 {{/* Helm reads every number as a float, and would print a large one with an exponent. */}}
 {{- define "clusterkit.env" -}}
 {{- range $name, $value := . }}
+{{- if not (kindIs "invalid" $value) }}
 - { name: {{ $name | quote }}, value: {{ ternary $value (toJson $value) (kindIs "string" $value) | quote }} }
+{{- end }}
 {{- end }}
 {{- end -}}
 

@@ -15,9 +15,6 @@ spec:
   {{- end }}
 {{- end }}
 {{- if $backup.enabled }}
-{{- if lt (int $backup.keep) 1 }}
-{{- fail (printf "backup.keep is `%v`, must be at least 1" $backup.keep) }}
-{{- end }}
 ---
 apiVersion: batch/v1
 kind: CronJob

@@ -7,9 +7,6 @@
 {{- $other := ternary "Deployment" "StatefulSet" $isStateful }}
 {{- if lookup "apps/v1" $other .Release.Namespace $name }}
 {{- fail (printf "kind is `%s`, must stay %s: the new pods would not get the data. Restore a backup into a new release" $kind $other) }}
-{{- end }}
-{{- if not (regexMatch "^[0-9]+$" (toString .Values.replicas)) }}
-{{- fail (printf "replicas is `%v`, must be a whole number from 0 up" .Values.replicas) }}
 {{- end -}}
 apiVersion: apps/v1
 kind: {{ $kind }}
