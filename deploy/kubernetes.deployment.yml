@@ -59,6 +59,7 @@ apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: my-service
+  annotations: { clusterkit/autoscaled: "true" }
 spec:
   # No `replicas`: the autoscaler sets them.
   strategy:

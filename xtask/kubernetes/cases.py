@@ -172,6 +172,13 @@ def stateful() -> None:
     for size in 5, 0, 5, 1, 3:
         release.helm(f"replicas={size}")
         release.await_rollout(size)
+    pods = release.pods()
+    release.helm("autoscaling.enabled=true,rbac=false")
+    release.settle()
+    assert release.pods() == pods, "the autoscaler has cost pods"
+    shell("kubectl scale statefulset/stateful --replicas=4")
+    release.settle(4)
+    shell("helm rollback stateful --force-conflicts")
     release.settle()
     release.check_data()
     release.uninstall()

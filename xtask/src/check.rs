@@ -121,7 +121,7 @@ enum Step {
     Balancing,
     /// The files of `deploy` as containers. Needs Docker.
     Containers,
-    /// The Helm chart on a real control plane. Needs root, etcd, Helm, and the servers and the client of Kubernetes.
+    /// The Helm chart on a real control plane. Needs root, etcd, Helm 4, and the servers and the client of Kubernetes.
     Chart,
     /// The example `bucket`, a package with large dependencies.
     Bucket,

@@ -1,9 +1,9 @@
-{{- $name := .Release.Name }}
-{{- if .Values.rbac -}}
+{{- $name := .Release.Name -}}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
   name: {{ $name }}
+{{- if .Values.rbac }}
 ---
 # `clusterkit prestop` reads the desired size.
 apiVersion: rbac.authorization.k8s.io/v1

@@ -12,11 +12,19 @@ apiVersion: apps/v1
 kind: {{ $kind }}
 metadata:
   name: {{ $name }}
+  {{- /* A workload that loses the field `replicas` shrinks to one pod. */}}
+  {{- $live := lookup "apps/v1" $kind .Release.Namespace $name }}
+  {{- $hadReplicas := and $live (not (dig "metadata" "annotations" "clusterkit/autoscaled" "" $live)) }}
+  {{- if and .Values.autoscaling.enabled (not $hadReplicas) }}
+  annotations: { clusterkit/autoscaled: "true" }
+  {{- end }}
 spec:
-  {{- if .Values.autoscaling.enabled }}
-  # No `replicas`: the autoscaler sets them.
-  {{- else }}
+  {{- if not .Values.autoscaling.enabled }}
   replicas: {{ .Values.replicas }}
+  {{- else if $hadReplicas }}
+  replicas: {{ $live.spec.replicas }}
+  {{- else }}
+  # No `replicas`: the autoscaler sets them.
   {{- end }}
   {{- if $isStateful }}
   serviceName: {{ $name }}-nodes
@@ -40,9 +48,7 @@ spec:
     spec:
       # Long enough for `preStop` to copy all data of one pod. A pod that needs less ends sooner.
       terminationGracePeriodSeconds: {{ int .Values.terminationGracePeriodSeconds }}
-      {{- if .Values.rbac }}
       serviceAccountName: {{ $name }}
-      {{- end }}
       {{- include "clusterkit.pod" . | nindent 6 }}
       # Cordoned and tainted machines do not count, so a drain leaves no pod pending.
       topologySpreadConstraints:
