@@ -145,11 +145,7 @@ async fn run(Cli { common, command }: Cli) -> Result<Answer, Failure> {
         }
         Command::Acknowledge => commands::change::acknowledge(&cluster).await,
         Command::ResetTime => commands::change::reset_time(&cluster).await,
-        Command::Backup {
-            dir,
-            keep: Some(keep),
-        } => commands::backup::backup_in_series(&cluster, &dir, keep).await,
-        Command::Backup { dir, keep: None } => commands::backup::backup(&cluster, &dir).await,
+        Command::Backup { dir, keep } => commands::backup::backup(&cluster, &dir, keep).await,
         Command::Restore { dir, overwrite } => {
             commands::backup::restore(&cluster, &dir, overwrite).await
         }

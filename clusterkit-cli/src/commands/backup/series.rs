@@ -18,6 +18,16 @@ pub(super) fn directory_at(series: &Path, now: Timestamp) -> PathBuf {
     series.join(now.strftime(NAME).to_string())
 }
 
+/// Creates the directory `backup` in `series`, durably. Fails if it exists.
+pub(super) fn claim(series: &Path, backup: &Path) -> io::Result<()> {
+    fs::create_dir_all(series)?;
+    fs::create_dir(backup)?;
+    if cfg!(unix) {
+        fs::File::open(series)?.sync_all()?;
+    }
+    Ok(())
+}
+
 /// Returns the backups in `series`, also unfinished ones, the newest first.
 pub(super) fn list(series: &Path) -> io::Result<Vec<PathBuf>> {
     let mut backups = Vec::new();
