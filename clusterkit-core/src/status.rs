@@ -185,7 +185,9 @@ impl Status {
         let least = available.min().unwrap_or_default();
         let up = votes.voters.iter().filter(|&&voter| state.is_live(voter));
         let spare_votes = up.count().saturating_sub(votes.voters.len() / 2 + 1);
-        let spare_copies = least.saturating_sub(state.config().min_in_sync as usize);
+        let spare_copies = least
+            .saturating_sub(state.config().min_in_sync as usize)
+            .min(redundancy::spare_appliers(state));
         // While Raft replaces its only voter, it lists both nodes as standbys.
         let has_voters = !votes.voters.is_empty() || !votes.standbys.is_empty();
         let may_fail = match (votes.have_majority, has_voters) {

@@ -192,7 +192,7 @@ impl fmt::Display for Blocker {
             Self::WouldLoseCopies { partition } => write!(
                 f,
                 "The transfers of partition {partition} are complete, but a switch now would reduce \
-                 the number of live replicas."
+                 the number of live replicas, or leave only halted ones."
             ),
             Self::Retry {
                 partition,

@@ -116,7 +116,7 @@ impl ClusterState {
     }
 
     /// Returns whether `partition` has a primary that applies entries, while all nodes of `remaining` have halted.
-    pub(super) fn drops_last_applier(
+    pub(crate) fn drops_last_applier(
         &self,
         partition: PartitionId,
         mut remaining: impl Iterator<Item = RaftId>,

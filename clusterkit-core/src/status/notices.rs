@@ -40,6 +40,7 @@ impl Status {
             .chain(self.unnamed_unhealthy(state))
             .chain(slow_node::notice(state))
             .chain(machines::crowded(state, votes))
+            .chain(last_applier(state))
             .chain(flapping::crash_loops(state, now))
             .chain(long_operations(&local.operations, now));
         let mut notices = Vec::from_iter(derived.map(|notice| ShownNotice {
@@ -162,6 +163,25 @@ fn long_operations(operations: &[Operation], now: UnixMillis) -> Vec<Notice> {
         )
     });
     notices.collect()
+}
+
+/// Returns a notice if a leaving node must stay, because the other replicas of its partitions have halted.
+fn last_applier(state: &ClusterState) -> Option<Notice> {
+    let leaver = state.partitions_by_id().find_map(|(id, partition)| {
+        let primary = state
+            .node(partition.primary?)
+            .filter(|node| state.departure(node).is_leaving())?;
+        let mut others = partition
+            .involved()
+            .filter(|node| *node != primary.raft_id)
+            .peekable();
+        (others.peek().is_some() && state.drops_last_applier(id, others)).then_some(&primary.id)
+    })?;
+    let text = format!(
+        "{leaver} cannot leave, because the other nodes cannot read its data; if it is killed, its partitions are unavailable"
+    );
+    let next = "new fields are dropped after the repair delay. For other new data, overwrite it, or roll out a build that reads it";
+    Some(Notice::new("stop", text).with_next(next))
 }
 
 /// Returns the warnings about the size and the settings of the cluster.

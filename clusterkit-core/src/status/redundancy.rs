@@ -47,3 +47,14 @@ pub(super) fn lost(state: &ClusterState, votes: &Votes, max_voters: usize) -> Op
         (Some(first.status_since), text, Some(next))
     })
 }
+
+/// Returns how many nodes may fail before a partition has only halted replicas.
+pub(super) fn spare_appliers(state: &ClusterState) -> usize {
+    let appliers = state.partitions_by_id().map(|(id, _)| {
+        state
+            .available_replicas(id)
+            .filter(|node| !state.is_halted(*node, id))
+            .count()
+    });
+    appliers.min().unwrap_or(0).saturating_sub(1)
+}

@@ -317,3 +317,28 @@ fn replicas_spread_over_machines_and_the_status_names_a_crowded_one() {
     world.restart(world.nth(2));
     assert_eq!(world.state.plan_basis(), basis, "a restart moves no data");
 }
+
+#[test]
+fn the_last_replica_that_applies_entries_stays_and_the_status_says_so() {
+    let mut world = Cluster::settled(3, 3);
+    for node in [world.nth(1), world.nth(2)] {
+        world.report(node, |report| report.halted = [PartitionId(0)].into());
+    }
+    let canary = drain(&mut world, "node-3", true);
+    world.run(Duration::from_secs(3));
+    assert_eq!(world.state.partitions()[0].primary, Some(canary));
+    let votes = Votes {
+        have_majority: true,
+        ..Votes::default()
+    };
+    let status = Status::of(&world.state, &votes, world.wall());
+    assert!(
+        status.warnings.join("; ").contains("node-3 cannot leave"),
+        "{status:?}"
+    );
+    assert_eq!(status.may_fail, 0);
+
+    world.report(world.nth(1), |report| report.halted.clear());
+    world.run(Duration::from_secs(3));
+    assert!(world.state.node(canary).is_none());
+}

@@ -21,6 +21,9 @@ use crate::replication::Replication;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+/// How often an unreadable snapshot is fetched again. Clients may have overwritten the values that this build cannot hold.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
 /// The leave of a primary, as another replica sees it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Succession {
@@ -28,6 +31,8 @@ pub(super) struct Succession {
     pub(super) fields: Fields,
     /// Whether the primary is handing over to this node.
     pub(super) has_begun: bool,
+    /// Rises with each [`RETRY_INTERVAL`], so that a waiting replica sees a change.
+    attempt: u64,
 }
 
 impl Succession {
@@ -45,6 +50,7 @@ impl Succession {
                 Fields::Known
             },
             has_begun: record.successor() == Some(view.me()?),
+            attempt: now.saturating_since(since).as_secs() / RETRY_INTERVAL.as_secs(),
         })
     }
 }
