@@ -173,6 +173,17 @@ impl Partition {
         self.behind.iter().any(|behind| behind.node == node)
     }
 
+    /// Returns whether the replica on `node` was lost, or comes from an old backup, and has not caught up since.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_lost_data(&self, node: RaftId) -> bool {
+        self.behind
+            .iter()
+            .any(|behind| behind.node == node && behind.since == Epoch(0))
+    }
+
     /// Tells whether `node` is a member that holds every acknowledged write.
     #[must_use]
     pub fn is_in_sync(&self, node: RaftId) -> bool {

@@ -5,7 +5,6 @@
 use core::time::Duration;
 
 use super::change::Change;
-use super::slow_nodes::has_lost_data;
 use super::{BrokenLink, ClusterState};
 use crate::id::{LogIndex, RaftId};
 use crate::level::LINKS_RECORDED;
@@ -41,7 +40,7 @@ impl ClusterState {
         let slow = self.live_slow_node().filter(|slow| {
             partition.primary.is_some()
                 && partition.is_behind(slow.node)
-                && !has_lost_data(partition, slow.node)
+                && !partition.has_lost_data(slow.node)
         });
         live.count() + usize::from(slow.is_some()) - self.links_of(partition).filter(lasts).count()
     }

@@ -12,9 +12,8 @@ use super::change::Change;
 use super::members::mark_behind;
 use super::{ClusterState, RESTORE_KEY};
 use crate::event::{ChangeReason, EventKind, NodeUnhealthy};
-use crate::id::{Epoch, PartitionId, RaftId};
+use crate::id::{PartitionId, RaftId};
 use crate::level::LIVENESS;
-use crate::partition::Partition;
 use crate::planted;
 use crate::slowness::{Resource, SlowNode};
 
@@ -83,7 +82,7 @@ impl ClusterState {
         let has_other_primary = partition.in_sync().any(|node| self.may_be_primary(node));
         // A lost replica first catches up and is admitted once, so that a bypassed one is known to have the data.
         let is_spare = follows
-            && !has_lost_data(partition, slow)
+            && !partition.has_lost_data(slow)
             && !is_shrinking
             && has_other_primary
             && partition.in_sync().filter(is_sound).count() >= needed;
@@ -218,12 +217,4 @@ impl ClusterState {
         }
         is_bypassed
     }
-}
-
-/// Returns whether the replica on `node` was lost, or comes from an old backup, and has not caught up since.
-pub(super) fn has_lost_data(partition: &Partition, node: RaftId) -> bool {
-    partition
-        .behind
-        .iter()
-        .any(|behind| behind.node == node && behind.since == Epoch(0))
 }

@@ -349,8 +349,7 @@ impl<'a> PartitionView<'a> {
 
     /// Returns whether the data of the member `node` was lost, or replaced by an older copy.
     pub(crate) fn has_lost_data(self, node: RaftId) -> bool {
-        let mut behind = self.record.behind.iter();
-        behind.any(|behind| behind.node == node && behind.since == Epoch(0))
+        self.record.has_lost_data(node)
     }
 
     /// Returns whether the cluster still counts on the replica of `node`, even if that is down.
