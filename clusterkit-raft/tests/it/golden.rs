@@ -383,6 +383,7 @@ fn liveness_commands() -> Vec<Command> {
         .map(|severity| notice.clone().with_severity(severity))
         .into();
     report.awaits_replicas = Some(true);
+    report.machine = Some("machine-1".into());
     let mut policy = WritePolicy::default();
     (policy.ack, policy.primary_zones) = (Some(AckMode::Quorum), Some(vec!["east".into()]));
     policy.bypass_slow_nodes = Some(false);
