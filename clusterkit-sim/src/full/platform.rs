@@ -38,9 +38,11 @@ impl World {
         self.await_ready()?;
         Checker::PlatformProceeds.ran();
         if platform == Platform::Deployment && self.faults.has(FaultKind::MixedBuilds) {
+            self.await_end_of_faults()?;
             self.play_releases()?;
         } else {
             self.play_planned_steps(platform)?;
+            self.await_end_of_faults()?;
             self.await_no_dead_member()?;
             self.play_accident(platform)?;
         }
@@ -88,6 +90,15 @@ impl World {
     fn pause(&mut self, time: Duration) -> Result<(), Violation> {
         let end = self.now + time;
         self.wait_for("a pause", |world| world.now >= end)
+    }
+
+    /// Runs on etcd also crash many nodes at once. Nothing restarts a deleted pod, so that would destroy all replicas.
+    fn await_end_of_faults(&mut self) -> Result<(), Violation> {
+        if self.shared.is_on_etcd {
+            self.pause(self.faults.ends_at().saturating_sub(self.now))?;
+            self.await_ready()?;
+        }
+        Ok(())
     }
 
     fn await_no_dead_member(&mut self) -> Result<(), Violation> {
