@@ -49,6 +49,9 @@ pub fn changed_value(
         match item.token {
             Token::Text(text) => kept.insert(xxh3_64_with_seed(text.as_bytes(), item.path)),
             Token::Float(number) => kept.insert(hash_float(number, item.path)),
+            Token::Unsigned(EXACT_MAX..) | Token::Signed(_) => {
+                kept.insert(xxh3_64_with_seed(&again[item.bytes], item.path))
+            }
             _ => false,
         };
     })?;
@@ -86,6 +89,9 @@ pub fn changed_value(
                     )
                 },
             )
+        } else if kept.contains(&xxh3_64_with_seed(&record[item.bytes], item.path)) {
+            // The integer is unchanged, so a similar float in its tuple is another value.
+            None
         } else {
             rounding(&item.token, |number| {
                 kept.contains(&hash_float(number, item.path))
@@ -253,6 +259,16 @@ mod tests {
         assert!(!changes::<f32>(1.5_f64));
         assert!(!changes::<f64>(0.1_f32));
         assert!(!changes::<f64>(EXACT_MAX + 1));
+    }
+
+    #[test]
+    fn an_integer_beside_a_similar_float_is_not_rounded() {
+        let without_fields = BTreeMap::<String, String>::new();
+        assert!(!changes::<(u64, f64, Account)>((
+            20_000_001,
+            2e7,
+            without_fields
+        )));
     }
 
     #[test]
