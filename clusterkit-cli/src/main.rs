@@ -145,7 +145,10 @@ async fn run(Cli { common, command }: Cli) -> Result<Answer, Failure> {
         }
         Command::Acknowledge => commands::change::acknowledge(&cluster).await,
         Command::ResetTime => commands::change::reset_time(&cluster).await,
-        Command::Backup { dir, keep } => commands::backup::backup(&cluster, &dir, keep).await,
+        Command::Backup { dir, keep } => match keep {
+            Some(keep) => commands::backup::backup_in_series(&cluster, &dir, keep).await,
+            None => commands::backup::backup(&cluster, &dir).await,
+        },
         Command::Restore { dir, overwrite } => {
             commands::backup::restore(&cluster, &dir, overwrite).await
         }

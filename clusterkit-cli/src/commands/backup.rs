@@ -24,46 +24,43 @@ use crate::output::{say, tell};
 /// How often the progress is printed if there is no terminal for a bar.
 const LINE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// With `keep`, adds the backup to the series in `place`, and then deletes the oldest ones.
-pub(crate) async fn backup(
+pub(crate) async fn backup(cluster: &Cluster, directory: &Path) -> Result<Answer, Failure> {
+    let (client, bar) = with_progress(cluster.backups());
+    let result = client.backup(directory).await;
+    bar.finish_and_clear();
+    let summary = result.map_err(|error| failure(cluster, error))?;
+    let place = escaped(&directory.to_string_lossy());
+    show(
+        cluster,
+        &summary,
+        &format!("the backup in {place} is complete"),
+    );
+    Ok(Answer::Yes)
+}
+
+/// Adds a backup to the series in `place`, and then deletes the oldest ones.
+pub(crate) async fn backup_in_series(
     cluster: &Cluster,
     place: &Path,
-    keep: Option<NonZeroUsize>,
+    keep: NonZeroUsize,
 ) -> Result<Answer, Failure> {
-    if keep.is_some() && series::is_complete(place) {
+    if series::is_complete(place) {
         return Err(Failure::Refused(format!(
             "{} is a backup, so it cannot hold a series",
             place.display()
         )));
     }
-    let directory = keep.map_or_else(
-        || place.to_owned(),
-        |_| series::directory_at(place, clock::now()),
-    );
-    let (client, bar) = with_progress(cluster.backups());
+    let directory = series::directory_at(place, clock::now());
     // Of two backups in the same second, only one may write the directory, or delete it.
-    if keep.is_some() {
-        series::claim(place, &directory).map_err(|error| {
-            Failure::Refused(format!("cannot create {}: {error}", directory.display()))
-        })?;
-    }
-    let result = client.backup(&directory).await;
-    bar.finish_and_clear();
-    if keep.is_some() && result.is_err() {
+    series::claim(place, &directory).map_err(|error| {
+        Failure::Refused(format!("cannot create {}: {error}", directory.display()))
+    })?;
+    if let Err(failure) = backup(cluster, &directory).await {
         // It would take the space that the next attempt needs. If this fails too, the backup expires like any other.
         drop(std::fs::remove_dir_all(&directory));
+        return Err(failure);
     }
-    let summary = result.map_err(|error| failure(cluster, error))?;
-    let shown = escaped(&directory.to_string_lossy());
-    show(
-        cluster,
-        &summary,
-        &format!("the backup in {shown} is complete"),
-    );
-    let deleted = keep.map_or(Ok(Vec::new()), |keep| {
-        series::prune(place, &directory, keep)
-    });
-    let deleted = deleted.map_err(|error| {
+    let deleted = series::prune(place, &directory, keep).map_err(|error| {
         Failure::Refused(format!(
             "cannot delete the oldest backups in {}: {error}",
             place.display()
