@@ -197,7 +197,8 @@ impl Workload {
     }
 }
 
-const STALLED: &str = "A rollout stalls while the pods of another revision crash. If they do, this updates them and keeps their data:";
+const STALLED: &str = "A rollout is unfinished. If its newest revision is the one that fails, first take it back with `helm rollback` or \
+    `rollout undo`, and read this status again.\nOnly if the pods of an older revision crash, this updates them and keeps their data:";
 
 /// In a pod, prints the `kubectl` command that may end an outage. `cluster` is `None` if the node does not respond.
 pub(crate) async fn advise(cluster: Option<&Cluster>) {
