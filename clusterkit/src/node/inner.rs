@@ -151,6 +151,7 @@ impl Inner {
             Arc::clone(&settings),
             Arc::clone(&raft),
             Arc::clone(&transport),
+            Arc::clone(&notices),
             local.stop.clone(),
         );
         let ownership = OwnershipManager::new(

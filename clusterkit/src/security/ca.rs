@@ -3,6 +3,7 @@
 //! `renewal.rs` distributes the key and renews certificates. A rotation does not affect members, which know each
 //! other's keys from the Raft log. It matters to clients, and to joining nodes.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ use clusterkit_core::config::ConfigError;
 use clusterkit_core::control::{ProposeError, View};
 use clusterkit_core::id::{KeyId, RaftId};
 use clusterkit_core::level::AUTHORITY_CHANGES;
+use clusterkit_core::notice::Notice;
 use clusterkit_core::security::{Authority, Succession};
 use clusterkit_core::text::describe;
 use clusterkit_core::time::{Instant, UnixMillis};
@@ -34,6 +36,9 @@ const ROTATE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The leader warns below this number of key holders, provided that the cluster has as many voters and standbys.
 const HOLDERS_WANTED: usize = 3;
+
+const KEY_LOST: &str = "no reachable node holds the CA key, so no certificate is renewed and no node can join: start a node \
+    that has the key, or create a new CA with `clusterkit authority rotate`";
 
 /// How long the previous CA stays trusted after a rotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -161,6 +166,9 @@ impl SecurityManager {
                 found.map(|former| (former, time))
             }
         };
+        if former.is_some() {
+            self.require_key_holders(credentials, &view).await?;
+        }
         // Save the key first: the proposal may commit without this node learning of it.
         let secret = new.key().secret();
         let kept = credentials.add_ca_secret(&secret);
@@ -203,6 +211,31 @@ impl SecurityManager {
                 Err(error.into())
             }
         }
+    }
+
+    /// Refuses a planned rotation whose key would be on a minority of the nodes. On etcd a single node can commit it, and
+    /// if that node then failed, the others would have no certificate that clients trust.
+    async fn require_key_holders(
+        &self,
+        credentials: &Credentials,
+        view: &View,
+    ) -> Result<(), NodeError> {
+        let holders = self.poll_key_holders(credentials, view).await;
+        let down = view.state.nodes().filter(|node| !node.status.is_live());
+        let absent = BTreeSet::from_iter(
+            down.map(|node| node.id.to_string())
+                .chain(holders.unreachable),
+        );
+        let reachable = holders.having + holders.lacking;
+        let needed = HOLDERS_WANTED.min(absent.len() + 1);
+        if reachable >= needed {
+            return Ok(());
+        }
+        let reason = format!(
+            "only {reachable} of the nodes could store the new CA key: first start or remove {}",
+            Vec::from_iter(absent).join(", ")
+        );
+        Err(NodeError::Authority { reason })
     }
 
     /// Returns the current CA with its key, or `None` if the key is lost on every node.
@@ -358,10 +391,7 @@ impl SecurityManager {
         audit.counted_at = Some(now);
         let found = self.poll_key_holders(credentials, view).await;
         match audit.evaluate(&found) {
-            Some(Alert::Lost) => tracing::warn!(
-                "no reachable node holds the CA key, so no certificate is renewed and no node can join: create a new \
-                 CA with `clusterkit authority rotate`"
-            ),
+            Some(Alert::Lost) => tracing::warn!("{KEY_LOST}"),
             Some(Alert::Few) => {
                 tracing::warn!(copies = found.having, "too few nodes hold the CA key")
             }
@@ -382,6 +412,11 @@ enum Alert {
 }
 
 impl KeyAudit {
+    /// Returns what the status says if the leader could not fetch the key from any node.
+    pub(super) fn notice(&self, leader_lacks_key: bool) -> Option<Notice> {
+        (self.is_warned && leader_lacks_key).then(|| Notice::new("ca_key", KEY_LOST))
+    }
+
     /// Records the result of an audit, and returns what to log.
     fn evaluate(&mut self, found: &KeyHolders) -> Option<Alert> {
         let unreachable = found.unreachable.len();
@@ -403,6 +438,16 @@ impl KeyAudit {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_status_shows_a_lost_key_until_the_leader_has_one() {
+        let mut audit = KeyAudit::default();
+        audit.evaluate(&KeyHolders::default());
+        assert_eq!(audit.notice(true), None);
+        audit.evaluate(&KeyHolders::default());
+        assert!(audit.notice(true).is_some());
+        assert_eq!(audit.notice(false), None);
+    }
 
     #[test]
     fn two_counts_with_too_few_copies_are_worth_a_warning_and_a_silent_node_is_not() {

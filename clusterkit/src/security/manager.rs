@@ -17,6 +17,7 @@ use crate::member::peer_addresses::Routes;
 use crate::member::raft::RaftHandle;
 use crate::rt::clock::Clock;
 use crate::security::credentials::Credentials;
+use crate::telemetry::notices::Notices;
 
 /// The timeout of a request to another member.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -29,6 +30,7 @@ pub(crate) struct SecurityManager {
     pub(super) clock: Arc<dyn Clock>,
     pub(crate) raft: Arc<RaftHandle>,
     pub(super) transport: Arc<Routes>,
+    pub(super) notices: Arc<Notices>,
     /// Cancelled when the background loops must end.
     pub(super) stop: CancellationToken,
 }
@@ -39,6 +41,7 @@ impl SecurityManager {
         settings: Arc<Settings>,
         raft: Arc<RaftHandle>,
         transport: Arc<Routes>,
+        notices: Arc<Notices>,
         stop: CancellationToken,
     ) -> Self {
         Self {
@@ -47,6 +50,7 @@ impl SecurityManager {
             settings,
             raft,
             transport,
+            notices,
             stop,
         }
     }

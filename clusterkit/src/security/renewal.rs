@@ -151,6 +151,8 @@ impl SecurityManager {
         let shared = self.sync_ca_key(credentials, view).await;
         let ended = self.end_ca_overlap(view).await;
         self.audit_ca_key_holders(credentials, view, audit).await;
+        let lacks_key = view.leadership.is_leader && credentials.authority().is_none();
+        self.notices.set("ca_key", audit.notice(lacks_key));
         renewed.and(shared).and(ended)
     }
 
