@@ -226,6 +226,10 @@ bugs! {
         CommitBelowMinimum = "commit-below-minimum",
         /// `OnDisk` uses records without comparing them with their checksums.
         TrustStoredRecords = "trust-stored-records",
+        /// The scans and snapshots of `OnDisk` miss its write buffer.
+        ScanSkipsBuffer = "scan-skips-buffer",
+        /// A flush of `OnDisk` leaves deleted records in the file.
+        FlushDropsDeletes = "flush-drops-deletes",
         /// A panic inside the database of `OnDisk` counts as a panic of the application's `apply`.
         StorePanicIsSkipped = "store-panic-is-skipped",
         /// A replica that needs a snapshot stays in the ISR if `min_in_sync` requires it.

@@ -122,6 +122,35 @@ pub fn millis(text: &str) -> Result<Duration, &'static str> {
     parsed.map_err(|_| "whole milliseconds, or a duration with a unit, like `1.5s` or `1h30m`")
 }
 
+/// Parses a number of bytes, with or without a unit: `4096`, `50MB`, `64 MiB`, `1Gi`.
+///
+/// # Errors
+/// Any other text, or a size that is too large for `T`.
+pub fn bytes<T: TryFrom<u64>>(text: &str) -> Result<T, &'static str> {
+    let text = clean(text).to_ascii_lowercase();
+    let parse = || {
+        let number = text.trim_end_matches(char::is_alphabetic);
+        let unit = &text[number.len()..];
+        let factor = match unit.strip_suffix('b').unwrap_or(unit) {
+            "" => 1,
+            "k" => 1_000,
+            "m" => 1_000_000,
+            "g" => 1_000_000_000,
+            "ki" => 1 << 10,
+            "mi" => 1 << 20,
+            "gi" => 1 << 30,
+            _ => return None,
+        };
+        clean(number)
+            .parse::<u64>()
+            .ok()?
+            .checked_mul(factor)?
+            .try_into()
+            .ok()
+    };
+    parse().ok_or("a whole number of bytes, or one with a unit, like `50MB` or `64MiB`")
+}
+
 /// Parses a path. A leading `~` or `$HOME` is the home directory. A path that [`is_in_use`] exactly as typed is not
 /// changed.
 ///
@@ -188,6 +217,21 @@ fn strip_prefix<'a>(text: &'a str, prefix: &str) -> Option<&'a str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_size_may_have_a_unit() {
+        for (text, size) in [
+            ("0", 0_u64),
+            (" 50MB ", 50_000_000),
+            ("64 mib", 64 << 20),
+            ("1Gi", 1 << 30),
+        ] {
+            assert_eq!(bytes(text), Ok(size));
+        }
+        for text in ["", "MB", "-1", "1,5GB", "5Mbit", "99999999999GB"] {
+            bytes::<u64>(text).unwrap_err();
+        }
+    }
 
     #[test]
     fn only_what_surrounds_a_value_is_removed() {

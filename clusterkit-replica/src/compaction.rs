@@ -133,11 +133,24 @@ impl Compactor {
         let locks = self.partitions.locks(partition)?;
         let _replacing = locks.replacing.lock().await;
         let data = locks.data.read().await;
-        let start = unless_panic(|| self.choose_start(partition));
+        let lagging = unless_panic(|| Ok(self.retain_for_buffers(partition)));
+        drop(data);
+        // Without the lock, so that operations do not wait for the flush.
+        let flushed = unless_panic(|| {
+            lagging?
+                .into_iter()
+                .try_for_each(|store| store.sync(partition))
+        });
+        let data = locks.data.read().await;
+        let start = flushed.and_then(|()| unless_panic(|| self.choose_start(partition)));
         drop(data);
         let written = match start {
             Ok(Some(start)) => self.disk.write_start(partition, start, unsynced).await,
-            Ok(None) => return Ok(0),
+            Ok(None) => {
+                self.partitions
+                    .peek(partition, |local| local.replica.retain_log_after(None));
+                return Ok(0);
+            }
             Err(error) => Err(error),
         };
         let logs_last_write = self.host.view().has_level(LIVENESS);
@@ -156,6 +169,23 @@ impl Compactor {
             local.replica.retain_log_after(None);
         });
         written
+    }
+
+    /// Returns the stores whose buffer has too much of `partition`, and retains the log that follows their flush.
+    fn retain_for_buffers(&self, partition: PartitionId) -> Vec<&dyn AnyStore> {
+        let stores = self.machine.buffered_stores();
+        let lagging = Vec::from_iter(stores.filter(|store| {
+            self.retain_for(*store, partition, UNSYNCED_MAX_BYTES)
+                .is_none()
+        }));
+        if !lagging.is_empty() {
+            self.partitions.peek(partition, |local| {
+                local
+                    .replica
+                    .retain_log_after(Some(local.replica.log_base().seq))
+            });
+        }
+        lagging
     }
 
     /// Chooses the start of `partition`, and retains its log from there on. Returns `None` for an empty replica.
@@ -222,6 +252,9 @@ impl Compactor {
         if self.disk.space().is_last() {
             store.sync(partition)?;
             max_bytes = 0;
+        } else if store.buffer_capacity() > 0 {
+            // It was flushed a moment ago.
+            max_bytes = usize::MAX;
         }
         if let Some(found) = self.retain_for(store, partition, max_bytes) {
             return Ok(Some(found));

@@ -157,22 +157,22 @@ pub trait Store: Send + Sync + 'static {
         Ok(writes.into_iter().map(apply).collect())
     }
 
-    /// Whether the store implements [`Self::apply_group`].
+    /// Returns how many bytes of changes a [blocking](Self::is_blocking), durable store collects in memory before it writes
+    /// them. The WAL may grow by as much. The result must never change. The default is 0: the store has no write buffer.
     ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
-    const APPLIES_GROUPS: bool = false;
+    /// With a buffer, [`Self::flush`] and [`Self::sync`] are called while operations of the same partition are applied.
+    #[doc(alias = "memtable")]
+    fn buffer_capacity(&self) -> usize {
+        0
+    }
 
-    /// Applies the batches of several partitions in one transaction, and returns all their results. `None`: it has changed
-    /// nothing, so each batch goes to [`Self::apply_batch`]. An error stops the node.
+    /// Writes a part of the [buffer](Self::buffer_capacity), at least if that has more than `max_bytes`. Returns whether it
+    /// has written anything. Called on a thread of its own shortly after operations, until it returns false.
     ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
-    fn apply_group(
-        &self,
-        _batches: Vec<(PartitionId, Vec<Write<Self::Op>>)>,
-    ) -> Result<Option<Vec<Option<Self::Answer>>>, StoreError> {
-        Ok(None)
+    /// # Errors
+    /// The database has failed. The node stops.
+    fn flush(&self, _max_bytes: usize) -> Result<bool, StoreError> {
+        Ok(false)
     }
 
     /// Returns whether calls may block, for example on a disk. The default is true: operations are then applied in

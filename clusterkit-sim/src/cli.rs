@@ -31,6 +31,9 @@ pub(crate) struct Cli {
     /// At the level `full`, run the durable objects of the agent in place of `kv`.
     #[arg(long, requires = "level", conflicts_with = "planted")]
     pub(crate) objects: bool,
+    /// At the level `full`, give `kv` the store `OnDisk` in every seed, not in a third of them.
+    #[arg(long, requires = "level", conflicts_with_all = ["planted", "objects"])]
+    pub(crate) on_disk: bool,
     /// Do the scale run: 1,000 nodes, or --nodes, form a cluster, lose a third and end balanced.
     #[arg(long, conflicts_with_all = ["level", "planted", "twice", "hashes", "faults", "trace"])]
     pub(crate) scale: bool,

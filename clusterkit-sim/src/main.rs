@@ -40,8 +40,10 @@ fn main() -> ExitCode {
         if cli.hours.is_some() && cli.level() != Level::Core {
             return Err(String::from("--hours works only at the level `core`"));
         }
-        if cli.objects && cli.level() != Level::Full {
-            return Err(String::from("--objects works only at the level `full`"));
+        if (cli.objects || cli.on_disk) && cli.level() != Level::Full {
+            return Err(String::from(
+                "--objects and --on-disk work only at the level `full`",
+            ));
         }
         if cli.worker {
             worker::work(&cli).map(|()| true)

@@ -60,7 +60,7 @@ pub(crate) fn run(cli: &Cli) -> Result<bool, String> {
         } else {
             CheckTable::with_floors(level, cli.objects)
         };
-        if !is_narrowed && !cli.objects {
+        if !is_narrowed && !cli.objects && !cli.on_disk {
             run_regressions(cli, level, &mut tally)?;
         }
         let on_etcd = match level == Level::Full && !cli.external_log {
@@ -245,13 +245,14 @@ fn explain(cli: &Cli, outcome: &SeedOutcome) -> Result<(), String> {
         .map(|hours| format!(" --hours {hours}"))
         .unwrap_or_default();
     let objects = if cli.objects { " --objects" } else { "" };
+    let store = if cli.on_disk { " --on-disk" } else { "" };
     let log = if cli.external_log {
         " --external-log"
     } else {
         ""
     };
     println!(
-        "  repeat with: cargo xtask sim --level {level}{nodes}{hours}{log}{objects} --seed {seed} --trace"
+        "  repeat with: cargo xtask sim --level {level}{nodes}{hours}{log}{objects}{store} --seed {seed} --trace"
     );
     let Some(whole) = faults_of(cli, seed) else {
         return Ok(());
@@ -421,6 +422,9 @@ impl<'a> Pool<'a> {
         }
         if self.cli.objects {
             command.arg("--objects");
+        }
+        if self.cli.on_disk {
+            command.arg("--on-disk");
         }
         if self.cli.external_log {
             command.arg("--external-log");

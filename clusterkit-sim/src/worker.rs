@@ -25,6 +25,11 @@ fn run(cli: &Cli, seed: u64, options: &RunOptions) -> Result<SeedReport, String>
             options,
             cli.external_log,
         )),
+        Level::Full if cli.on_disk => Ok(clusterkit_sim::full::run_on_disk(
+            seed,
+            options,
+            cli.external_log,
+        )),
         Level::Full if cli.external_log => Ok(clusterkit_sim::full::run_on_etcd(seed, options)),
         Level::Full => Ok(clusterkit_sim::full::run(seed, options)),
     }

@@ -13,6 +13,7 @@ use crate::engine::Engine;
 use crate::error::Error;
 use crate::host::WAIT_TIMEOUT;
 use crate::machine::Machine;
+use crate::machine::adapter::AnyStore;
 use crate::persist::restore::{expect_empty, restore};
 use crate::persist::writer::Disk;
 use crate::protocol::ReplicaState;
@@ -120,7 +121,12 @@ impl Engine {
     /// The engine's own tasks keep all parts alive until [`Self::shutdown`].
     fn spawn_tasks(self: &Arc<Self>) {
         let tasks = &self.host.tasks;
+        let buffer_bytes = self.machine.stores().map(AnyStore::buffer_capacity).sum();
+        if buffer_bytes > 0 {
+            tasks.spawn(Arc::clone(&self.partitions).flush_buffers());
+        }
         if let Some(disk) = &self.disk {
+            disk.space().set_buffer_capacity(buffer_bytes);
             let compactor = Compactor::new(&self.machine, disk, &self.host, &self.partitions);
             tasks.spawn(Arc::clone(&compactor).compact_when_due());
             tasks.spawn(compactor.reclaim_when_full());

@@ -39,9 +39,8 @@ pub(crate) trait AnyStore: Any + Send + Sync {
     fn is_from_other_build(&self, page: &[u8]) -> bool;
     fn apply(&self, partition: PartitionId, due: &mut Due) -> Result<(), StoreError>;
     fn apply_batch(&self, partition: PartitionId, batch: Vec<&mut Due>) -> Result<(), StoreError>;
-    fn applies_groups(&self) -> bool;
-    /// Applies all operations of `batches`, or leaves all for [`Self::apply_batch`].
-    fn apply_group(&self, batches: Vec<(PartitionId, Vec<&mut Due>)>) -> Result<(), StoreError>;
+    fn buffer_capacity(&self) -> usize;
+    fn flush(&self, max_bytes: usize) -> Result<bool, StoreError>;
     /// Returns the next timer, if its operation needs at most `version`.
     fn next_timer(&self, partition: PartitionId, version: u32) -> Option<(UnixMillis, TimerOp)>;
     /// Returns the due timers before the first one that needs more than `version`.
@@ -149,7 +148,7 @@ impl<S: Store> Adapter<S> {
         })
     }
 
-    /// Returns the operation of `due`, unless it has none or a group has applied it.
+    /// Returns the operation of `due`, if it has one.
     fn take_write(due: &mut Due) -> Option<Write<S::Op>> {
         let op = match &mut due.action {
             Action::Apply(op) => Some(op.take()?),
@@ -304,38 +303,13 @@ impl<S: Store> AnyStore for Adapter<S> {
         Ok(())
     }
 
-    fn applies_groups(&self) -> bool {
-        S::APPLIES_GROUPS
+    fn buffer_capacity(&self) -> usize {
+        self.store.buffer_capacity()
     }
 
-    fn apply_group(&self, batches: Vec<(PartitionId, Vec<&mut Due>)>) -> Result<(), StoreError> {
-        let (mut group, mut taken) = (Vec::new(), Vec::new());
-        for (partition, batch) in batches {
-            let operations = batch
-                .into_iter()
-                .filter_map(|due| Some((Self::take_write(due)?, due)));
-            let (writes, batch): (Vec<_>, Vec<_>) = operations.unzip();
-            if let Some(last) = writes.last() {
-                self.set_last(partition, Some(last.position));
-                group.push((partition, writes));
-                taken.extend(batch);
-            }
-        }
-        if group.is_empty() {
-            return Ok(());
-        }
-        let _call = self.calls.begin("Store::apply_batch");
-        if let Some(answers) = self.store.apply_group(group)? {
-            debug_assert_eq!(answers.len(), taken.len());
-            for (due, answer) in taken.into_iter().zip(answers) {
-                self.finish(due, answer);
-            }
-        } else {
-            for due in taken {
-                due.action = Action::Apply(Some(self.read(due.record(), false)?.0));
-            }
-        }
-        Ok(())
+    // No request waits for a flush, so the watchdog does not time it. If it hangs, the buffer fills and `apply_batch` hangs.
+    fn flush(&self, max_bytes: usize) -> Result<bool, StoreError> {
+        self.store.flush(max_bytes)
     }
 
     fn next_timer(&self, partition: PartitionId, version: u32) -> Option<(UnixMillis, TimerOp)> {

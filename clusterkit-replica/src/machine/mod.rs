@@ -165,6 +165,11 @@ impl Machine {
         self.states.iter().map(|it| &*it.store)
     }
 
+    /// Returns the stores that have a [write buffer](crate::Store::buffer_capacity).
+    pub(crate) fn buffered_stores(&self) -> impl Iterator<Item = &dyn AnyStore> {
+        self.stores().filter(|store| store.buffer_capacity() > 0)
+    }
+
     /// Returns the states that may have data, each with its index.
     pub(crate) fn used(&self) -> impl Iterator<Item = (usize, &NamedState)> {
         self.states.iter().enumerate().filter(|it| it.1.is_used())
@@ -355,30 +360,6 @@ impl Machine {
             let own = batch.iter_mut();
             let own = own.filter(|it| it.state == Some(index) && !it.was_kept);
             state.store.apply_batch(partition, own.collect())?;
-        }
-        Ok(())
-    }
-
-    /// Gives each store that can take them in one transaction its entries of `batches`, which have no upgrade.
-    /// [`Self::apply_batch`] applies the rest.
-    pub(crate) fn apply_group(
-        &self,
-        mut batches: Vec<(PartitionId, &mut [Due])>,
-    ) -> Result<(), StoreError> {
-        for (index, state) in self
-            .used()
-            .filter(|(_, state)| state.store.applies_groups())
-        {
-            let own = batches.iter_mut().map(|(partition, batch)| {
-                (
-                    *partition,
-                    batch
-                        .iter_mut()
-                        .filter(|due| due.state == Some(index))
-                        .collect(),
-                )
-            });
-            state.store.apply_group(own.collect())?;
         }
         Ok(())
     }

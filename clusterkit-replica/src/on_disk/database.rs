@@ -1,25 +1,28 @@
 //! [`Database`]: the redb file of an [`OnDisk`](crate::OnDisk) store, with the tables of `records` for each partition,
 //! and their positions.
 //!
-//! The WAL makes operations durable, so most transactions need no fsync. A crash rolls the file back to the last one that
-//! had it.
+//! The WAL makes operations durable, so they only change the `buffer`. A flush writes some partitions with their
+//! positions, in one transaction with an fsync. After a crash, the WAL replays the rest.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 
 use clusterkit::PartitionId;
-use clusterkit::disk::{Directory, DirectoryLock, DiskFile};
+use clusterkit::disk::{Directory, DirectoryLock};
+use clusterkit_core::planted;
 use clusterkit_raft::storage::lock;
 use redb::{
     Durability, Key, ReadOnlyTable, ReadTransaction, ReadableDatabase as _, ReadableTable as _,
-    ReadableTableMetadata as _, StorageBackend, TableDefinition, TableError, TableHandle as _,
-    Value, WriteTransaction,
+    ReadableTableMetadata as _, TableDefinition, TableError, TableHandle as _, Value,
+    WriteTransaction,
 };
 
+use crate::on_disk::buffer::{Buffer, Changes, Frozen};
+use crate::on_disk::file::Opened;
 use crate::on_disk::migrate::add_checksums;
-use crate::on_disk::records::{Fault, Records, Tables, guarded};
-use crate::on_disk::view::{Damage, DiskView, Transaction};
+use crate::on_disk::records::{Fault, Records, Tables, Writable, guarded};
+use crate::on_disk::transaction::{Target, Transaction};
+use crate::on_disk::view::{Damage, DiskView};
 use crate::persist::wal::{self, refuse_older_format};
 use crate::position::Position;
 use crate::store::StoreError;
@@ -27,14 +30,11 @@ use crate::store::StoreError;
 /// The file of the default state.
 pub(super) const FILE: &str = "replica.store";
 
-/// The size of redb's cache, in bytes. The operating system caches the file too.
-const CACHE_BYTES: usize = 32 << 20;
+/// A flush takes further partitions while it has fewer bytes. The fsyncs of the WAL wait behind that of a flush.
+const FLUSH_BYTES: usize = 512 << 10;
 
-/// A transaction gets an fsync after this many bytes without one: only then can redb reuse all freed pages.
-const UNSYNCED_MAX_BYTES: usize = 32 << 20;
-
-/// What each partition of a transaction counts for besides its keys and values, in bytes.
-const TRANSACTION_BYTES: usize = 1 << 10;
+/// For the same reason, one in so many pages of snapshots gets an fsync.
+const UNSYNCED_PAGES_MAX: usize = 4;
 
 /// The file is compacted only after this many bytes were deleted or overwritten.
 const RECLAIM_MIN_BYTES: usize = 64 << 10;
@@ -59,41 +59,32 @@ pub(super) struct Database {
     database: RwLock<Opened>,
     /// Locked for the whole of each write transaction, and before `database`.
     writer: Mutex<Writer>,
-    /// Never locked during IO.
-    kept: Mutex<Kept>,
+    /// Neither is locked during IO.
+    buffer: Mutex<Buffer>,
+    kept: Mutex<BTreeMap<PartitionId, Position>>,
+    /// The size of the buffer, and also that of redb's cache, in bytes.
+    pub(super) capacity: usize,
     pub(super) damage: Damage,
     /// Dropping it releases the lock, after `database` was closed.
     _lock: Box<dyn DirectoryLock>,
 }
 
 struct Writer {
-    /// The bytes that were written since the last fsync.
-    unsynced_bytes: usize,
+    /// The pages of snapshots that were written since the last fsync.
+    unsynced_pages: usize,
     /// The bytes that were deleted or overwritten since the file was last compacted.
     freed_bytes: usize,
 }
 
-struct Kept {
-    durable: BTreeMap<PartitionId, Position>,
-    unsynced: BTreeMap<PartitionId, Position>,
-}
-
-/// What a transaction is for.
-#[derive(Clone, Copy)]
-pub(super) enum Commit {
-    /// The operations up to this position.
-    Applied(Position),
-    /// A page of a snapshot.
-    Page,
-    /// The end of the snapshot at this position.
-    Restored(Position),
-}
-
 impl Database {
-    pub(super) fn open(directory: &Arc<dyn Directory>, name: &str) -> Result<Self, StoreError> {
+    pub(super) fn open(
+        directory: &Arc<dyn Directory>,
+        name: &str,
+        memory: usize,
+    ) -> Result<Self, StoreError> {
         refuse_older_format(directory, name)?;
         let lock = lock(&**directory, &format!("{name}.lock"))?;
-        let opened = guarded(|| Self::open_locked(directory, name.to_owned(), lock));
+        let opened = guarded(|| Self::open_locked(directory, name.to_owned(), lock, memory / 2));
         opened.map_err(|fault| match fault {
             Fault::Io(error) | Fault::Failed(error) => {
                 format!("cannot open {name}: {error}").into()
@@ -106,6 +97,7 @@ impl Database {
         directory: &Arc<dyn Directory>,
         name: String,
         lock: Box<dyn DirectoryLock>,
+        capacity: usize,
     ) -> Result<Self, Fault> {
         // A new file has this name until its database is complete.
         let new_name = format!("{name}.new");
@@ -114,7 +106,7 @@ impl Database {
         let file = found.map_or_else(|| directory.create(&new_name), Ok)?;
         // A process that was killed may have left writes that it did not sync. Later ones depend on them.
         file.sync()?;
-        let mut database = Opened::new(file)?;
+        let mut database = Opened::new(file, capacity)?;
         let durable = add_checksums(database.get_mut()?)?;
         commit_durably(database.get()?.begin_write()?)?;
         if is_new {
@@ -126,14 +118,13 @@ impl Database {
             directory: Arc::clone(directory),
             database: RwLock::new(database),
             writer: Mutex::new(Writer {
-                unsynced_bytes: 0,
+                unsynced_pages: 0,
                 // Nothing tells what earlier processes have deleted.
                 freed_bytes: RECLAIM_MIN_BYTES,
             }),
-            kept: Mutex::new(Kept {
-                durable,
-                unsynced: BTreeMap::new(),
-            }),
+            buffer: Mutex::default(),
+            kept: Mutex::new(durable),
+            capacity,
             damage: Damage::default(),
             _lock: lock,
         })
@@ -147,20 +138,31 @@ impl Database {
         self.writer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn positions(&self) -> MutexGuard<'_, Kept> {
+    pub(super) fn buffer(&self) -> MutexGuard<'_, Buffer> {
+        self.buffer.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn positions(&self) -> MutexGuard<'_, BTreeMap<PartitionId, Position>> {
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn kept(&self, partition: PartitionId) -> Option<Position> {
-        self.positions().durable.get(&partition).copied()
+        self.positions().get(&partition).copied()
     }
 
     /// Calls `read` with the current data of `partition`. A compaction waits for that call, and fails while the view
     /// lives longer.
     pub(super) fn view<T>(&self, partition: PartitionId, read: impl FnOnce(DiskView) -> T) -> T {
         let database = self.database();
+        // Under one lock, so that the file has no later operation than the layers, and lacks no earlier one.
+        let buffer = self.buffer();
+        let (layers, transaction) = (
+            buffer.layers(partition),
+            guarded(|| Ok(database.get()?.begin_read()?)),
+        );
+        drop(buffer);
         let records = guarded(|| {
-            let (transaction, tables) = (database.get()?.begin_read()?, Tables::of(partition));
+            let (transaction, tables) = (transaction?, Tables::of(partition));
             let data = open_existing(&transaction, tables.data())?;
             match (data, open_existing(&transaction, tables.checksums())?) {
                 (Some(data), Some(checksums)) => Ok(Some(Records { data, checksums })),
@@ -168,85 +170,185 @@ impl Database {
                 _ => Err(Fault::Damaged("a table is missing".into())),
             }
         });
-        read(DiskView::new(partition, records, self.damage.clone()))
+        read(DiskView::new(
+            partition,
+            layers,
+            records,
+            self.damage.clone(),
+        ))
     }
 
-    /// Runs `work` on `partition` in one transaction.
+    /// Runs `work`, the operations up to `position`, and buffers its changes. Waits for a flush only if the buffer is full.
+    pub(super) fn apply<T>(
+        &self,
+        partition: PartitionId,
+        position: Position,
+        work: impl FnOnce(&mut Transaction<'_>) -> T,
+    ) -> Result<T, StoreError> {
+        if let Some(error) = self.damage.io_error() {
+            return Err(error.into());
+        }
+        let mut changes = Changes::default();
+        let worked = self.view(partition, |before| {
+            Transaction::on(
+                Target::Memory {
+                    before: &before,
+                    changes: &mut changes,
+                },
+                work,
+            )
+        });
+        let result = worked.inspect_err(|fault| self.damage.note(partition, fault))?;
+        self.buffer().add(partition, position, changes)?;
+        let is_full = || self.buffer().bytes() > self.capacity;
+        while is_full() && self.flush(self.capacity)? {}
+        Ok(result)
+    }
+
+    /// See [`Store::flush`](crate::Store::flush).
+    pub(super) fn flush(&self, max_bytes: usize) -> Result<bool, StoreError> {
+        let mut writer = self.writer();
+        let Some(first) = self.buffer().due(max_bytes) else {
+            return Ok(false);
+        };
+        self.flush_from(&mut writer, first, FLUSH_BYTES)
+            .map(|()| true)
+    }
+
+    /// Flushes `partition`. The next ones share its fsync, because a WAL compaction asks for them next.
+    pub(super) fn sync(&self, partition: PartitionId) -> Result<(), StoreError> {
+        if self.buffer().is_dirty(partition)? {
+            self.flush_from(&mut self.writer(), partition, FLUSH_BYTES)?;
+            self.buffer().is_dirty(partition)?;
+        }
+        Ok(())
+    }
+
+    /// Flushes partitions from `first` on. A damaged one stays in the buffer, and is no error.
+    fn flush_from(
+        &self,
+        writer: &mut Writer,
+        first: PartitionId,
+        enough_bytes: usize,
+    ) -> Result<(), StoreError> {
+        let mut group = self.buffer().freeze(first, enough_bytes);
+        let written = self.write_frozen(writer, &mut group);
+        let result = written
+            .as_ref()
+            .copied()
+            .map_err(|error| Fault::Failed(error.to_string()));
+        for frozen in group {
+            self.buffer().end_flush(frozen.partition, result.clone());
+        }
+        written
+    }
+
+    /// Writes `group` in one transaction. Starts over without each partition that turns out to be damaged.
+    fn write_frozen(&self, writer: &mut Writer, group: &mut Vec<Frozen>) -> Result<(), StoreError> {
+        while !group.is_empty() {
+            let transaction = self.begin_write()?;
+            let mut write = |frozen: &Frozen| {
+                let mut records = Tables::of(frozen.partition).open(&transaction)?;
+                for (key, value) in frozen.changes.iter() {
+                    planted!(FlushDropsDeletes if value.is_none() => continue);
+                    writer.freed_bytes += records.set(key, value)?.unwrap_or(0);
+                }
+                Ok(())
+            };
+            let failed = group
+                .iter()
+                .find_map(|frozen| Some((frozen.partition, guarded(|| write(frozen)).err()?)));
+            let Some((partition, fault)) = failed else {
+                let positions = Vec::from_iter(
+                    group
+                        .iter()
+                        .map(|frozen| (frozen.partition, frozen.position)),
+                );
+                return self.commit(writer, transaction, &positions);
+            };
+            self.abort(transaction, partition, &fault)?;
+            if !matches!(fault, Fault::Damaged(_)) {
+                return Err(fault.into());
+            }
+            group.retain(|frozen| frozen.partition != partition);
+            self.buffer().end_flush(partition, Err(fault));
+        }
+        Ok(())
+    }
+
+    /// Runs `work` on the tables of `partition`, past the buffer. Without a `position`, it adds a page of a snapshot.
     pub(super) fn write<T>(
         &self,
         partition: PartitionId,
-        commit: Commit,
-        work: impl FnOnce(&mut Transaction<'_>) -> T,
+        position: Option<Position>,
+        work: impl FnOnce(Writable<'_>) -> Result<T, Fault>,
     ) -> Result<T, StoreError> {
-        Ok(self.write_group([(partition, commit, work)])??.remove(0))
-    }
-
-    /// Runs the work on each of several partitions in one transaction. After the inner error, all of it was rolled back.
-    pub(super) fn write_group<T, W: FnOnce(&mut Transaction<'_>) -> T>(
-        &self,
-        group: impl IntoIterator<Item = (PartitionId, Commit, W)>,
-    ) -> Result<Result<Vec<T>, Fault>, StoreError> {
+        self.sync(partition)?;
         let mut writer = self.writer();
         let mut transaction = self.begin_write()?;
-        let (mut results, mut positions, mut is_durable) = (Vec::new(), Vec::new(), false);
-        for (partition, commit, work) in group {
-            let worked = guarded(|| {
-                let mut data = Transaction::new(Tables::of(partition).open(&transaction)?);
-                results.push(work(&mut data));
-                data.finish()
-            });
-            let (written_bytes, freed_bytes) = match worked {
-                Ok(bytes) => bytes,
-                Err(fault) => {
-                    // After an IO error the abort fails too, without naming the cause.
-                    self.damage.note_io_error(&fault);
-                    self.guarded(|| Ok(transaction.abort()?))?;
-                    self.damage.note(partition, &fault);
-                    return Ok(Err(fault));
-                }
-            };
-            writer.unsynced_bytes += written_bytes + TRANSACTION_BYTES;
-            writer.freed_bytes += freed_bytes;
-            if let Commit::Applied(position) | Commit::Restored(position) = commit {
-                positions.push((partition, position));
+        let result = match guarded(|| work(Tables::of(partition).open(&transaction)?)) {
+            Ok(result) => result,
+            Err(fault) => {
+                return self
+                    .abort(transaction, partition, &fault)
+                    .and(Err(fault.into()));
             }
-            is_durable |=
-                matches!(commit, Commit::Restored(_)) || writer.unsynced_bytes > UNSYNCED_MAX_BYTES;
+        };
+        writer.unsynced_pages += 1;
+        if position.is_some() || writer.unsynced_pages >= UNSYNCED_PAGES_MAX {
+            self.commit(
+                &mut writer,
+                transaction,
+                position.map(|position| (partition, position)).as_slice(),
+            )?;
+        } else {
+            self.guarded(|| {
+                transaction.set_durability(Durability::None)?;
+                Ok(transaction.commit()?)
+            })?;
         }
+        Ok(result)
+    }
+
+    /// Commits `transaction` with the new `positions`, durably.
+    fn commit(
+        &self,
+        writer: &mut Writer,
+        transaction: WriteTransaction,
+        positions: &[(PartitionId, Position)],
+    ) -> Result<(), StoreError> {
         self.guarded(|| {
             for table in [POSITIONS, CHECKSUMMED] {
                 let mut table = transaction.open_table(table)?;
-                for (partition, Position { epoch, seq }) in &positions {
+                for (partition, Position { epoch, seq }) in positions {
                     table.insert(partition.value(), (epoch.value(), *seq))?;
                 }
             }
-            if is_durable {
-                return commit_durably(transaction);
-            }
-            transaction.set_durability(Durability::None)?;
-            Ok(transaction.commit()?)
+            commit_durably(transaction)
         })?;
-        self.positions().unsynced.extend(positions);
-        if is_durable {
-            self.record_fsync(&mut writer);
-        }
-        Ok(Ok(results))
+        writer.unsynced_pages = 0;
+        self.positions().extend(positions.iter().copied());
+        Ok(())
     }
 
-    pub(super) fn sync(&self, partition: PartitionId) -> Result<(), StoreError> {
-        if self.positions().unsynced.contains_key(&partition) {
-            let mut writer = self.writer();
-            let transaction = self.begin_write()?;
-            self.guarded(|| commit_durably(transaction))?;
-            self.record_fsync(&mut writer);
-        }
+    /// Rolls `transaction` back after a `fault` in `partition`.
+    fn abort(
+        &self,
+        transaction: WriteTransaction,
+        partition: PartitionId,
+        fault: &Fault,
+    ) -> Result<(), StoreError> {
+        // After an IO error the abort fails too, without naming the cause.
+        self.damage.note_io_error(fault);
+        self.guarded(|| Ok(transaction.abort()?))?;
+        self.damage.note(partition, fault);
         Ok(())
     }
 
     /// Deletes `partition`, durably: a compaction may drop the record of the deletion from the WAL.
     pub(super) fn clear(&self, partition: PartitionId) -> Result<(), StoreError> {
         // Each start clears all partitions that are elsewhere. A partition with a position has tables.
-        if !self.view(partition, |it| it.has_no_tables()) {
+        if !self.view(partition, |view| view.is_absent()) {
             let mut writer = self.writer();
             let transaction = self.begin_write()?;
             self.guarded(|| {
@@ -260,9 +362,9 @@ impl Database {
                 }
                 commit_durably(transaction)
             })?;
-            self.record_fsync(&mut writer);
+            self.buffer().remove(partition);
             writer.freed_bytes += RECLAIM_MIN_BYTES;
-            self.positions().durable.remove(&partition);
+            self.positions().remove(&partition);
         }
         self.damage.forget(partition);
         Ok(())
@@ -271,6 +373,7 @@ impl Database {
     /// Moves the records to the start of the file, and truncates it. All other calls wait meanwhile.
     pub(super) fn reclaim_space(&self) -> Result<(), StoreError> {
         let mut writer = self.writer();
+        self.flush_from(&mut writer, PartitionId(0), usize::MAX)?;
         if writer.freed_bytes < RECLAIM_MIN_BYTES {
             return Ok(());
         }
@@ -293,13 +396,12 @@ impl Database {
             commit_durably(database.get()?.begin_write()?)
         })?;
         writer.freed_bytes = 0;
-        self.record_fsync(&mut writer);
         Ok(())
     }
 
     /// Empties the cache of redb, which only reopening the file does. All other calls wait meanwhile.
     pub(super) fn drop_cache(&self) -> Result<(), StoreError> {
-        let mut writer = self.writer();
+        let _writer = self.writer();
         let mut database = self
             .database
             .write()
@@ -312,10 +414,9 @@ impl Database {
             .open(&self.name)?
             .ok_or_else(|| format!("{} is missing", self.name))?;
         self.guarded(|| commit_durably(database.get()?.begin_write()?))?;
-        self.record_fsync(&mut writer);
         // Closing writes to the file, so it must come first.
-        *database = Opened(None);
-        let opened = self.guarded(|| Opened::new(file));
+        *database = Opened::default();
+        let opened = self.guarded(|| Opened::new(file, self.capacity));
         *database =
             opened.inspect_err(|error| self.damage.note_io_error(&Fault::Io(error.to_string())))?;
         Ok(())
@@ -333,13 +434,13 @@ impl Database {
             with_advice(&self.name, self.damage.io_error().map_or(fault, Fault::Io))
         })
     }
+}
 
-    /// Records that all transactions so far are durable.
-    fn record_fsync(&self, writer: &mut Writer) {
-        writer.unsynced_bytes = 0;
-        let mut positions = self.positions();
-        let synced = std::mem::take(&mut positions.unsynced);
-        positions.durable.extend(synced);
+impl Drop for Database {
+    fn drop(&mut self) {
+        if let Err(error) = self.flush_from(&mut self.writer(), PartitionId(0), usize::MAX) {
+            tracing::warn!(%error, "cannot flush the store; the next start replays the WAL");
+        }
     }
 }
 
@@ -400,71 +501,4 @@ pub(super) fn commit_durably(mut transaction: WriteTransaction) -> Result<(), Fa
     // Otherwise a start after a crash would read the whole file.
     transaction.set_quick_repair(true);
     Ok(transaction.commit()?)
-}
-
-/// An open redb. Closing it commits once more, which may panic on a damaged page.
-struct Opened(Option<redb::Database>);
-
-impl Opened {
-    fn new(file: Box<dyn DiskFile>) -> Result<Self, Fault> {
-        let database = redb::Database::builder()
-            .set_cache_size(CACHE_BYTES)
-            .create_with_backend(Backend(file))?;
-        Ok(Self(Some(database)))
-    }
-
-    fn get(&self) -> Result<&redb::Database, Fault> {
-        self.0.as_ref().ok_or_else(closed)
-    }
-
-    fn get_mut(&mut self) -> Result<&mut redb::Database, Fault> {
-        self.0.as_mut().ok_or_else(closed)
-    }
-}
-
-fn closed() -> Fault {
-    Fault::Failed("the store could not be reopened".into())
-}
-
-impl Drop for Opened {
-    fn drop(&mut self) {
-        let closed = guarded(|| {
-            drop(self.0.take());
-            Ok(())
-        });
-        if let Err(fault) = closed {
-            tracing::warn!(%fault, "cannot close the store; the next start treats this as a crash");
-        }
-    }
-}
-
-/// Gives redb a file of the node's directory.
-#[derive(Debug)]
-pub(super) struct Backend(pub(super) Box<dyn DiskFile>);
-
-impl StorageBackend for Backend {
-    fn len(&self) -> io::Result<u64> {
-        self.0.len()
-    }
-
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        match self.0.read(offset, out) {
-            // Only a damaged pointer leads there. After an error, redb would refuse all partitions.
-            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => out.fill(0),
-            read => read?,
-        }
-        Ok(())
-    }
-
-    fn set_len(&self, length: u64) -> io::Result<()> {
-        self.0.set_len(length)
-    }
-
-    fn sync_data(&self) -> io::Result<()> {
-        self.0.sync()
-    }
-
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.0.write(offset, data)
-    }
 }

@@ -1,13 +1,18 @@
-//! [`OnDisk`]: a [`Store`] for data that is larger than memory. `database` has its file, `records` the checksums,
-//! and `view` what the application sees of it.
+//! [`OnDisk`]: a [`Store`] for data that is larger than memory. `database` has its file, `buffer` the newest
+//! changes, `records` the checksums, and `view` and `transaction` what the application sees of it.
 //!
 //! This folder owns its database file. The rest of the crate reaches it only as a [`Store`], and it touches no replica.
 
+mod buffer;
 mod database;
+mod file;
 mod migrate;
+#[cfg(test)]
+mod model;
 mod records;
 #[cfg(test)]
 mod tests;
+mod transaction;
 mod view;
 
 use std::collections::BTreeSet;
@@ -22,8 +27,10 @@ use clusterkit::{Options, PartitionId, StartError, UnixMillis};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use self::database::{Commit, Database, FILE};
-pub use self::view::{DiskView, Transaction};
+use self::database::{Database, FILE};
+use self::transaction::Target;
+pub use self::transaction::Transaction;
+pub use self::view::DiskView;
 use crate::error::Error;
 use crate::machine::{DEFAULT, check_name};
 use crate::position::{Position, Write};
@@ -96,7 +103,8 @@ pub trait DiskState: 'static {
 
 /// A durable [`Store`] that keeps all partitions in one [redb](https://docs.rs/redb) file, `replica.store`.
 ///
-/// Its memory does not grow with the data. Read it with [`Replica::read_blocking`](crate::Replica::read_blocking). All
+/// Its memory does not grow with the data: see [`Options::store_memory`].
+/// Read it with [`Replica::read_blocking`](crate::Replica::read_blocking). All
 /// nodes of a cluster must use the same kind of store. Every record has a checksum: a damaged replica is never used, and
 /// is fetched again from another node.
 ///
@@ -171,10 +179,10 @@ impl<T: DiskState> OnDisk<T> {
         };
         let settings = options.validate_for_start().map_err(StartError::Config)?;
         let directory = settings.directory();
-        let path = directory.path();
+        let (path, memory) = (directory.path(), settings.store_memory());
         let opened = settings
             .execution()
-            .run(move || Self::open_file(&directory, &file));
+            .run(move || Self::open_file(&directory, &file, memory));
         let opened = opened.await.unwrap_or_else(|panic| Err(panic.into()));
         opened.map_err(|source| StartError::Storage { path, source }.into())
     }
@@ -184,29 +192,18 @@ impl<T: DiskState> OnDisk<T> {
     /// # Errors
     /// The file is in use, damaged or cannot be written.
     pub fn open_in(directory: &Arc<dyn Directory>) -> Result<Self, StoreError> {
-        Self::open_file(directory, FILE)
+        Self::open_file(directory, FILE, Options::DEFAULT_STORE_MEMORY)
     }
 
-    fn open_file(directory: &Arc<dyn Directory>, file: &str) -> Result<Self, StoreError> {
+    fn open_file(
+        directory: &Arc<dyn Directory>,
+        file: &str,
+        memory: usize,
+    ) -> Result<Self, StoreError> {
         Ok(Self {
-            database: Database::open(directory, file)?,
+            database: Database::open(directory, file, memory)?,
             state: PhantomData,
         })
-    }
-
-    /// Returns the work that applies `writes`. An operation that panics has no answer.
-    fn applying(
-        partition: PartitionId,
-        writes: Vec<Write<T::Op>>,
-    ) -> impl FnOnce(&mut Transaction<'_>) -> Vec<Option<T::Answer>> {
-        move |data| {
-            let apply = |write: Write<_>| {
-                catch_apply(partition, write.position, || {
-                    data.run(|data| T::apply(data, write))
-                })?
-            };
-            writes.into_iter().map(apply).collect()
-        }
     }
 }
 
@@ -234,10 +231,9 @@ impl<T: DiskState> Store for OnDisk<T> {
             }))
         };
         // Within the transaction, a panic would count as damage of the file.
-        if let Err(panic) = self
-            .database
-            .write(partition, Commit::Applied(position), upgrade)?
-        {
+        if let Err(panic) = self.database.write(partition, Some(position), |records| {
+            Transaction::on(Target::File(Box::new(records)), upgrade)
+        })? {
             resume_unwind(panic);
         }
         Ok(())
@@ -266,27 +262,22 @@ impl<T: DiskState> Store for OnDisk<T> {
         let Some(last) = writes.last().map(|it| it.position) else {
             return Ok(Vec::new());
         };
-        self.database.write(
-            partition,
-            Commit::Applied(last),
-            Self::applying(partition, writes),
-        )
+        self.database.apply(partition, last, |data| {
+            let apply = |write: Write<_>| {
+                catch_apply(partition, write.position, || {
+                    data.run(|data| T::apply(data, write))
+                })?
+            };
+            writes.into_iter().map(apply).collect()
+        })
     }
 
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
-    const APPLIES_GROUPS: bool = true;
+    fn buffer_capacity(&self) -> usize {
+        self.database.capacity
+    }
 
-    fn apply_group(
-        &self,
-        batches: Vec<(PartitionId, Vec<Write<T::Op>>)>,
-    ) -> Result<Option<Vec<Option<T::Answer>>>, StoreError> {
-        let group = batches.into_iter().filter_map(|(partition, writes)| {
-            let commit = Commit::Applied(writes.last()?.position);
-            Some((partition, commit, Self::applying(partition, writes)))
-        });
-        let answers = self.database.write_group(group)?.ok();
-        Ok(answers.map(|answers| answers.into_iter().flatten().collect()))
+    fn flush(&self, max_bytes: usize) -> Result<bool, StoreError> {
+        self.database.flush(max_bytes)
     }
 
     fn is_delete(op: &T::Op) -> bool {
@@ -322,8 +313,7 @@ impl<T: DiskState> Store for OnDisk<T> {
     }
 
     fn keep_snapshot(&self, partition: PartitionId, position: Position) -> Result<(), StoreError> {
-        self.database
-            .write(partition, Commit::Restored(position), |_| ())
+        self.database.write(partition, Some(position), |_| Ok(()))
     }
 
     fn snapshot(&self, partition: PartitionId) -> Box<dyn Snapshot> {
@@ -383,11 +373,8 @@ impl<T: DiskState> Store for OnDisk<T> {
 
     fn restore(&self, partition: PartitionId, page: Bytes) -> Result<(), StoreError> {
         let records = decode_page(page)?;
-        self.database.write(partition, Commit::Page, |data| {
-            for (key, value) in records {
-                data.put(key, value);
-            }
-        })
+        self.database
+            .write(partition, None, |mut tables| tables.load(&records))
     }
 
     fn clear(&self, partition: PartitionId) -> Result<(), StoreError> {

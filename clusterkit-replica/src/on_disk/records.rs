@@ -7,8 +7,10 @@
 use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::io;
+use std::ops::Bound;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use bytes::Bytes;
 use clusterkit::PartitionId;
 use clusterkit_core::planted;
 use redb::{Key, ReadableTable, Table, TableDefinition, TypeName, Value, WriteTransaction};
@@ -19,6 +21,9 @@ pub(super) type Raw = &'static [u8];
 
 /// A key and its value.
 pub(super) type Record = (Vec<u8>, Vec<u8>);
+
+/// Records in key order. Nothing follows an error.
+pub(super) type Scan<'a> = Box<dyn Iterator<Item = Result<Record, Fault>> + 'a>;
 
 pub(super) struct Records<D, C> {
     pub(super) data: D,
@@ -116,11 +121,16 @@ impl<D: ReadableTable<Raw, Raw>, C: ReadableTable<Inverted, u64>> Records<D, C> 
         })
     }
 
-    /// Returns the records from `start` on. Nothing follows an error.
-    pub(super) fn scan_from<'a>(
-        &'a self,
-        start: &[u8],
-    ) -> Box<dyn Iterator<Item = Result<Record, Fault>> + 'a> {
+    /// Returns whether `key` exists. Its value is not compared, so that a damaged one can be deleted.
+    pub(super) fn contains(&self, key: &[u8]) -> Result<bool, Fault> {
+        guarded(|| {
+            let exists = self.data.get(key)?.is_some();
+            expect_equal(exists, self.checksums.get(Cow::from(key))?.is_some())?;
+            Ok(exists)
+        })
+    }
+
+    pub(super) fn scan_from<'a>(&'a self, start: &[u8]) -> Scan<'a> {
         let mut ranges = Some(guarded(|| {
             let data = self.data.range(start..)?;
             Ok((data, self.checksums.range(Cow::from(start)..)?))
@@ -146,6 +156,32 @@ impl<D: ReadableTable<Raw, Raw>, C: ReadableTable<Inverted, u64>> Records<D, C> 
 }
 
 impl Writable<'_> {
+    /// Adds the `records` of a snapshot. Those that follow all other keys are appended, which is several times faster.
+    pub(super) fn load(&mut self, records: &[(Bytes, Bytes)]) -> Result<(), Fault> {
+        guarded(|| {
+            let last = self
+                .data
+                .last()?
+                .map(|(key, _)| Bytes::copy_from_slice(key.value()));
+            let keys = last.iter().chain(records.iter().map(|(key, _)| key));
+            if !keys.is_sorted_by(|left, right| left < right) {
+                return records
+                    .iter()
+                    .try_for_each(|(key, value)| self.set(key, Some(value)).map(drop));
+            }
+            let mut data = self.data.upper_bound_mut(Bound::<&[u8]>::Unbounded)?;
+            let mut checksums = self
+                .checksums
+                .upper_bound_mut(Bound::<Cow<'_, [u8]>>::Unbounded)?;
+            for (key, value) in records {
+                data.insert_before(&key[..], &value[..])?;
+                checksums.insert_before(Cow::from(&key[..]), checksum(key, value))?;
+            }
+            data.close()?;
+            Ok(checksums.close()?)
+        })
+    }
+
     /// Sets the value of `key`, or deletes it. Returns the size of the record that it had.
     pub(super) fn set(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<Option<usize>, Fault> {
         guarded(|| {

@@ -7,13 +7,10 @@ use clusterkit_sim::disk::SimDisk;
 use clusterkit_sim::{Rng, Unsynced};
 use redb::{ReadableTable as _, WriteTransaction};
 
-use super::database::{Backend, POSITIONS, commit_durably};
+use super::database::{POSITIONS, commit_durably};
+use super::file::Backend;
 use super::records::Tables;
 use super::*;
-use crate::machine::adapter::{Adapter, AnyStore as _};
-use crate::machine::ids::IdLimits;
-use crate::machine::{Machine, NamedState};
-use crate::protocol::log::Entry;
 
 const FILE: &str = "replica.store";
 const PAGE: usize = 4_096;
@@ -127,7 +124,9 @@ fn use_and_repair(file: &[u8]) -> Option<usize> {
             partition,
             3,
             keys.map(|key| (key, String::new(), true)),
-        ) {
+        )
+        .and_then(|answers| store.sync(partition).map(|()| answers))
+        {
             Ok(answers) => assert!(
                 !answers.contains(&None),
                 "damage counts as a panic of apply"
@@ -199,51 +198,41 @@ fn a_key_that_is_changed_wherever_it_occurs_is_not_taken_for_a_missing_one() {
 }
 
 #[test]
-fn damage_in_one_partition_of_a_group_costs_the_others_no_operation() {
+fn damage_in_one_partition_of_a_flush_costs_no_partition_an_operation() {
     let (disk, all) = (new_disk(None), [0, 1, 2].map(PartitionId));
-    for partition in all {
-        fill(
-            &open(&disk).unwrap(),
+    let key = |partition| format!("key-of-{partition}");
+    let write = |store: &OnDisk<Texts>, partition, seq: u64| {
+        write_all(
+            store,
             partition,
-            1,
-            &data(1, &format!("of-{partition}")),
-        );
+            seq,
+            [(key(partition), seq.to_string(), false)].into_iter(),
+        )
+    };
+    for partition in all {
+        write(&open(&disk).unwrap(), partition, 1).unwrap();
     }
     let mut file = content(&disk);
-    replace_all(&mut file, b"of-1", b"of-?");
-    let calls = Arc::default();
-    let store = Adapter::new(open(&new_disk(Some(&file))).unwrap(), &calls, None);
-    let states = vec![NamedState::new(DEFAULT, store.clone())];
-    let machine = Machine::new(states, IdLimits::default(), calls);
-    let op = Adapter::<OnDisk<Texts>>::encode(&("key-0000".into(), "!".into(), true)).unwrap();
-    // The first group is rolled back, and the second one is committed.
-    for (seq, partitions) in [(2, &all[..]), (3, &[all[0], all[2]])] {
-        let mut batches = Vec::from_iter(partitions.iter().map(|&partition| {
-            let (epoch, op) = (Epoch(1), Some(op.clone().into()));
-            let mut due = machine
-                .prepare(Position { epoch, seq }, Entry(epoch, UnixMillis(0), op))
-                .unwrap();
-            machine.read(partition, &mut due, true).unwrap();
-            (partition, [due])
-        }));
-        let group = batches
-            .iter_mut()
-            .map(|(partition, batch)| (*partition, &mut batch[..]));
-        machine.apply_group(group.collect()).unwrap();
-        for (partition, mut batch) in batches {
-            assert_eq!(
-                machine.apply_batch(partition, &mut batch).is_err(),
-                partition == all[1]
-            );
-        }
+    replace_all(&mut file, b"key-of-1", b"key-of-?");
+    let store = open(&new_disk(Some(&file))).unwrap();
+    for partition in all {
+        write(&store, partition, 2).unwrap();
     }
-    assert_eq!(machine.damaged(), BTreeSet::from([all[1]]));
-    for partition in [all[0], all[2]] {
-        let found: Result<Data, Error> = store.view(partition, |view| view.scan("").collect());
-        assert_eq!(found.unwrap(), data(1, &format!("of-{partition}!!")));
-        store.sync(partition).unwrap();
-        assert_eq!(store.kept(partition).unwrap().seq, 3);
+    assert!(store.flush(0).unwrap() && !store.flush(0).unwrap());
+    assert_eq!(store.damaged(), BTreeSet::from([all[1]]));
+    assert_eq!(
+        all.map(|partition| store.kept(partition).unwrap().seq),
+        [2, 1, 2]
+    );
+    for partition in all {
+        let found = store.view(partition, |view| view.get(key(partition)));
+        assert_eq!(found.unwrap().unwrap(), b"2");
+        assert_eq!(store.sync(partition).is_err(), partition == all[1]);
+        assert_eq!(write(&store, partition, 3).is_err(), partition == all[1]);
     }
+    store.clear(all[1]).unwrap();
+    fill(&store, all[1], 4, &data(1, ""));
+    assert_eq!(scan(&store, all[1]).unwrap(), data(1, ""));
 }
 
 #[test]

@@ -1,10 +1,7 @@
-//! What the application sees of one partition of an [`OnDisk`](crate::OnDisk) store: [`Transaction`] in `apply`, and
-//! [`DiskView`] in a read.
+//! [`DiskView`]: what a read sees of one partition of an [`OnDisk`](crate::OnDisk) store. `transaction` is the same for `apply`.
 
-use std::cell::OnceCell;
 use std::collections::BTreeSet;
 use std::fmt;
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use clusterkit::PartitionId;
@@ -12,103 +9,8 @@ use clusterkit_core::planted;
 use redb::{ReadOnlyTable, ReadableTableMetadata as _};
 
 use crate::error::Error;
-use crate::on_disk::records::{Fault, Inverted, Raw, Records, Writable, guarded};
-
-/// The data of one partition while an operation is applied: a map of byte strings, ordered by key.
-///
-/// Its methods return no errors, because the result of an operation must be the same on every replica. If the disk
-/// fails or the data is damaged, reads find nothing from then on, the transaction is rolled back, and its result is
-/// discarded.
-pub struct Transaction<'a> {
-    records: Writable<'a>,
-    failure: OnceCell<Fault>,
-    written_bytes: usize,
-    freed_bytes: usize,
-}
-
-impl fmt::Debug for Transaction<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Transaction").finish_non_exhaustive()
-    }
-}
-
-impl<'a> Transaction<'a> {
-    pub(super) const fn new(records: Writable<'a>) -> Self {
-        Self {
-            records,
-            failure: OnceCell::new(),
-            written_bytes: 0,
-            freed_bytes: 0,
-        }
-    }
-
-    /// Returns the number of written bytes and of those that they have replaced, or the first failure.
-    pub(super) fn finish(self) -> Result<(usize, usize), Fault> {
-        let bytes = (self.written_bytes, self.freed_bytes);
-        self.failure.into_inner().map_or(Ok(bytes), Err)
-    }
-
-    /// Calls the application's `apply`. Returns `None` if the store has failed, whatever `apply` has made of that.
-    pub(super) fn run<T>(&mut self, apply: impl FnOnce(&mut Self) -> T) -> Option<T> {
-        if self.has_failed() {
-            return None;
-        }
-        let answer = catch_unwind(AssertUnwindSafe(|| apply(self)));
-        planted!(StorePanicIsSkipped if self.failure.take().is_some() => resume_unwind(Box::new(())));
-        (!self.has_failed()).then(|| answer.unwrap_or_else(|panic| resume_unwind(panic)))
-    }
-
-    fn has_failed(&self) -> bool {
-        self.failure.get().is_some()
-    }
-
-    fn checked<T>(&self, result: Result<T, Fault>) -> Option<T> {
-        result.map_err(|fault| self.failure.set(fault)).ok()
-    }
-
-    /// Returns whether `key` existed.
-    fn set(&mut self, key: &[u8], value: Option<&[u8]>) -> bool {
-        if self.has_failed() {
-            return false;
-        }
-        let replaced = self.records.set(key, value);
-        let replaced = self.checked(replaced).flatten();
-        self.written_bytes += value.map_or(0, |it| key.len() + it.len());
-        self.freed_bytes += replaced.unwrap_or(0);
-        replaced.is_some()
-    }
-
-    /// Returns the value of `key`.
-    pub fn get(&self, key: impl AsRef<[u8]>) -> Option<Vec<u8>> {
-        if self.has_failed() {
-            return None;
-        }
-        self.checked(self.records.get(key.as_ref()))?
-    }
-
-    /// Sets the value of `key`.
-    pub fn put(&mut self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
-        self.set(key.as_ref(), Some(value.as_ref()));
-    }
-
-    /// Deletes `key`. Returns whether it existed.
-    pub fn delete(&mut self, key: impl AsRef<[u8]>) -> bool {
-        self.set(key.as_ref(), None)
-    }
-
-    /// Returns the keys that start with `prefix`, in ascending order, with their values.
-    pub fn scan(&self, prefix: impl AsRef<[u8]>) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> {
-        let prefix = prefix.as_ref().to_vec();
-        self.scan_from(prefix.clone())
-            .take_while(move |(key, _)| key.starts_with(&prefix))
-    }
-
-    /// Returns the keys from `start` on, in ascending order, with their values.
-    pub fn scan_from(&self, start: impl AsRef<[u8]>) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> {
-        let records = self.records.scan_from(start.as_ref());
-        records.map_while(|record| self.checked(record).filter(|_| !self.has_failed()))
-    }
-}
+use crate::on_disk::buffer::Changes;
+use crate::on_disk::records::{Fault, Inverted, Raw, Records, Scan, guarded};
 
 /// The data of one partition at one moment: a map of byte strings, ordered by key. Its methods block.
 ///
@@ -117,7 +19,9 @@ impl<'a> Transaction<'a> {
 /// fails.
 pub struct DiskView {
     partition: PartitionId,
-    /// `None`: the partition is empty.
+    /// The changes that the file may lack, the newest first.
+    layers: Vec<Arc<Changes>>,
+    /// `None`: the file has nothing of the partition.
     records: Result<Option<Readable>, Fault>,
     damage: Damage,
 }
@@ -137,24 +41,32 @@ impl fmt::Debug for DiskView {
 impl DiskView {
     pub(super) const fn new(
         partition: PartitionId,
+        layers: Vec<Arc<Changes>>,
         records: Result<Option<Readable>, Fault>,
         damage: Damage,
     ) -> Self {
         Self {
             partition,
+            layers,
             records,
             damage,
         }
     }
 
-    pub(super) const fn has_no_tables(&self) -> bool {
-        matches!(self.records, Ok(None))
+    /// Returns whether neither the buffer nor the file knows the partition.
+    pub(super) const fn is_absent(&self) -> bool {
+        self.layers.is_empty() && matches!(self.records, Ok(None))
     }
 
-    /// Returns the number of records times the mean size of the first ones. Damage is left for a real read to find.
+    /// Returns the number of records times the mean size of the first ones, plus the buffer. Damage is left for a real read to find.
     pub(super) fn estimated_bytes(&self) -> Option<u64> {
+        let buffered = self
+            .layers
+            .iter()
+            .map(|layer| layer.data_bytes() as u64)
+            .sum();
         let Some(records) = self.records.as_ref().ok()? else {
-            return Some(0);
+            return Some(buffered);
         };
         let (mut count, mut bytes) = (0, 0);
         for record in records.scan_from(&[]).take(SAMPLED_RECORDS) {
@@ -165,12 +77,40 @@ impl DiskView {
             }
         }
         let all = guarded(|| Ok(records.data.len()?)).ok()?;
-        Some(all.saturating_mul(bytes as u64) / count.max(1))
+        Some((all.saturating_mul(bytes as u64) / count.max(1)).saturating_add(buffered))
     }
 
-    fn records(&self) -> Result<Option<&Readable>, Error> {
-        let records = self.records.as_ref().map(Option::as_ref);
-        records.map_err(|fault| self.error(fault.clone()))
+    fn records(&self) -> Result<Option<&Readable>, Fault> {
+        self.records
+            .as_ref()
+            .map(Option::as_ref)
+            .map_err(Fault::clone)
+    }
+
+    pub(super) fn read(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Fault> {
+        match self.layers.iter().find_map(|layer| layer.get(key)) {
+            Some(change) => Ok(change.as_deref().map(<[u8]>::to_vec)),
+            None => self.records()?.map_or(Ok(None), |records| records.get(key)),
+        }
+    }
+
+    pub(super) fn contains(&self, key: &[u8]) -> Result<bool, Fault> {
+        match self.layers.iter().find_map(|layer| layer.get(key)) {
+            Some(change) => Ok(change.is_some()),
+            None => self
+                .records()?
+                .map_or(Ok(false), |records| records.contains(key)),
+        }
+    }
+
+    pub(super) fn read_from<'a>(&'a self, start: &[u8]) -> Scan<'a> {
+        let stored = match self.records() {
+            Ok(Some(records)) => records.scan_from(start),
+            empty => Box::new(empty.err().map(Err).into_iter()),
+        };
+        self.layers
+            .iter()
+            .rfold(stored, |older, layer| layer.overlay(start, older))
     }
 
     fn error(&self, fault: Fault) -> Error {
@@ -184,8 +124,7 @@ impl DiskView {
 
     /// Returns the value of `key`.
     pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
-        let found = self.records()?.map_or(Ok(None), |it| it.get(key.as_ref()));
-        found.map_err(|fault| self.error(fault))
+        self.read(key.as_ref()).map_err(|fault| self.error(fault))
     }
 
     /// Returns the keys that start with `prefix`, in ascending order, with their values.
@@ -205,14 +144,8 @@ impl DiskView {
         &self,
         start: impl AsRef<[u8]>,
     ) -> impl Iterator<Item = Result<(Vec<u8>, Vec<u8>), Error>> {
-        let records: Box<dyn Iterator<Item = _>> = match self.records() {
-            Ok(Some(records)) => {
-                let records = records.scan_from(start.as_ref());
-                Box::new(records.map(|it| it.map_err(|fault| self.error(fault))))
-            }
-            empty => Box::new(empty.err().map(Err).into_iter()),
-        };
-        records
+        let records = self.read_from(start.as_ref());
+        records.map(|record| record.map_err(|fault| self.error(fault)))
     }
 }
 

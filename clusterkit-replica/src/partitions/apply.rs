@@ -4,19 +4,17 @@
 //!
 //! A blocking store is never called under that lock, which async tasks take. A dedicated thread takes a batch from the
 //! log, where it counts as applied at once, and holds [`Locks::data`](super::Locks::data) until the store has
-//! it. So whoever shares that lock finds the store at the applied position. A store with one file for all partitions
-//! gets the batches that are ready as a *group*, because a transaction costs more than a small operation.
+//! it. So whoever shares that lock finds the store at the applied position.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use clusterkit::{PartitionId, describe};
+use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::sync::RwLockWriteGuard;
 
 use crate::machine::Due;
-use crate::machine::adapter::AnyStore;
 use crate::partitions::Partitions;
 use crate::partitions::local::LocalPartition;
 use crate::persist::compacted::unless_panic;
@@ -24,7 +22,7 @@ use crate::position::Position;
 use crate::rt::tasks::run_on_thread;
 use crate::store::StoreError;
 
-/// A batch takes further operations while it has fewer bytes, and fewer operations. So does a group take batches.
+/// A batch takes further operations while it has fewer bytes, and fewer operations.
 const BATCH_BYTES: usize = 1 << 20;
 const BATCH_OPERATIONS: usize = 256;
 
@@ -43,12 +41,6 @@ struct Batch<'a> {
     log_end: Option<Position>,
     had_timer: bool,
     _data: RwLockWriteGuard<'a, ()>,
-}
-
-impl Batch<'_> {
-    fn has_upgrade(&self) -> bool {
-        self.entries.iter().any(Due::is_upgrade)
-    }
 }
 
 impl LocalPartition {
@@ -179,9 +171,8 @@ impl Partitions {
                 waiting.extend(due.map(|partition| partitions.take_batch(partition)));
                 tokio::select! {
                     biased;
-                    Some(first) = waiting.next() => {
-                        let ready = std::iter::from_fn(|| waiting.next().now_or_never()?);
-                        if let Err(error) = partitions.apply_group([first].into_iter().chain(ready)) {
+                    Some(batch) = waiting.next() => {
+                        if let Err(error) = batch.and_then(|batch| partitions.apply_batch(batch)) {
                             break describe(&*error);
                         }
                     }
@@ -222,44 +213,8 @@ impl Partitions {
         Ok(batch)
     }
 
-    /// Applies the first of the `ready` batches, and as many more as fit into its group.
-    fn apply_group<'a>(
-        &self,
-        ready: impl Iterator<Item = Result<Batch<'a>, StoreError>>,
-    ) -> Result<(), StoreError> {
-        let applies_groups = self.machine.stores().any(AnyStore::applies_groups);
-        let (mut group, mut bytes, mut operations) = (Vec::new(), 0, 0);
-        for batch in ready {
-            let batch = group.push_mut(batch?);
-            (bytes, operations) = (bytes + batch.bytes, operations + batch.entries.len());
-            // An upgrade may take long, and the reads of the whole group would wait for it.
-            if !applies_groups
-                || batch.has_upgrade()
-                || bytes >= BATCH_BYTES
-                || operations >= BATCH_OPERATIONS
-            {
-                break;
-            }
-        }
-        let plain = group.iter_mut().filter(|batch| !batch.has_upgrade());
-        let plain = Vec::from_iter(plain.map(|batch| (batch.partition, &mut batch.entries[..])));
-        let mut result = Ok(());
-        if plain.len() > 1 {
-            result = unless_panic(|| self.machine.apply_group(plain));
-        }
-        for batch in group {
-            if result.is_ok() {
-                result = self.finish_batch(batch);
-            } else {
-                // Before its lock is released: the store is behind the applied position for good.
-                self.update(batch.partition, |local| local.set_restoring(true));
-            }
-        }
-        result
-    }
-
-    /// Applies what the group has left of `batch`, and acknowledges all of it.
-    fn finish_batch(&self, mut batch: Batch<'_>) -> Result<(), StoreError> {
+    /// Applies `batch`, and acknowledges it.
+    fn apply_batch(&self, mut batch: Batch<'_>) -> Result<(), StoreError> {
         let partition = batch.partition;
         if let Err(error) = unless_panic(|| self.machine.apply_batch(partition, &mut batch.entries))
         {
@@ -271,6 +226,7 @@ impl Partitions {
                 .then_some(())
                 .ok_or(error);
         }
+        self.unflushed.notify_one();
         let last = batch.entries.last().map(|due| due.position);
         let has_ids = batch.entries.iter().any(|due| due.id.is_some());
         for due in batch.entries {

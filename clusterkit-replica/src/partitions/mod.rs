@@ -11,6 +11,7 @@ mod alarms;
 mod apply;
 mod checkpoints;
 pub(crate) mod fetched;
+mod flush;
 pub(crate) mod install;
 pub(crate) mod local;
 mod reads;
@@ -50,6 +51,8 @@ pub(crate) struct Partitions {
     replica_count: AtomicUsize,
     /// The partitions with entries for a blocking store.
     unapplied: PartitionQueue,
+    /// Notifies that a blocking store has applied a batch.
+    unflushed: Notify,
     /// The sum of [`LocalPartition::backlog`].
     backlog: watch::Sender<usize>,
     /// Held while pages in memory are restored: each takes twice its size meanwhile.
@@ -80,6 +83,7 @@ impl Partitions {
             slots: OnceLock::new(),
             replica_count: AtomicUsize::new(0),
             unapplied: PartitionQueue::default(),
+            unflushed: Notify::new(),
             backlog: watch::Sender::new(0),
             filling: AsyncMutex::new(()),
             setting_aside: AsyncMutex::new(()),

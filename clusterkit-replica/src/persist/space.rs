@@ -24,6 +24,9 @@ const RESERVE_MIN_BYTES: i64 = 4 << 20;
 /// With this headroom, not even the largest operation waits for a compaction.
 const AMPLE_HEADROOM_BYTES: i64 = 32 << 20;
 
+/// How many times its size a buffered change may take on the disk: a small record makes a B-tree copy two pages.
+const FLUSH_AMPLIFICATION: i64 = 64;
+
 /// Not even a delete takes the last bytes.
 const FLOOR_BYTES: i64 = 32 << 10;
 
@@ -53,6 +56,8 @@ pub(crate) struct Space {
     wal: i64,
     /// The size of the WAL after the last compaction.
     compacted: i64,
+    /// The size of the write buffers of the stores. A compaction empties them, so the WAL may grow by as much.
+    buffer_capacity: i64,
     /// What was submitted to the WAL and is not written yet.
     pending: i64,
     /// The estimated size of each partition: its last snapshot, and the entries since.
@@ -146,6 +151,15 @@ impl Space {
             (self.headroom() + garbage) / 2
         };
         (self.available < UNLIMITED).then(|| room.max(0).unsigned_abs())
+    }
+
+    pub(crate) fn set_buffer_capacity(&mut self, bytes: usize) {
+        self.buffer_capacity = signed(bytes);
+    }
+
+    /// Returns how much a store may buffer, so that its flush still finds space.
+    pub(crate) fn buffer_room(&self) -> usize {
+        usize::try_from(self.headroom().max(0) / FLUSH_AMPLIFICATION).unwrap_or(usize::MAX)
     }
 
     fn resize(&mut self, partition: PartitionId, size: i64) {
@@ -282,7 +296,7 @@ impl Space {
 
     /// Returns the size from which the WAL is compacted although there is space.
     const fn wal_limit(&self) -> i64 {
-        SMALL_WAL_BYTES + 2 * self.compacted
+        SMALL_WAL_BYTES + self.buffer_capacity + 2 * self.compacted
     }
 
     fn wants_compaction(&self) -> bool {

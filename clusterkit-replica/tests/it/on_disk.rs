@@ -79,6 +79,8 @@ fn lengths(data: &DiskView, prefix: &str) -> Vec<(String, usize)> {
 async fn start(machine: &Arc<Machine>, number: usize, seed: Option<&Node>) -> Node {
     let mut options = options(number, None)
         .partitions(1)
+        // The large values of these tests overflow the write buffer.
+        .store_memory(256 << 10)
         .directory(machine.disk());
     if let Some(seed) = seed {
         options = options.join(seed.cluster().address());
@@ -381,6 +383,9 @@ async fn deleting_frees_space_on_a_full_disk() {
     node.write(P, put("kept", 500_000)).await.unwrap();
     node.shutdown().await;
     drop(node);
+    // Only the deletes may free space.
+    clusterkit_replica::Store::reclaim_space(&OnDisk::<Blobs>::open_in(&machine.disk()).unwrap())
+        .unwrap();
     let node = start(&machine, 1, None).await;
     let full = size();
     machine.fill_disk_except(2 << 20);

@@ -116,7 +116,13 @@ pub(crate) async fn cluster<S: Store, F>(
 where
     F: Future<Output = Result<Replica<S>, Error>> + Send + 'static,
 {
-    let start = move |number, it: Options| start(number, it.partitions(4).profile(Profile::Lan));
+    // A small write buffer keeps the WAL short, for `compact`.
+    let start = move |number, it: Options| {
+        start(
+            number,
+            it.partitions(4).store_memory(1 << 20).profile(Profile::Lan),
+        )
+    };
     TestCluster::start_application(count, start).await.unwrap()
 }
 

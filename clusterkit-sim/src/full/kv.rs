@@ -87,6 +87,9 @@ struct Kv {
     exposed: OnceLock<Violation>,
 }
 
+/// With the smaller size, a few records fill the write buffer of `OnDisk`.
+const STORE_MEMORY: [usize; 3] = [4 << 10, 4 << 10, clusterkit::Options::DEFAULT_STORE_MEMORY];
+
 /// Options that all nodes have in common.
 #[derive(Clone, Debug)]
 struct Shape {
@@ -100,19 +103,26 @@ struct Shape {
     has_short_ids: bool,
     balance: BalanceMode,
     scrub_interval: Duration,
+    store_memory: usize,
 }
 
 /// Returns the service for a cluster of `nodes`, with options drawn from `rng`.
 pub(super) fn cast(rng: &mut Rng, nodes: u32) -> Cast {
+    cast_on(&MEDIA, rng, nodes)
+}
+
+/// As [`cast`], with one of these `media`.
+pub(super) fn cast_on(media: &[Medium], rng: &mut Rng, nodes: u32) -> Cast {
     let shape = Shape {
         partitions: [4, 8, 8, 16][rng.index(4)],
         copies: nodes.min([3, 3, 3, 2][rng.index(4)]),
         expect: usize::try_from(nodes).unwrap_or(1),
         repair_delay: rng.duration(Duration::from_millis(500)..=Duration::from_secs(4)),
-        medium: MEDIA[rng.split("medium").index(MEDIA.len())],
+        medium: media[rng.split("medium").index(media.len())],
         feed_bytes: FEED_BYTES[rng.split("feed").index(FEED_BYTES.len())],
         has_short_ids: rng.split("ids").chance(500),
         scrub_interval: Duration::from_secs(rng.split("scrub").below(2)),
+        store_memory: STORE_MEMORY[rng.split("memory").index(STORE_MEMORY.len())],
         balance: MODES[rng.split("balance").index(MODES.len())],
     };
     let has_restores = rng.split("restores").chance(RESTORES_PERMILLE);
@@ -151,6 +161,7 @@ impl Program for Kv {
             .replication_factor(self.shape.copies)
             .repair_delay(self.shape.repair_delay)
             .scrub_interval(self.shape.scrub_interval)
+            .store_memory(self.shape.store_memory)
             .lock_grace(LOCK_TTL)
             .expect(self.shape.expect);
         let options = match self.shape.balance {

@@ -110,6 +110,19 @@ pub fn run_on_etcd(seed: u64, options: &RunOptions) -> SeedReport {
     })
 }
 
+/// Runs `seed` as [`run`] does, always with the store `OnDisk`.
+///
+/// Unstable: only for the crates of ClusterKit.
+#[doc(hidden)]
+#[cfg(feature = "kv")]
+#[must_use]
+pub fn run_on_disk(seed: u64, options: &RunOptions, is_on_etcd: bool) -> SeedReport {
+    run_as(seed, options.clone(), move |rng, nodes| Cast {
+        is_on_etcd,
+        ..kv::cast_on(&[clusterkit_examples::kv::Medium::Database], rng, nodes)
+    })
+}
+
 /// Runs `seed` with the durable objects of the agent as the application.
 ///
 /// Unstable: only for the crates of ClusterKit.

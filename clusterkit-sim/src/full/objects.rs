@@ -69,6 +69,7 @@ impl Program for Agents {
         let options = process
             .options()
             .hooks(process.watched(Hooks::new()))
+            .store_memory(4 << 10)
             .delegates_ownership()
             .partitions(self.partitions)
             .replication_factor(self.replicas)

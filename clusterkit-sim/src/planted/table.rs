@@ -492,6 +492,18 @@ pub(super) const TABLE: &[Row] = &[
     .with_known_seed(50)
     .with_scene(3, scenes::FLIPPED_BITS),
     full(
+        "scan-skips-buffer",
+        Checker::ReplicasEndEqual,
+        200,
+        "a snapshot lacks the newest writes",
+    ),
+    full(
+        "flush-drops-deletes",
+        Checker::ReplicasEndEqual,
+        200,
+        "a deleted record comes back",
+    ),
+    full(
         "store-panic-is-skipped",
         Checker::ReplicasEndEqual,
         500,

@@ -103,6 +103,7 @@ pub struct Options {
     stop_limit: Duration,
     blocked_limit: Duration,
     scrub_interval: Duration,
+    store_memory: usize,
     application: ApplicationReport,
     skipped_entries: Vec<(PartitionId, Epoch, u64)>,
     lock_grace: Duration,
@@ -176,6 +177,7 @@ impl Options {
             stop_limit: STOP_LIMIT,
             blocked_limit: Duration::from_secs(10),
             scrub_interval: Duration::from_hours(1),
+            store_memory: Self::DEFAULT_STORE_MEMORY,
             application: ApplicationReport::default(),
             skipped_entries: Vec::new(),
             lock_grace: Duration::from_secs(60),
@@ -560,6 +562,17 @@ impl Options {
     /// 1 hour; zero turns that off. A pass takes longer if it would otherwise slow the node down.
     pub const fn scrub_interval(mut self, time: Duration) -> Self {
         self.scrub_interval = time;
+        self
+    }
+
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    pub const DEFAULT_STORE_MEMORY: usize = 64 << 20;
+
+    /// Sets the memory of each `OnDisk` store of `clusterkit-replica`: half for its write buffer, and half for its cache.
+    /// Default 64 MiB; at least 4 KiB.
+    pub const fn store_memory(mut self, bytes: usize) -> Self {
+        self.store_memory = bytes;
         self
     }
 

@@ -69,6 +69,7 @@ pub struct Settings {
     pub(crate) stop_limit: Duration,
     pub(crate) blocked_limit: Duration,
     pub(crate) scrub_interval: Duration,
+    pub(crate) store_memory: usize,
     pub(crate) application: ApplicationReport,
     pub(crate) lock_grace: Duration,
     pub(crate) request_id_window: Duration,
@@ -150,6 +151,12 @@ impl Settings {
     #[must_use]
     pub const fn partitions(&self) -> u32 {
         self.config.partition_count
+    }
+
+    /// Returns [`Options::store_memory`](crate::Options::store_memory), by which an application's own store can size itself too.
+    #[must_use]
+    pub const fn store_memory(&self) -> usize {
+        self.store_memory
     }
 
     /// Returns how many hooks may run at once.

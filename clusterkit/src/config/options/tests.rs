@@ -161,6 +161,7 @@ fn outcome(variables: &[(&str, &str)]) -> String {
         it.load,
         it.application,
         it.is_on_kubernetes,
+        it.store_memory,
     );
     format!("{:?}", (addresses, node, cluster, timeouts, rest))
 }
@@ -181,7 +182,7 @@ fn every_variable_ignores_white_space_and_quotes_and_is_unset_when_blank() {
             ("STANDBYS" | "REPLICATION_FACTOR", _) => "1",
             ("FEATURE_LEVEL", _) => "0",
             (_, "NUMBER" | "PORT") => "3",
-            (_, "MS") => "7000",
+            (_, "MS" | "BYTES") => "7000",
             (_, "PARTITION:POSITION,..") => "3:12.7, 4:12.9",
             (_, "true|false") => "true",
             (_, "HOST:PORT" | "HOST:PORT,..") => "host:1",

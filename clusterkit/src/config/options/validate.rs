@@ -21,6 +21,9 @@ use crate::hooks::HookSettings;
 /// The most hooks that may run at once.
 const HOOKS_AT_ONCE_MAX: usize = 10_000;
 
+/// Whoever gives a smaller number means megabytes.
+const STORE_MEMORY_MIN: usize = 4_096;
+
 impl Options {
     /// Checks every option. Removes white space and quotes around the id, the names, the zone and the addresses.
     ///
@@ -102,6 +105,10 @@ impl Options {
             let limit = format_args!("1 to {HOOKS_AT_ONCE_MAX}");
             return Err(ConfigError::new("hooks_at_once", at_once, limit));
         }
+        if self.store_memory < STORE_MEMORY_MIN {
+            let limit = format_args!("at least {STORE_MEMORY_MIN} bytes");
+            return Err(ConfigError::new("store_memory", self.store_memory, limit));
+        }
         check_time("stop_limit", self.stop_limit, STOP_LIMITS)?;
         check_time("blocked_limit", self.blocked_limit, BLOCKED_LIMITS)?;
         check_time("lock_grace", self.lock_grace, UP_TO_A_YEAR)?;
@@ -165,6 +172,7 @@ impl Options {
             stop_limit: self.stop_limit,
             blocked_limit: self.blocked_limit,
             scrub_interval: self.scrub_interval,
+            store_memory: self.store_memory,
             application: self.application.clone(),
             lock_grace: self.lock_grace,
             request_id_window: self.request_id_window,
