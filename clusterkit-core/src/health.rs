@@ -144,4 +144,7 @@ pub struct ApplicationReport {
     /// The machine on which the process runs: see `state/machines.rs`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub machine: Option<Arc<str>>,
+    /// Whether the application's hooks move its data, so that `Releasing` may be its final copy: see `state/handovers.rs`.
+    #[serde(skip_serializing_if = "core::ops::Not::not")]
+    pub moves_data: bool,
 }

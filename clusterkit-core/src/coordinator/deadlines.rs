@@ -1,6 +1,7 @@
 //! Deadlines of moves: a transfer that times out is cancelled and retried later, a cleanup that
 //! times out is closed without the acknowledgements of the former holders, and a primary that does not
-//! finish its work loses its role anyway. A broken link that is no longer reported expires, and so do the
+//! finish its work loses its role anyway, unless it may be making a final copy: then its move is cancelled.
+//! A broken link that is no longer reported expires, and so do the
 //! changes of a newest event that exceeds `events_kept`.
 //!
 //! The timeout of a transfer counts from its last reported progress. A transfer that keeps advancing is never
@@ -30,6 +31,10 @@ pub(crate) const RETRY_FIRST: Duration = Duration::from_secs(10);
 
 /// The longest wait before a cancelled move starts again.
 pub(crate) const RETRY_MAX: Duration = Duration::from_secs(600);
+
+/// How many times `handover_deadline` a final copy may take. Its jobs may use up the first, and the partition takes no
+/// request meanwhile.
+const FINAL_COPY_DEADLINES: u32 = 3;
 
 /// How long a broken link stays in the state at least after its last report.
 const LINK_EXPIRY: Duration = Duration::from_millis(1_500);
@@ -105,9 +110,17 @@ impl Deadlines {
         }
         let handover = Duration::from_millis(config.handover_deadline_ms);
         for (id, open) in state.handovers() {
+            let (limit, expired, stage) = match state.final_copy(id) {
+                Some(migration) => (
+                    handover.saturating_mul(FINAL_COPY_DEADLINES),
+                    &mut reverted,
+                    migration,
+                ),
+                None => (handover, &mut abandoned, open.stage),
+            };
             match self.handovers.get(&(id, open.asked_at)) {
-                Some(&since) if since + handover <= now => abandoned.push((id, open.stage)),
-                Some(&since) => decision.next = decision.next.min(since + handover),
+                Some(&since) if since + limit <= now => expired.push((id, stage)),
+                Some(&since) => decision.next = decision.next.min(since + limit),
                 None => {}
             }
         }

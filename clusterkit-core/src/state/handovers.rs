@@ -2,12 +2,14 @@
 //!
 //! A node that fails loses its roles at once. If a role only moves, the state asks the primary to finish its work
 //! (`ChangeStage::Releasing`). Until it acknowledges, the primary keeps its role and its epoch, so that the work can
-//! write its result. The leader completes a handover that times out.
+//! write its result. The leader completes a handover that times out, unless it may
+//! be a *final copy*: the switch would then delete writes that no other node has.
 //!
 //! Invariant: a handover is open only while it is possible. `revise_handovers` runs after every command, so no
 //! other rule has to care about open handovers.
 
 use alloc::vec::Vec;
+use core::time::Duration;
 
 use super::ClusterState;
 use super::change::Change;
@@ -18,6 +20,7 @@ use crate::id::{PartitionId, RaftId, StageId};
 use crate::level::HANDOVERS_WAIT;
 use crate::partition::{Partition, Stage};
 use crate::planted;
+use crate::time::UnixMillis;
 
 impl ClusterState {
     /// Returns the open handover of `partition`: its primary finishes its work before another node takes over.
@@ -36,6 +39,43 @@ impl ClusterState {
     pub fn is_handing_over(&self, node: RaftId, partition: PartitionId, stage: StageId) -> bool {
         self.handover(partition)
             .is_some_and(|handover| (handover.primary, handover.stage) == (node, stage))
+    }
+
+    /// Returns the move whose open handover may be a final copy: the hooks of the primary move data, and the switch
+    /// deletes its replica.
+    pub(crate) fn final_copy(&self, partition: PartitionId) -> Option<StageId> {
+        let primary = self.handover(partition)?.primary;
+        let Stage::Syncing(migration) = &self.partition(partition)?.stage else {
+            return None;
+        };
+        (self.application_report(primary)?.moves_data && !migration.target.contains(&primary))
+            .then_some(migration.id)
+    }
+
+    /// Tells whether `partition` has lost its primary before a final copy. Its move then waits until that node returns with
+    /// its last writes, or is removed.
+    pub(super) fn awaits_final_copy(&self, partition: PartitionId) -> bool {
+        let may_have_more = |node: RaftId| {
+            let store = self.node(node).and_then(|node| node.store);
+            self.application_report(node)
+                .is_some_and(|report| report.moves_data)
+                && store.is_none_or(|store| !store.is_volatile())
+        };
+        self.partition(partition)
+            .is_some_and(|record| record.primary.is_none() && record.in_sync().any(may_have_more))
+    }
+
+    /// Returns when the primary must drop its jobs on `partition`, so that its hook can make a final copy.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn final_copy_due(&self, partition: PartitionId) -> Option<UnixMillis> {
+        self.final_copy(partition)?;
+        Some(
+            self.handover(partition)?.asked_at
+                + Duration::from_millis(self.config.handover_deadline_ms),
+        )
     }
 
     /// Tells whether planned handovers wait for the work of the current primary.

@@ -305,6 +305,7 @@ impl ClusterState {
     #[must_use]
     pub fn can_switch(&self, id: PartitionId) -> bool {
         self.handover(id).is_none()
+            && !self.awaits_final_copy(id)
             && self
                 .partition(id)
                 .is_some_and(|partition| match &partition.stage {

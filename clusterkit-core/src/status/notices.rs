@@ -41,6 +41,7 @@ impl Status {
             .chain(slow_node::notice(state))
             .chain(machines::crowded(state, votes))
             .chain(last_applier(state))
+            .chain(late_final_copy(state, now))
             .chain(flapping::crash_loops(state, now))
             .chain(long_operations(&local.operations, now));
         let mut notices = Vec::from_iter(derived.map(|notice| ShownNotice {
@@ -163,6 +164,38 @@ fn long_operations(operations: &[Operation], now: UnixMillis) -> Vec<Notice> {
         )
     });
     notices.collect()
+}
+
+/// Returns a notice while a final copy is late, and while a move that it may have cancelled waits for its next attempt.
+fn late_final_copy(state: &ClusterState, now: UnixMillis) -> Option<Notice> {
+    let late = state.handovers().find_map(|(id, open)| {
+        state.final_copy_due(id).filter(|due| *due <= now)?;
+        let text = format!(
+            "partition {id} takes no request until the hook `Releasing` of {} returns",
+            state.name_of(open.primary)
+        );
+        Some(
+            Notice::new("hook", text)
+                .since(open.asked_at)
+                .with_severity(Severity::Degraded),
+        )
+    });
+    let cancelled = || {
+        state.cancelled_moves().find_map(|(id, cancelled)| {
+            let primary = state.partition(id)?.primary?;
+            let is_leaving = state.application_report(primary)?.moves_data
+                && !state.target(id)?.contains(&primary);
+            let text = || {
+                format!(
+                    "{} keeps partition {id}, because its move was cancelled",
+                    state.name_of(primary)
+                )
+            };
+            is_leaving.then(|| Notice::new("hook", text()).since(cancelled.at))
+        })
+    };
+    let next = "a move is cancelled and retried if `Releasing` takes three times `handover_deadline_ms`, which `clusterkit config` can raise";
+    Some(late.or_else(cancelled)?.with_next(next))
 }
 
 /// Returns a notice if a leaving node must stay, because the other replicas of its partitions have halted.

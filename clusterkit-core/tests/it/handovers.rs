@@ -5,7 +5,7 @@ use std::time::Duration;
 use clusterkit_core::command::{Applied, Command};
 use clusterkit_core::config::{ClusterConfig, ConfigChange};
 use clusterkit_core::event::{ChangeStage, Role};
-use clusterkit_core::health::{Health, HealthReport};
+use clusterkit_core::health::{ApplicationReport, Health, HealthReport};
 use clusterkit_core::id::{PartitionId, RaftId, StageId};
 use clusterkit_core::intent::Intent;
 use clusterkit_core::operation::{Blocker, unsettled};
@@ -164,6 +164,34 @@ fn a_move_switches_after_the_work_of_the_former_primary_has_ended() {
     answer(&mut world, 1, stage);
     assert_eq!((world.row(0), open(&world)), (vec![3, 4], None));
     assert_eq!(world.state.plan(), None);
+}
+
+#[test]
+fn a_move_waits_for_a_primary_that_has_failed_during_its_final_copy() {
+    for moves_data in [false, true] {
+        let mut world = World::placed(3, 1, &[1]);
+        world.configure(ConfigChange {
+            handover_deadline_ms: Some(10_000),
+            ..ConfigChange::default()
+        });
+        let (node, mut report) = (RaftId(1), ApplicationReport::default());
+        report.moves_data = moves_data;
+        let incarnation = world.state.node(node).unwrap().incarnation;
+        world.ok(Command::ReportApplication {
+            node,
+            incarnation,
+            report,
+            at: AT,
+        });
+        world.start(&[(0, &[2])]);
+        world.sync(2);
+        world.switch();
+        world.down(&[1]);
+        assert_eq!(world.state.can_switch(ZERO), !moves_data);
+        world.up(&[1]);
+        world.switch();
+        assert_eq!((world.row(0), open(&world).unwrap().0), (vec![1], 2));
+    }
 }
 
 #[test]

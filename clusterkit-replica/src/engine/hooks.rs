@@ -112,6 +112,10 @@ impl Subscriber for ReplicationHooks {
         self.application.handles(HookKind::PartitionChange)
     }
 
+    fn moves_data(&self) -> bool {
+        false
+    }
+
     async fn on_partition_change(&self, change: PartitionChange) -> HookResult {
         if change.local {
             self.handle_change(&change).await?;

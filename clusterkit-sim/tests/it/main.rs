@@ -8,6 +8,7 @@ mod core_level;
 mod delegation;
 mod disk;
 mod etcd_model;
+mod final_copy;
 mod full;
 mod objects;
 mod owners;

@@ -37,6 +37,15 @@ pub trait Subscriber: Send + Sync + 'static {
         true
     }
 
+    /// Returns whether the data is copied and deleted as [`Self::on_partition_change`] is told, and not by a protocol with
+    /// rules of its own.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    fn moves_data(&self) -> bool {
+        self.handles(HookKind::PartitionChange)
+    }
+
     /// A partition entered another stage or changed its primary.
     ///
     /// The result is an acknowledgement when [`PartitionChange::local`] is set and the stage requires one:

@@ -100,7 +100,10 @@ impl OwnAlarms {
             (self.halted.subscribe(), self.stop_request.subscribe());
         let (mut notices, awaits_replicas) =
             (self.notices.subscribe(), report.awaits_replicas.take());
-        let machine = report.machine.take();
+        let (machine, moves_data) = (
+            report.machine.take(),
+            std::mem::take(&mut report.moves_data),
+        );
         loop {
             self.withdraw_abandoned_stop(&raft.view().state, node, clock.wall());
             report.halted.clone_from(&halted.borrow_and_update());
@@ -111,6 +114,7 @@ impl OwnAlarms {
             if view.state.feature_level() >= LIVENESS {
                 (report.notices, report.awaits_replicas) = (released, awaits_replicas);
                 report.machine.clone_from(&machine);
+                report.moves_data = moves_data;
             }
             let is_announced = view
                 .state

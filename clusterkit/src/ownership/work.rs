@@ -137,7 +137,16 @@ impl OwnershipManager {
 
     /// Returns a newer token for a job that began with `token`, if the job may continue.
     pub(crate) fn continue_work(&self, token: &OwnershipToken) -> Result<OwnershipToken, NoToken> {
-        self.prove(|lease, state, now| lease.continue_with(state, token, now + MARGIN))
+        self.prove(|lease, state, now| {
+            let partition = token.partition();
+            if state
+                .final_copy_due(partition)
+                .is_some_and(|due| due <= self.clock.wall())
+            {
+                return Err(NoToken::HandingOver { partition });
+            }
+            lease.continue_with(state, token, now + MARGIN)
+        })
     }
 
     /// Waits until a job that began with `token` may not continue, and returns the reason.

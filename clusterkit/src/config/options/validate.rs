@@ -116,6 +116,9 @@ impl Options {
         check_time("scrub_interval", self.scrub_interval, UP_TO_A_YEAR)?;
         check_time("load_interval", self.load.interval, LOAD_INTERVALS)?;
         self.load.balancing.unwrap_or_default().validate()?;
+        let mut application = self.application.clone();
+        // A delegation ends at the first deadline, so its process can make no final copy after that.
+        application.moves_data = self.hooks.moves_data() && !self.delegates_ownership;
         // `fixed` keeps the name as given: in a rolling upgrade, an older node compares it exactly.
         let mut config = self.config.clone();
         config.name = clean(&config.name).to_owned();
@@ -173,7 +176,7 @@ impl Options {
             blocked_limit: self.blocked_limit,
             scrub_interval: self.scrub_interval,
             store_memory: self.store_memory,
-            application: self.application.clone(),
+            application,
             lock_grace: self.lock_grace,
             request_id_window: self.request_id_window,
             load: self.load,
