@@ -3,13 +3,15 @@
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use super::OpenStage;
 use crate::command::Command;
 use crate::event::{ChangeStage, Event, EventKind, PartitionChanged};
 use crate::id::{Epoch, EventSeq, PartitionId, RaftId, StageId};
 use crate::node::Node;
 use crate::state::ClusterState;
 use crate::time::UnixMillis;
+
+/// A stage in which the cluster waits for an acknowledgement from this node.
+pub type OpenStage = (PartitionId, StageId);
 
 /// Identifies one hook of the application.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -14,6 +14,7 @@
 
 mod call;
 mod io;
+mod stale;
 
 use alloc::collections::btree_map::Entry;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -24,12 +25,13 @@ use core::time::Duration;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::event::{Event, EventKind, NodeRejoined, PartitionChanged};
-use crate::id::{Epoch, EventSeq, LogIndex, PartitionId, RaftId, StageId};
+use crate::id::{Epoch, EventSeq, LogIndex, PartitionId, RaftId};
 use crate::state::{ClusterState, Dropped};
 use crate::time::{Instant, UnixMillis};
 
-pub use call::{Answers, Change, DueCall, EventsMissed, HookAnswer, HookKind};
+pub use call::{Answers, Change, DueCall, EventsMissed, HookAnswer, HookKind, OpenStage};
 pub use io::{End, Figures, Limits};
+use stale::StaleReplicas;
 
 /// The maximum number of acknowledgements of all kinds in one [`Answers`].
 const ANSWERS_MAX: usize = 4_096;
@@ -39,9 +41,6 @@ const REPEAT: Duration = Duration::from_secs(1);
 
 /// The initial and the maximum backoff before a failed hook is retried.
 const RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
-
-/// A stage in which the cluster waits for an acknowledgement from this node.
-pub type OpenStage = (PartitionId, StageId);
 
 /// Identifies a call, to report its outcome with [`HookOrder::ended`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -156,6 +155,10 @@ pub struct HookOrder {
     handles: BTreeSet<HookKind>,
     /// Whether the hook for partitions also gets the changes that need no acknowledgement from this node.
     observes: bool,
+    /// Whether a rejoin of this node asks it to delete its stale replicas: see `stale`.
+    cleans_up: bool,
+    /// Those cleanups, until they have ended.
+    stale: StaleReplicas,
     limits: Limits,
     state: Arc<ClusterState>,
     lanes: BTreeMap<Lane, Queue>,
@@ -194,6 +197,8 @@ impl HookOrder {
             me,
             observes: handles.contains(&HookKind::PartitionChange),
             handles,
+            cleans_up: false,
+            stale: StaleReplicas::default(),
             limits,
             state: Arc::default(),
             lanes: BTreeMap::new(),
@@ -247,7 +252,7 @@ impl HookOrder {
             let Some((_, answer)) = first.filter(|(stage, _)| *stage == open) else {
                 continue;
             };
-            if answer.is_wanted(state, me, open) {
+            if self.stale.is_wanted(answer, state, me, open) {
                 continue;
             }
             match queue.progress {
@@ -304,7 +309,7 @@ impl HookOrder {
             }
             End::Failed => {
                 if let Some((open, answer)) = asked {
-                    if answer.is_wanted(&self.state, self.me, open) {
+                    if self.stale.is_wanted(answer, &self.state, self.me, open) {
                         let pause = pause(self.me, open, item.failures);
                         item.failures += 1;
                         queue.progress = Progress::Pausing(now + pause);
@@ -536,6 +541,12 @@ impl HookOrder {
     fn take_event(&mut self, event: &Arc<Event>, state: &ClusterState) {
         let note = HookNote::Event(Arc::clone(event));
         self.outputs.push_back(HookOutput::Note(note));
+        self.enqueue_event(event, state);
+        // Afterwards, so that the cleanups wait for the hook of the rejoin.
+        self.clean_up_stale(event, state);
+    }
+
+    fn enqueue_event(&mut self, event: &Event, state: &ClusterState) {
         let hook = HookKind::of(&event.kind);
         let Some(hook) = hook.filter(|hook| self.handles.contains(hook)) else {
             return;
@@ -574,7 +585,7 @@ impl HookOrder {
         };
         let mut ends_with_stage = false;
         if let Some((open, answer)) = change.asks_for() {
-            if !answer.is_wanted(state, self.me, open) {
+            if !self.stale.is_wanted(answer, state, self.me, open) {
                 self.figures.superseded += 1;
                 return;
             }
@@ -660,7 +671,7 @@ impl HookOrder {
             let queue = self.lanes.get_mut(&lane)?;
             let item = queue.items.front_mut()?;
             if let Some((open, answer)) = item.asks_for()
-                && !answer.is_wanted(&self.state, self.me, open)
+                && !self.stale.is_wanted(answer, &self.state, self.me, open)
             {
                 self.ready.pop_front();
                 self.figures.superseded += 1;
@@ -703,6 +714,7 @@ impl HookOrder {
         }
         if let Some((open, _)) = item.asks_for() {
             self.open.remove(&open);
+            self.stale.remove(open);
         }
         self.start(lane);
         if lane == Lane::Cluster {

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 use clusterkit_core::event::{
-    ChangeStage, Event, EventKind, HealthStatus, NodeJoined, NodeLeft, NodeRejoined,
+    ChangeStage, CopyState, Event, EventKind, HealthStatus, NodeJoined, NodeLeft, NodeRejoined,
     PartitionChanged, RebalanceCompleted, RebalanceStarted,
 };
 use clusterkit_core::id::{EventSeq, PartitionId, PlanId, RaftId, StageId};
@@ -67,6 +67,24 @@ impl Told {
             target: change.target,
         });
         Self::of_others(event).into_iter().chain(changes).collect()
+    }
+
+    /// Returns the cleanups that a node may derive from `event`, if that is its rejoin.
+    fn stale_cleanups(event: &Event) -> Vec<Self> {
+        let EventKind::NodeRejoined(rejoined) = &event.kind else {
+            return Vec::new();
+        };
+        let stale = rejoined
+            .verdicts
+            .iter()
+            .filter(|replica| replica.verdict == CopyState::Foreign);
+        let cleanups = stale.map(|replica| Self::Partition {
+            partition: replica.partition,
+            stage: ChangeStage::Cleanup,
+            stage_id: StageId(event.index.0),
+            target: rejoined.node,
+        });
+        cleanups.collect()
     }
 
     const fn of_others(event: &Event) -> Option<Self> {
@@ -187,7 +205,8 @@ pub fn check(
             let seq = place.0;
             let was_missed = missed.iter().any(|(from, to)| *from <= seq && seq <= *to);
             let is_told = through.contains(place) || was_missed;
-            if !is_told && !log.is_overtaken(node, *place, fact.told) {
+            let is_derived = fact.told.partition().is_some() && fact.change.is_none();
+            if !is_told && !is_derived && !log.is_overtaken(node, *place, fact.told) {
                 let told = fact.told;
                 let detail =
                     format!("the hooks of node {node} never received event {seq}: {told:?}");
@@ -239,7 +258,10 @@ impl<'a> Log<'a> {
             last_of_node: BTreeMap::new(),
         };
         let facts = committed.iter().flat_map(|event| {
-            let told = Told::of(event).into_iter().enumerate();
+            let told = Told::of(event)
+                .into_iter()
+                .chain(Told::stale_cleanups(event))
+                .enumerate();
             told.map(move |(at, told)| (event, at, told))
         });
         for (event, at, told) in facts {
@@ -253,7 +275,7 @@ impl<'a> Log<'a> {
             };
             log.facts.insert(place, fact);
             match told {
-                Told::Partition { partition, .. } => {
+                Told::Partition { partition, .. } if change.is_some() => {
                     log.last_of_partition.insert(partition, place);
                 }
                 Told::Rejoined(node, _) => {

@@ -49,7 +49,8 @@ impl Dispatcher {
         };
         Self {
             order: HookOrder::new(context.me, cursor, handles.collect(), limits)
-                .with_observer(context.subscriber.observes_partitions()),
+                .with_observer(context.subscriber.observes_partitions())
+                .with_stale_cleanup(context.subscriber.moves_data()),
             views: context.views.clone(),
             context,
             view: None,

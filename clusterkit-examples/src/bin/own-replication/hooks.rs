@@ -1,4 +1,4 @@
-//! All hooks. The first two move and delete data; the others only inform, and show what they receive.
+//! All hooks. The first one moves and deletes data; the others only inform, and show what they receive.
 
 use async_trait::async_trait;
 use clusterkit::{
@@ -29,25 +29,9 @@ impl Subscriber for Service {
         Ok(())
     }
 
-    /// Deletes the replicas that were rebuilt elsewhere while this node was down. For those that are only behind,
-    /// `Syncing` follows.
+    /// Deletes nothing: `Cleanup` follows for stale replicas, and `Syncing` for those that are behind.
     async fn on_node_rejoin(&self, rejoined: Event<NodeRejoined>) -> HookResult {
         info!(node = %rejoined.node.id, offline = ?rejoined.offline_for(), "node rejoined");
-        let node = self.node.wait().await;
-        if rejoined.node.id != *node.node_id() {
-            return Ok(());
-        }
-        // After a crash, an old event can be delivered again. Only the current topology may justify a deletion.
-        node.read_barrier().await?;
-        let topology = node.topology();
-        for partition in topology.partitions() {
-            let is_held = (topology.members(partition))
-                .chain(topology.joining(partition))
-                .any(|holder| holder.id == *node.node_id());
-            if !is_held {
-                self.storage.delete(partition).await?;
-            }
-        }
         Ok(())
     }
 

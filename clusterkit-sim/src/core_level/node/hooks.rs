@@ -35,7 +35,7 @@ impl World {
         let hooks = process.hooks.get_or_insert_with(|| {
             let cursor = saved.unwrap_or_else(|| HookOrder::first_cursor(&view, me));
             let handles = BTreeSet::from_iter(has_hooks.then_some(HookKind::PartitionChange));
-            Box::new(HookOrder::new(me, cursor, handles, limits))
+            Box::new(HookOrder::new(me, cursor, handles, limits).with_stale_cleanup(has_hooks))
         });
         // The node saves its cursor at intervals, so the disk may lag behind.
         process.disk.cursor = Some(hooks.cursor());

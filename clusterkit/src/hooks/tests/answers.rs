@@ -208,7 +208,7 @@ async fn an_answer_is_repeated_until_the_cluster_has_applied_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_late_cleanup_is_skipped_when_the_partition_returns_to_the_node() {
+async fn a_stale_replica_is_deleted_once_before_its_partition_returns_to_the_node() {
     let (calls, gate) = (Calls::default(), Gate::closed());
     let (seen, slow) = (calls.clone(), gate.clone());
     let hooks = Hooks::new().on_partition_change(move |change: PartitionChange| {
@@ -239,5 +239,6 @@ async fn a_late_cleanup_is_skipped_when_the_partition_returns_to_the_node() {
         .filter(|l| l.ends_with("local"))
         .filter_map(stages)
         .collect();
-    assert_eq!(local, ["Switched", "Syncing"]);
+    // The cleanup of the move is skipped. This one follows from the rejoin.
+    assert_eq!(local, ["Switched", "Cleanup", "Syncing"]);
 }
