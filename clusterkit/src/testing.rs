@@ -4,6 +4,7 @@
 //! thousands of random faults in virtual time, use the crate `clusterkit-sim` instead.
 
 mod application;
+mod hooks;
 mod transport;
 
 use std::collections::BTreeSet;
@@ -28,6 +29,7 @@ use crate::config::profile::Profile;
 use crate::error::StartError;
 use crate::node::ClusterKit;
 pub use application::{Application, ApplicationCluster};
+pub use hooks::{HookDefect, LostWrite, check_hooks};
 pub use transport::{TransportViolation, check_transport};
 
 /// How long a condition may take. Much longer than normal, so that only a hang fails.
@@ -268,11 +270,15 @@ impl TestCluster {
     /// # Errors
     /// The node does not start.
     pub async fn restart(&mut self, number: usize) -> Result<(), StartError> {
-        let address = self.nodes[number - 1].address.clone();
-        let seeds = self.addresses();
-        let instance = (self.start)(number, self.options(number, &address, &seeds)).await?;
-        self.nodes[number - 1].running = Some(instance);
+        self.nodes[number - 1].running = Some(self.start_again(number).await?);
         Ok(())
+    }
+
+    fn start_again(&self, number: usize) -> Starting {
+        (self.start)(
+            number,
+            self.options(number, &self.nodes[number - 1].address, &self.addresses()),
+        )
     }
 
     /// Cuts all links between the nodes `side` and the others, in both directions.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use clusterkit::client::Client;
 use clusterkit::client::http::{HttpClient, HttpRequest, Method};
-use clusterkit::testing::{Application, ApplicationCluster, TestCluster};
+use clusterkit::testing::{Application, ApplicationCluster, HookDefect, TestCluster, check_hooks};
 use clusterkit::{
     ChangeStage, ClusterKit, Epoch, Event, HookResult, Incarnation, NodeRejoined, Options,
     PartitionChange, PartitionId, Profile, Subscriber,
@@ -103,10 +103,6 @@ impl Subscriber for SlowCopies {
             self.writer.slow_copies.fetch_add(1, Ordering::Relaxed);
         }
         Ok(())
-    }
-
-    async fn on_node_rejoin(&self, rejoined: Event<NodeRejoined>) -> HookResult {
-        self.hooks.on_node_rejoin(rejoined).await
     }
 }
 
@@ -204,6 +200,140 @@ async fn no_write_is_acknowledged_below_min_in_sync() {
     cluster.restart(primary % 3 + 1).await.unwrap();
     let client = node.client().connect().await.unwrap();
     writer.write(&client, writer.new_key()).await;
+    cluster.shutdown().await;
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Mistake {
+    /// A copy replaces the writes that have arrived since it was read.
+    ReplacesNewerWrites,
+    /// A node clears its data when it rejoins, as with the Go library.
+    WipesAtRejoin,
+}
+
+struct Mistaken(Service, Option<Mistake>);
+
+#[async_trait]
+impl Subscriber for Mistaken {
+    async fn on_partition_change(&self, change: PartitionChange) -> HookResult {
+        self.0.on_partition_change(change.clone()).await?;
+        if self.1 == Some(Mistake::ReplacesNewerWrites)
+            && change.local
+            && change.stage == ChangeStage::Syncing
+        {
+            let (storage, partition) = (&self.0.storage, change.partition);
+            let copied = storage.page(partition, None).await?;
+            while storage.page(partition, None).await?.len() == copied.len() {
+                tokio::task::yield_now().await;
+            }
+            storage.delete(partition).await?;
+            storage.merge(partition, copied).await?;
+        }
+        Ok(())
+    }
+
+    async fn on_node_rejoin(&self, rejoined: Event<NodeRejoined>) -> HookResult {
+        let node = self.0.node.wait().await;
+        if self.1 == Some(Mistake::WipesAtRejoin) && rejoined.node.id == *node.node_id() {
+            for partition in node.topology().partitions() {
+                self.0.storage.delete(partition).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+async fn check_with(mistake: Option<Mistake>) -> Result<(), HookDefect> {
+    let start = move |_, options: Options| async move {
+        let (service, options) = crate::open(options)?;
+        crate::start(&service, options.hooks(Mistaken(service.clone(), mistake))).await
+    };
+    let http = HttpClient::default();
+    let write = async |node: &ClusterKit, key: &str, value: &str| {
+        let request = HttpRequest::new(Method::Put, format!("/keys/{key}")).body(value.to_owned());
+        http.send(node.address(), request)
+            .await?
+            .require_success(node.address())?;
+        Ok(())
+    };
+    let read = async |node: &ClusterKit, key: &str| {
+        let response = http
+            .send(node.address(), HttpRequest::get(format!("/keys/{key}")))
+            .await?;
+        if response.status() == 404 {
+            return Ok(None);
+        }
+        Ok(Some(String::from_utf8(
+            response.require_success(node.address())?.body().to_vec(),
+        )?))
+    };
+    check_hooks(start, write, read).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_hooks_lose_no_write() -> Result<(), HookDefect> {
+    check_with(None).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn check_hooks_names_the_step_in_which_a_mistake_loses_writes() {
+    for (mistake, step) in [
+        (Mistake::ReplacesNewerWrites, "join"),
+        (Mistake::WipesAtRejoin, "restart"),
+    ] {
+        let defect = check_with(Some(mistake)).await.unwrap_err();
+        assert!(defect.lost.iter().any(|lost| lost.step == step), "{defect}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_returning_node_deletes_the_replicas_that_were_rebuilt_elsewhere() {
+    let start = async |_, options: Options| {
+        let options = options
+            .partitions(1)
+            .replication_factor(2)
+            .repair_delay(Duration::from_millis(100));
+        let (service, options) = crate::open(options)?;
+        anyhow::Ok(Instance(crate::start(&service, options).await?, service))
+    };
+    let mut cluster = TestCluster::start_application(3, start).await.unwrap();
+    settled(&cluster).await;
+    let (away, partition) = (cluster.primary(b"key").await, PartitionId(0));
+    let stale = Record {
+        key: "stale".into(),
+        value: String::new(),
+        version: (Epoch(1), Incarnation::first(1), 0),
+    };
+    let (id, storage) = (
+        cluster.node(away).node_id().clone(),
+        cluster.application(away).1.storage.clone(),
+    );
+    cluster.kill(away).await;
+    storage.merge(partition, vec![stale]).await.unwrap();
+    let mut ticks = tokio::time::interval(Duration::from_millis(10));
+    let cleaning = async {
+        while cluster
+            .node(away % 3 + 1)
+            .topology()
+            .members(partition)
+            .any(|member| member.id == id)
+        {
+            ticks.tick().await;
+        }
+        cluster.restart(away).await.unwrap();
+        while cluster
+            .application(away)
+            .1
+            .storage
+            .get(partition, "stale".into())
+            .await
+            .unwrap()
+            .is_some()
+        {
+            ticks.tick().await;
+        }
+    };
+    tokio::time::timeout(LIMIT, cleaning).await.unwrap();
     cluster.shutdown().await;
 }
 
