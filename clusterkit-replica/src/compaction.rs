@@ -269,7 +269,7 @@ impl Compactor {
             let kept = partitions.between_operations(partition, |_| (), |()| store.kept(partition));
             let is_behind =
                 partitions.peek(partition, |it| it.replica.last() > it.replica.applied());
-            if kept.flatten().is_some() && is_behind == Some(true) {
+            if kept.transpose()?.flatten().is_some() && is_behind == Some(true) {
                 return Err("the position of the store is not in the log yet".into());
             }
         }
@@ -283,9 +283,11 @@ impl Compactor {
         partition: PartitionId,
         max_bytes: usize,
     ) -> Option<(Position, Position)> {
-        let kept =
-            self.partitions
-                .between_operations(partition, |_| (), |()| store.kept(partition))??;
+        let kept = self.partitions.between_operations(
+            partition,
+            |_| (),
+            |()| store.kept(partition).ok().flatten(),
+        )??;
         let start = self.partitions.peek(partition, |local| {
             let replica = &mut local.replica;
             let is_usable = replica.log_contains(kept) && kept <= replica.applied();

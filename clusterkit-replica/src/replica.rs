@@ -266,12 +266,12 @@ impl<S: Store> Replica<S> {
     ) -> Result<T, Error> {
         let view = || self.0.store.view(partition, read);
         if self.0.engine.machine().is_blocking() {
-            let view = |_shared| ready(Ok(view()));
+            let view = |_shared| ready(view());
             return Box::pin(self.read_shared(partition, fresh, view)).await;
         }
         let begun = self.host().now();
         let Some(position) = self.oldest_allowed(partition, fresh).await? else {
-            return self.read_latest(partition, async { Ok(view()) }).await;
+            return self.read_latest(partition, async { view() }).await;
         };
         let mut view = Some(view);
         let found = self
@@ -284,7 +284,7 @@ impl<S: Store> Replica<S> {
         self.count_read(
             partition,
             begun,
-            found.await.ok_or(Error::TooOld { partition }),
+            found.await.unwrap_or(Err(Error::TooOld { partition })),
         )
     }
 
@@ -325,10 +325,10 @@ impl<S: Store> Replica<S> {
     ) -> Result<(Position, T), Error> {
         let store = Arc::clone(&self.0.store);
         let view = async |shared| {
-            let view = move |_: &_, applied| (applied, store.view(partition, read));
+            let view = move |_: &_, applied| Ok((applied, store.view(partition, read)?));
             let viewing = self.partitions().with_data(partition, shared, view);
             let viewed = viewing.await.map_err(Error::Store)?;
-            viewed.ok_or(Error::NoCopy { partition })
+            viewed.ok_or(Error::NoCopy { partition })?
         };
         Box::pin(self.read_shared(partition, fresh, view)).await
     }
@@ -344,7 +344,7 @@ impl<S: Store> Replica<S> {
             let _shared = shared;
             Ok(store.view(partition, read))
         });
-        viewing.await.map_err(Error::Store)
+        viewing.await.map_err(Error::Store)?
     }
 
     /// Reads from a blocking store: calls `view` with the lock that keeps its data unchanged.

@@ -100,7 +100,8 @@ pub trait State: Clone + Default + Serialize + DeserializeOwned + Send + 'static
 /// (`replica.log`) or from other nodes. A durable store says so in [`Self::kept`].
 ///
 /// Calls may block: see [`Self::is_blocking`]. Calls for different partitions may overlap. Test an implementation with
-/// [`check_store`](crate::check_store).
+/// [`check_store`](crate::check_store). A method that cannot return its database's error reports it through [`Self::failure`].
+/// `clusterkit new --sqlite` writes a complete store.
 pub trait Store: Send + Sync + 'static {
     /// An operation that changes the data. Use `bytes::Bytes` for binary data: see
     /// [`Error::TooLarge`](crate::Error::TooLarge).
@@ -135,8 +136,8 @@ pub trait Store: Send + Sync + 'static {
 
     /// Applies the next operation of `partition`. Must be deterministic: see [`State`].
     ///
-    /// A store whose database can fail implements [`Self::apply_batch`], or ends the process with
-    /// [`std::process::abort`]. A panic that other replicas do not have halts this one until a restart.
+    /// A store whose database can fail implements [`Self::apply_batch`], or reports a
+    /// [failure](Self::failure). A panic that other replicas do not have halts this one until a restart.
     fn apply(&self, partition: PartitionId, write: Write<Self::Op>) -> Self::Answer;
 
     /// Applies the next operations of `partition`, for example in one transaction. Returns one result for each: `None`
@@ -223,8 +224,7 @@ pub trait Store: Send + Sync + 'static {
         None
     }
 
-    /// Returns false if [`Self::kept`] always returns `None`.
-    #[doc(hidden)]
+    /// Returns false if [`Self::kept`] always returns `None`. The WAL then needs no answers of operations. The default is true.
     fn may_keep(&self) -> bool {
         true
     }
@@ -276,9 +276,11 @@ pub trait Store: Send + Sync + 'static {
         BTreeSet::new()
     }
 
-    /// Returns the error after which a blocking store is of no use until it is opened again. The node then stops.
-    /// Called often, and must not block.
-    #[doc(hidden)]
+    /// Returns the error after which the store is of no use until it is opened again. Called often, and must not block.
+    /// The default is `None`.
+    ///
+    /// Any method can fail in this way: it records the error, and returns an arbitrary value. The node does not use that
+    /// value, and deletes nothing. It stops, or does not start, with this error.
     fn failure(&self) -> Option<String> {
         None
     }
@@ -293,10 +295,11 @@ pub trait Store: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Makes the next reads come from the file, so that the scrub finds damage under cached pages.
+    /// Makes the next reads come from the file, so that the scrub finds damage under cached pages. Called once in
+    /// each pass. The default does nothing.
     ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
+    /// # Errors
+    /// Any error of the store. The scrub continues.
     fn drop_cache(&self) -> Result<(), StoreError> {
         Ok(())
     }
@@ -374,6 +377,15 @@ pub trait Snapshot: Send {
     /// # Errors
     /// Any error of the store. The snapshot transfer starts over.
     fn next_page(&mut self, max_bytes: usize) -> Result<Option<Bytes>, StoreError>;
+}
+
+/// A snapshot that could not be opened fails its transfer, and the node keeps running.
+impl<S: Snapshot> Snapshot for Result<S, StoreError> {
+    fn next_page(&mut self, max_bytes: usize) -> Result<Option<Bytes>, StoreError> {
+        self.as_mut()
+            .map_err(|error| describe(&**error))?
+            .next_page(max_bytes)
+    }
 }
 
 /// Returns a field of `record` that `T` ignores. `again` is the decoded value, encoded again. Fails if `T` changes a value.

@@ -12,6 +12,7 @@ use clusterkit_raft::codec::{self, CodecError};
 
 use super::due::{Action, Due};
 use super::results::hash_answer;
+use crate::error::Error;
 use crate::position::{Position, Write};
 use crate::rt::calls::Calls;
 use crate::store::{Snapshot, Store, StoreError, catch_apply, ignored_field};
@@ -50,7 +51,7 @@ pub(crate) trait AnyStore: Any + Send + Sync {
     fn ends_at(&self, partition: PartitionId, kept: Position) -> bool;
     fn is_blocking(&self) -> bool;
     fn may_keep(&self) -> bool;
-    fn kept(&self, partition: PartitionId) -> Option<Position>;
+    fn kept(&self, partition: PartitionId) -> Result<Option<Position>, StoreError>;
     fn sync(&self, partition: PartitionId) -> Result<(), StoreError>;
     fn keeps_snapshots(&self) -> bool;
     fn keep_snapshot(&self, partition: PartitionId, position: Position) -> Result<(), StoreError>;
@@ -105,9 +106,21 @@ impl<S: Store> Adapter<S> {
         })
     }
 
-    pub(crate) fn view<T>(&self, partition: PartitionId, read: impl FnOnce(&S::View) -> T) -> T {
+    pub(crate) fn view<T>(
+        &self,
+        partition: PartitionId,
+        read: impl FnOnce(&S::View) -> T,
+    ) -> Result<T, Error> {
         let _call = self.calls.begin("Store::view");
-        self.store.view(partition, read)
+        self.checked(self.store.view(partition, read))
+            .map_err(Error::Store)
+    }
+
+    /// Returns `value`, unless the store has reported a [failure](Store::failure) and may have made it up.
+    fn checked<T>(&self, value: T) -> Result<T, StoreError> {
+        self.store
+            .failure()
+            .map_or(Ok(value), |error| Err(error.into()))
     }
 
     fn last(&self) -> MutexGuard<'_, BTreeMap<PartitionId, Option<Position>>> {
@@ -193,7 +206,7 @@ impl<S: Store> Adapter<S> {
         let upgraded = catch_apply(partition, due.position, || {
             self.store.upgrade(partition, due.position, due.version, to)
         });
-        due.result = upgraded.transpose()?.map(|()| 0);
+        due.result = self.checked(upgraded)?.transpose()?.map(|()| 0);
         Ok(())
     }
 
@@ -211,7 +224,7 @@ impl<S: Store> Adapter<S> {
         };
         let _call = self.calls.begin("Store::apply_batch");
         self.set_last(partition, Some(last.position));
-        let answers = self.store.apply_batch(partition, writes)?;
+        let answers = self.checked(self.store.apply_batch(partition, writes)?)?;
         let (found, expected) = (answers.len(), batch.len());
         if found != expected {
             return Err(
@@ -232,10 +245,12 @@ impl<S: Store> Adapter<S> {
         ask: impl FnOnce() -> T,
     ) -> T {
         let _call = self.calls.begin(method);
-        catch_unwind(AssertUnwindSafe(ask)).unwrap_or_else(|_| {
-            tracing::error!(%partition, "the application panicked in {method}");
-            T::default()
-        })
+        catch_unwind(AssertUnwindSafe(|| self.checked(ask()).unwrap_or_default())).unwrap_or_else(
+            |_| {
+                tracing::error!(%partition, "the application panicked in {method}");
+                T::default()
+            },
+        )
     }
 
     fn encode_timer(partition: PartitionId, version: u32, op: &S::Op) -> Option<TimerOp> {
@@ -252,7 +267,7 @@ impl<S: Store> Adapter<S> {
     }
 
     fn watched(&self, snapshot: Box<dyn Snapshot>) -> Box<dyn Snapshot> {
-        Box::new(Watched(snapshot, Arc::clone(&self.calls)))
+        Box::new(self.checked(Watched(snapshot, Arc::clone(&self.calls))))
     }
 }
 
@@ -285,7 +300,7 @@ impl<S: Store> AnyStore for Adapter<S> {
         let _call = self.calls.begin("Store::apply");
         self.set_last(partition, Some(due.position));
         let apply = || self.store.apply(partition, write);
-        let answer = catch_apply(partition, due.position, apply);
+        let answer = self.checked(catch_apply(partition, due.position, apply))?;
         self.finish(due, answer);
         Ok(())
     }
@@ -344,9 +359,9 @@ impl<S: Store> AnyStore for Adapter<S> {
         self.store.may_keep()
     }
 
-    fn kept(&self, partition: PartitionId) -> Option<Position> {
+    fn kept(&self, partition: PartitionId) -> Result<Option<Position>, StoreError> {
         let _call = self.calls.begin("Store::kept");
-        self.store.kept(partition)
+        self.checked(self.store.kept(partition))
     }
 
     fn sync(&self, partition: PartitionId) -> Result<(), StoreError> {
@@ -413,7 +428,7 @@ impl<S: Store> AnyStore for Adapter<S> {
 
     fn is_partition_empty(&self, partition: PartitionId) -> Result<bool, StoreError> {
         let _call = self.calls.begin("Store::is_partition_empty");
-        self.store.is_partition_empty(partition)
+        self.checked(self.store.is_partition_empty(partition)?)
     }
 
     fn restore(&self, partition: PartitionId, page: Bytes) -> Result<(), StoreError> {

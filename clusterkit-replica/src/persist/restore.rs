@@ -311,7 +311,7 @@ fn find_source(
     is_spooled: bool,
 ) -> Result<Source, StoreError> {
     let expected = index.layout.kept.iter().find(|it| it.0 == state.name);
-    let (kept, expected) = (state.store.kept(partition), expected.map(|it| it.1));
+    let (kept, expected) = (state.store.kept(partition)?, expected.map(|it| it.1));
     // Pages may bring the position with them, before the last page has arrived.
     let is_usable = |kept: &Position| match expected {
         Some(expected) => (!is_spooled && *kept == expected) || index.has_entry(*kept),
@@ -352,8 +352,9 @@ pub(crate) fn expect_empty(
 ) -> Result<(), StoreError> {
     let mut replicas =
         partitions.flat_map(|it| machine.states.iter().map(move |state| (state, it)));
-    match replicas.find_map(|(state, it)| Some((state, it, state.store.kept(it)?))) {
-        Some((state, partition, kept)) => Err(format!(
+    match replicas.find_map(|(state, it)| Some((state, it, state.store.kept(it).transpose()?))) {
+ Some((.., Err(error))) => Err(error),
+        Some((state, partition, Ok(kept))) => Err(format!(
             "{} has kept operation {kept} of partition {partition}, but {FILE} is missing, damaged or from \
              another cluster: {ADVICE}; if other nodes have all partitions, you can also move the stores of all states aside",
             describe(state)

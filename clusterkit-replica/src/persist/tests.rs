@@ -67,7 +67,7 @@ impl Fixture {
     fn content(&self) -> Vec<(PartitionId, String)> {
         let (_, replicas, store) = open(&self.1, InMemory::<Letters>::default());
         let letters = |(partition, replica): (_, ReplicaState)| {
-            let mut letters = store.view(partition, |it| format!("{}+", it.0));
+            let mut letters = store.view(partition, |it| format!("{}+", it.0)).unwrap();
             for entry in replica
                 .entries_after(replica.applied(), usize::MAX)
                 .unwrap()
@@ -202,7 +202,7 @@ fn a_restart_holds_neither_the_log_nor_all_snapshots_in_memory() {
     drop(disk);
     let memory = allocation_counter::measure(|| {
         let (.., store) = open(&fixture.1, InMemory::<Letters>::default());
-        assert_eq!(store.view(P, |it| it.0.len()), value.len() + 32);
+        assert_eq!(store.view(P, |it| it.0.len()).unwrap(), value.len() + 32);
     });
     // The store has 4.5 MiB, and the WAL 12 MiB.
     assert!(memory.bytes_max < 6 * MIB, "{memory:?}");
@@ -323,8 +323,10 @@ fn a_crash_during_the_installation_of_a_snapshot_leaves_the_old_replica_or_the_n
         let store = OnDisk::<Letters>::open_in(&directory).unwrap();
         let (_, replicas, store) = open(&directory, store);
         let applied = replicas[&P].applied();
-        let keys: Vec<u8> = store.view(P, |it| it.scan("").flat_map(|it| it.unwrap().0).collect());
-        let found = (applied, store.kept(P), &*keys);
+        let keys: Vec<u8> = store
+            .view(P, |it| it.scan("").flat_map(|it| it.unwrap().0).collect())
+            .unwrap();
+        let found = (applied, store.kept(P).unwrap(), &*keys);
         let is_new = found == (at(5), Some(at(5)), &b"vwxyz"[..]);
         let is_old = found == (at(2), Some(at(2)), &b"ab"[..]);
         assert!(is_new || (is_old && !has_switched), "{crashes}: {found:?}");

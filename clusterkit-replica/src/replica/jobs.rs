@@ -236,7 +236,7 @@ impl<S: Store> OwnedPartition<S> {
     /// Dropping the future changes nothing.
     pub async fn read<T>(&self, read: impl FnOnce(&S::View) -> T) -> Result<T, Error> {
         let _shared = self.read_barrier().await?;
-        Ok(self.replica.0.store.view(self.partition(), read))
+        self.replica.0.store.view(self.partition(), read)
     }
 
     /// Reads as [`Self::read`] does, on the thread that [`Replica::read_blocking`] would use.
@@ -253,7 +253,7 @@ impl<S: Store> OwnedPartition<S> {
         let (replica, partition) = (&self.replica, self.partition());
         match self.read_barrier().await? {
             Some(shared) => replica.view_on_pool(partition, shared, read).await,
-            None => Ok(replica.0.store.view(partition, read)),
+            None => replica.0.store.view(partition, read),
         }
     }
 

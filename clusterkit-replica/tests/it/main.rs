@@ -7,6 +7,7 @@
 mod backup;
 mod check;
 mod disks;
+mod failures;
 mod faulty;
 mod feed;
 mod idempotency;
