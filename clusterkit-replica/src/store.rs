@@ -304,6 +304,16 @@ pub trait Store: Send + Sync + 'static {
         Ok(())
     }
 
+    /// Returns the pages that take the place of this page of a backup, and changes nothing. That lets a restore convert
+    /// the data of another kind of store: see [`InMemory::decode`]. The default returns the page itself.
+    ///
+    /// # Errors
+    /// The store cannot convert the page. The restore is refused.
+    #[doc(alias = "migrate")]
+    fn import(&self, page: Bytes) -> Result<Vec<Bytes>, StoreError> {
+        Ok(vec![page])
+    }
+
     /// Returns true if [`Self::restore`] can read this page of a backup, and changes nothing. The default is false: the
     /// store cannot tell, so a restore keeps a copy of each partition until the store has taken its replacement.
     ///
@@ -455,6 +465,21 @@ impl<T> Default for InMemory<T> {
 impl<T> fmt::Debug for InMemory<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("InMemory").finish_non_exhaustive()
+    }
+}
+
+impl<T: State> InMemory<T> {
+    /// Returns the state of one partition from its `page` in a backup, for [`Store::import`].
+    ///
+    /// # Errors
+    /// The page is from another store, or `T` would drop a field of it or change a value.
+    pub fn decode(page: &[u8]) -> Result<T, StoreError> {
+        if let Some(field) = Self::default().ignored_field(page)? {
+            return Err(
+                format!("the state has the unknown field `{}`", field.escape_debug()).into(),
+            );
+        }
+        Ok(codec::decode("state", page)?)
     }
 }
 

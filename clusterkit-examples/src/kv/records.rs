@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use clusterkit_replica::timers::Timers;
 use clusterkit_replica::{
-    DiskState, DiskView, Error, InMemory, OnDisk, State, Store, Transaction, UnixMillis, Write,
+    DiskState, DiskView, Error, InMemory, OnDisk, State, Store, StoreError, Transaction,
+    UnixMillis, Write,
 };
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 
@@ -185,6 +186,16 @@ impl DiskState for Records {
 
     fn apply(data: &mut Transaction<'_>, write: Write<Op>) -> Option<i64> {
         apply(data, write)
+    }
+
+    // Lets `clusterkit restore` move a cluster from memory to this store.
+    fn import(data: &mut Transaction<'_>, page: &[u8]) -> Result<(), StoreError> {
+        let records = InMemory::<Self>::decode(page)?;
+        for (key, value) in &records.values {
+            data.set_expiry(key, records.expiry(key));
+            data.put(key, value);
+        }
+        Ok(())
     }
 
     fn next_timer(data: &DiskView) -> Result<Option<(UnixMillis, Op)>, Error> {

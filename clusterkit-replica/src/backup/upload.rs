@@ -9,7 +9,7 @@ use clusterkit_http::api::{Problem, ProblemCode};
 use super::replace::no_space;
 use super::transfers::{Receiving, Upload};
 use super::{Backups, try_again};
-use crate::machine::format::{PageDecoder, decode_header};
+use crate::machine::format::{PageDecoder, Split, decode_header};
 use crate::machine::pages::{is_preamble, is_tagged};
 use crate::partitions::fetched::FetchedSnapshot;
 
@@ -140,11 +140,9 @@ impl Backups {
             .map_err(|it| malformed(partition, &it))?
         {
             let is_of_store = !is_preamble(&page);
-            self.check_page(partition, page.clone()).await?;
-            match split {
-                Some(split) => drop(self.split_page(partition, split, page).await?),
-                None if is_of_store => return Ok(true),
-                None => {}
+            self.convert_page(partition, split, page).await?;
+            if is_of_store && split.is_none() {
+                return Ok(true);
             }
         }
         let is_complete = decoder.is_complete();
@@ -154,23 +152,39 @@ impl Backups {
         Ok(is_complete)
     }
 
-    async fn check_page(&self, partition: PartitionId, page: Bytes) -> Result<bool, Problem> {
+    /// Returns the pages that `page` of a backup becomes in this cluster, and whether their store has checked them all.
+    async fn convert_page(
+        &self,
+        partition: PartitionId,
+        split: Option<Split>,
+        page: Bytes,
+    ) -> Result<(Vec<Bytes>, bool), Problem> {
         if is_tagged(&page) {
             let allowed = self
                 .host
                 .require_level("a backup with request ids or named states");
             allowed.map_err(|error| Problem::new(ProblemCode::Rejected, error))?;
         }
-        let checked = self
-            .machine
-            .call_store(move |machine| machine.check_page(&page));
-        checked.await.map_err(|error| {
+        let checked = self.machine.call_store(move |machine| {
+            let (pages, mut is_checked) = (machine.import(&page)?, true);
+            for page in &pages {
+                is_checked &= machine.check_page(page)?;
+            }
+            Ok((pages, is_checked))
+        });
+        let (mut pages, is_checked) = checked.await.map_err(|error| {
             let error = describe(&*error);
             let message = format_args!(
                 "the backup is of another application or kind of store, or of a newer version: this one cannot read partition {partition}: {error}"
             );
             Problem::new(ProblemCode::Rejected, message)
-        })
+        })?;
+        if let Some(split) = split {
+            for page in std::mem::take(&mut pages) {
+                pages.extend(self.split_page(partition, split, page).await?);
+            }
+        }
+        Ok((pages, is_checked))
     }
 
     async fn receive(
@@ -189,17 +203,15 @@ impl Backups {
             .next_page()
             .map_err(|it| malformed(partition, &it))?
         {
-            upload.is_checked &= self.check_page(partition, page.clone()).await?;
-            let page = match upload.split {
-                Some(split) => self.split_page(partition, split, page).await?,
-                None => Some(page),
-            };
-            let Some(page) = page else { continue };
-            let added = self
-                .partitions
-                .add_page(partition, &mut upload.data, page)
-                .await;
-            added.map_err(|error| try_again(partition, describe(&*error)))?;
+            let (pages, is_checked) = self.convert_page(partition, upload.split, page).await?;
+            upload.is_checked &= is_checked;
+            for page in pages {
+                let added = self
+                    .partitions
+                    .add_page(partition, &mut upload.data, page)
+                    .await;
+                added.map_err(|error| try_again(partition, describe(&*error)))?;
+            }
         }
         Ok(())
     }

@@ -61,6 +61,7 @@ pub(crate) trait AnyStore: Any + Send + Sync {
     fn failure(&self) -> Option<String>;
     fn reclaim_space(&self) -> Result<(), StoreError>;
     fn drop_cache(&self) -> Result<(), StoreError>;
+    fn import(&self, page: Bytes) -> Result<Vec<Bytes>, StoreError>;
     fn check_page(&self, page: Bytes) -> Result<bool, StoreError>;
     fn retain_keys(
         &self,
@@ -405,6 +406,10 @@ impl<S: Store> AnyStore for Adapter<S> {
     fn drop_cache(&self) -> Result<(), StoreError> {
         let _call = self.calls.begin("Store::drop_cache");
         self.store.drop_cache()
+    }
+
+    fn import(&self, page: Bytes) -> Result<Vec<Bytes>, StoreError> {
+        self.store.import(page)
     }
 
     fn check_page(&self, page: Bytes) -> Result<bool, StoreError> {

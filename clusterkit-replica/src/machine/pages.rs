@@ -245,6 +245,20 @@ impl Machine {
         }
     }
 
+    /// As [`Store::import`](crate::Store::import).
+    pub(crate) fn import(&self, page: &Bytes) -> Result<Vec<Bytes>, StoreError> {
+        let (STORE, name, body) = untag(page)? else {
+            return Ok(vec![page.clone()]);
+        };
+        let state = &self.states[self.index_of(name)?];
+        Ok(state
+            .store
+            .import(body)?
+            .into_iter()
+            .map(|page| store_page(name, page))
+            .collect())
+    }
+
     /// As [`Store::check_page`](crate::Store::check_page).
     pub(crate) fn check_page(&self, page: &Bytes) -> Result<bool, StoreError> {
         match untag(page)? {

@@ -27,6 +27,7 @@ use clusterkit::{Options, PartitionId, StartError, UnixMillis};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use self::buffer::Changes;
 use self::database::{Database, FILE};
 use self::transaction::Target;
 pub use self::transaction::Transaction;
@@ -34,7 +35,7 @@ pub use self::view::DiskView;
 use crate::error::Error;
 use crate::machine::{DEFAULT, check_name};
 use crate::position::{Position, Write};
-use crate::store::{Snapshot, Store, StoreError, catch_apply};
+use crate::store::{PAGE_BYTES, Snapshot, Store, StoreError, catch_apply};
 
 /// The first byte of a page. Records follow, each as key and value with a big-endian length of 32 bits before both.
 const PAGE_FORMAT: u8 = 0x81;
@@ -66,6 +67,16 @@ pub trait DiskState: 'static {
     /// are those of another application. The default is true.
     fn is_own_record(_key: &[u8], _value: &[u8]) -> bool {
         true
+    }
+
+    /// Puts the records for one `page` of another store's backup into `data`, which is empty. A service that has outgrown
+    /// its memory can then restore its backup: [`InMemory::decode`](crate::InMemory::decode) reads the page.
+    ///
+    /// # Errors
+    /// The page cannot be converted, which is the default. The restore is refused.
+    #[doc(alias = "migrate")]
+    fn import(_data: &mut Transaction<'_>, _page: &[u8]) -> Result<(), StoreError> {
+        Err("the snapshot is not from an OnDisk store, and the application does not implement `DiskState::import`".into())
     }
 
     /// Returns whether `op` only removes data: see [`State::is_delete`](crate::State::is_delete). The default is false.
@@ -343,6 +354,25 @@ impl<T: DiskState> Store for OnDisk<T> {
         self.database.drop_cache()
     }
 
+    fn import(&self, page: Bytes) -> Result<Vec<Bytes>, StoreError> {
+        if page.first() == Some(&PAGE_FORMAT) {
+            return Ok(vec![page]);
+        }
+        let (empty, mut changes) = (DiskView::of(Changes::default()), Changes::default());
+        Transaction::on(
+            Target::Memory {
+                before: &empty,
+                changes: &mut changes,
+            },
+            |data| T::import(data, &page),
+        )??;
+        let mut pages = Pages {
+            view: DiskView::of(changes),
+            next_key: Vec::new(),
+        };
+        std::iter::from_fn(|| pages.next_page(PAGE_BYTES).transpose()).collect()
+    }
+
     fn check_page(&self, page: Bytes) -> Result<bool, StoreError> {
         let is_own = decode_page(page)?
             .iter()
@@ -417,7 +447,7 @@ fn put_record(page: &mut Vec<u8>, key: &[u8], value: &[u8]) -> Result<(), StoreE
 
 fn decode_page(mut page: Bytes) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
     if page.try_get_u8() != Ok(PAGE_FORMAT) {
-        return Err("the snapshot is not from an OnDisk store".into());
+        return Err("the snapshot is not from an OnDisk store; to change the store, restore a backup into a new cluster".into());
     }
     let mut records = Vec::new();
     while !page.is_empty() {

@@ -53,6 +53,16 @@ impl DiskView {
         }
     }
 
+    /// Returns a view without a file.
+    pub(super) fn of(changes: Changes) -> Self {
+        Self::new(
+            PartitionId(0),
+            vec![Arc::new(changes)],
+            Ok(None),
+            Damage::default(),
+        )
+    }
+
     /// Returns whether neither the buffer nor the file knows the partition.
     pub(super) const fn is_absent(&self) -> bool {
         self.layers.is_empty() && matches!(self.records, Ok(None))

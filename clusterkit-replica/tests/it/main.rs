@@ -11,6 +11,7 @@ mod failures;
 mod faulty;
 mod feed;
 mod idempotency;
+mod import;
 mod kept;
 mod metrics;
 mod on_disk;
