@@ -117,6 +117,12 @@ impl UnhealthyReport {
     }
 }
 
+/// The last version of a state, in which it has no data.
+///
+/// Unstable: only for the crates of ClusterKit.
+#[doc(hidden)]
+pub const RETIRED: u32 = u32::MAX;
+
 /// What a process reports about its application: see `state/application.rs`.
 ///
 /// Unstable: only for the crates of ClusterKit.

@@ -204,7 +204,7 @@ impl Compactor {
             Some(true) => {}
         }
         let (mut kept, mut states, mut starts) = (Vec::new(), Vec::new(), Vec::new());
-        for (index, state) in self.machine.used() {
+        for (index, state) in self.machine.used_in(partition) {
             if let Some((position, start)) = self.find_kept(&*state.store, partition)? {
                 kept.push((state.name.clone(), position));
                 states.push(index);
@@ -233,7 +233,7 @@ impl Compactor {
         let start = |(first, pages_at, time)| Start {
             position: starts.into_iter().fold(first, Position::min),
             time,
-            is_all_kept: states.len() == self.machine.used().count(),
+            is_all_kept: states.len() == self.machine.used_in(partition).count(),
             layout: Layout { pages_at, kept },
             snapshot: (pages_at != Position::START)
                 .then(|| self.partitions.snapshot(partition, purpose, &states)),

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clusterkit::{ConfigError, Options, StartError};
+use clusterkit_core::health::RETIRED;
 use clusterkit_raft::codec;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -15,6 +16,7 @@ use crate::error::Error;
 use crate::machine::adapter::{Adapter, EncodeAnswer};
 use crate::machine::history::History;
 use crate::machine::ids::IdLimits;
+use crate::machine::retired::Retired;
 use crate::machine::{DEFAULT, Machine, NamedState, check_name};
 use crate::replica::Replica;
 use crate::rt::calls::Calls;
@@ -65,6 +67,25 @@ impl<S: Store> ReplicaBuilder<S> {
     {
         let store = Adapter::new(store, &self.calls, encode_answer());
         self.states.push(NamedState::new(name, store));
+        self
+    }
+
+    /// Deletes the state `name` for good, once all nodes have a build with this call. [`Replica::state`] no longer
+    /// returns it. The state `default` cannot be retired.
+    ///
+    /// The first such build also adds the [state](Self::state), before this call, and keeps its data until the rollout is
+    /// complete. Later builds need only this call, which reserves the name.
+    #[doc(alias("remove", "drop"))]
+    pub fn retire(mut self, name: &str) -> Self {
+        match self
+            .states
+            .iter_mut()
+            .skip(1)
+            .find(|state| state.name == name)
+        {
+            Some(state) => state.versions.own = RETIRED,
+            None => return self.state(name, Retired).retire(name),
+        }
         self
     }
 
@@ -192,14 +213,18 @@ impl<S: Store> Replica<S> {
     /// Returns the same node, with which the state `name` is written and read. `T` is the type of its store.
     ///
     /// # Errors
-    /// [`Error::NotConfigured`] when the builder was given no state of this name and type.
+    /// [`Error::NotConfigured`] when the builder was given no state of this name and type, or has retired it.
     pub fn state<T: Store>(&self, name: &str) -> Result<Replica<T>, Error> {
         let machine = self.0.engine.machine();
-        let found = machine.index_of(name).ok().and_then(|index| {
-            let store = Arc::clone(&machine.states[index].store) as Arc<dyn Any + Send + Sync>;
-            let engine = Arc::clone(&self.0.engine);
-            Some(Replica::new(engine, store.downcast().ok()?, index))
-        });
+        let found = machine
+            .index_of(name)
+            .ok()
+            .filter(|index| machine.states[*index].versions.own != RETIRED)
+            .and_then(|index| {
+                let store = Arc::clone(&machine.states[index].store) as Arc<dyn Any + Send + Sync>;
+                let engine = Arc::clone(&self.0.engine);
+                Some(Replica::new(engine, store.downcast().ok()?, index))
+            });
         found.ok_or_else(|| Error::NotConfigured {
             needs: format!("there is no state `{name}` of type {}", type_name::<T>()),
         })

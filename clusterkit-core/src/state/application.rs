@@ -12,7 +12,7 @@ use super::ClusterState;
 use super::change::Change;
 use crate::command::Rejected;
 use crate::event::ChangeReason;
-use crate::health::ApplicationReport;
+use crate::health::{ApplicationReport, RETIRED};
 use crate::id::{Incarnation, PartitionId, RaftId};
 use crate::level::LIVENESS;
 use crate::node::Node;
@@ -184,6 +184,11 @@ impl ClusterState {
             ),
         };
         let (upgraded, all) = (self.nodes().len() - older.len(), self.nodes().len());
+        if newest == RETIRED {
+            return Some(format!(
+                "{upgraded} of {all} nodes retire the state `{name}`, which keeps its data until all do; {obstacle}"
+            ));
+        }
         Some(format!(
             "version {newest} of the state `{name}` is on {upgraded} of {all} nodes, and the cluster uses version {current}; {obstacle}"
         ))

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use clusterkit::{PartitionId, UnixMillis, describe};
+use clusterkit_core::health::RETIRED;
 use clusterkit_raft::codec::{self, CodecError};
 
 use super::due::{Action, Due};
@@ -255,7 +256,7 @@ impl<S: Store> Adapter<S> {
     }
 
     fn encode_timer(partition: PartitionId, version: u32, op: &S::Op) -> Option<TimerOp> {
-        if S::needs_version(op) > version {
+        if S::needs_version(op) > version || version == RETIRED {
             return None;
         }
         let record = Self::encode(op).inspect_err(|error| {

@@ -19,6 +19,7 @@ pub(crate) mod ids;
 pub(crate) mod operation;
 pub(crate) mod pages;
 pub(crate) mod results;
+pub(crate) mod retired;
 pub(crate) mod versions;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,6 +27,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use clusterkit::{ConfigError, Epoch, Execution, PartitionId, StartError};
+use clusterkit_core::health::RETIRED;
 use clusterkit_core::planted;
 use tokio::sync::{Notify, Semaphore};
 use xxhash_rust::xxh3::xxh3_64;
@@ -175,6 +177,15 @@ impl Machine {
         self.states.iter().enumerate().filter(|it| it.1.is_used())
     }
 
+    /// Returns those that may have data in `partition`.
+    pub(crate) fn used_in(
+        &self,
+        partition: PartitionId,
+    ) -> impl Iterator<Item = (usize, &NamedState)> {
+        self.used()
+            .filter(move |(_, state)| !state.versions.is_retired(partition))
+    }
+
     pub(crate) fn index_of(&self, name: &str) -> Result<usize, MissingState> {
         let index = self.states.iter().position(|it| it.name == name);
         index.ok_or_else(|| MissingState(name.to_owned()))
@@ -291,9 +302,14 @@ impl Machine {
                 .versions
                 .upgrades
                 .with(partition, |upgrades| upgrades.insert(seq, version));
+            if version == RETIRED {
+                return Ok(Action::Nothing);
+            }
             if !is_skipped {
                 return Ok(Action::Upgrade(version));
             }
+        } else if due.version == RETIRED {
+            return Ok(Action::Nothing);
         } else if due.was_kept {
             return Ok(Action::Apply(None));
         }
@@ -432,7 +448,7 @@ impl Machine {
     }
 
     pub(crate) fn is_partition_empty(&self, partition: PartitionId) -> Result<bool, StoreError> {
-        for (_, state) in self.used() {
+        for (_, state) in self.used_in(partition) {
             if !state.store.is_partition_empty(partition)? {
                 return Ok(false);
             }
@@ -444,7 +460,7 @@ impl Machine {
     pub(crate) async fn partition_size(self: &Arc<Self>, partition: PartitionId) -> Option<u64> {
         let size = move |machine: &Self| {
             let sizes = machine
-                .used()
+                .used_in(partition)
                 .filter_map(|(_, state)| state.store.partition_size(partition));
             Ok(sizes.reduce(u64::saturating_add))
         };

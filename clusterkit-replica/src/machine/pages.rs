@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::{Buf as _, Bytes};
 use clusterkit::{PartitionId, UnixMillis, describe};
+use clusterkit_core::health::RETIRED;
 use clusterkit_raft::codec;
 
 use super::adapter::Unreadable;
@@ -144,13 +145,22 @@ impl Machine {
         kept: &[usize],
     ) -> Box<dyn Snapshot> {
         let mut parts: Vec<Pages> = Vec::new();
-        let names: Vec<&str> = self.used().skip(1).map(|(_, it)| &*it.name).collect();
+        let names: Vec<&str> = self
+            .used_in(partition)
+            .skip(1)
+            .map(|(_, it)| &*it.name)
+            .collect();
         let is_backup = matches!(purpose, Purpose::Backup | Purpose::Aside);
         if is_backup && !names.is_empty() {
             let page = tag(NAMES, "", names.join(" ").as_bytes());
             parts.push(Box::new([Ok(page)].into_iter()));
         }
-        for state in &self.states {
+        // A cluster that is restored from a backup need not know the retired states.
+        for state in self
+            .states
+            .iter()
+            .filter(|state| !(is_backup && state.versions.is_retired(partition)))
+        {
             let upgrades = state
                 .versions
                 .upgrades
@@ -169,7 +179,10 @@ impl Machine {
         if purpose == Purpose::Transfer && self.drift.get(partition).is_some() {
             parts.push(Box::new([Ok(tag(DRIFT, "", &[]))].into_iter()));
         }
-        for (index, state) in self.used().filter(|(index, _)| !kept.contains(index)) {
+        for (index, state) in self
+            .used_in(partition)
+            .filter(|(index, _)| !kept.contains(index))
+        {
             if let Some(page) = self.halts.unread(partition, index) {
                 parts.push(Box::new([Ok(page)].into_iter()));
                 continue;
@@ -222,7 +235,7 @@ impl Machine {
     /// Returns the canonical snapshots of all states with data in `partition`, unless one of them has none.
     pub(crate) fn canonical_snapshot(&self, partition: PartitionId) -> Option<Box<dyn Snapshot>> {
         let mut parts: Vec<Pages> = Vec::new();
-        for (index, state) in self.used() {
+        for (index, state) in self.used_in(partition) {
             if index > 0 {
                 // Other nodes may not know yet that the state is in use.
                 if state.store.is_partition_empty(partition).unwrap_or(false) {
@@ -251,6 +264,9 @@ impl Machine {
             return Ok(vec![page.clone()]);
         };
         let state = &self.states[self.index_of(name)?];
+        if state.versions.cluster() == RETIRED {
+            return Ok(Vec::new());
+        }
         Ok(state
             .store
             .import(body)?

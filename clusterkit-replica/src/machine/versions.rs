@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use clusterkit::PartitionId;
+use clusterkit_core::health::RETIRED;
 
 use crate::store::PerPartition;
 
@@ -40,6 +41,11 @@ impl Versions {
             .fetch_max(version.min(self.own), Ordering::AcqRel);
     }
 
+    /// Returns whether `partition` has reached the entry that retires the state.
+    pub(crate) fn is_retired(&self, partition: PartitionId) -> bool {
+        self.own == RETIRED && self.before(partition, u64::MAX) == RETIRED
+    }
+
     /// Returns the version of `partition` before the entry `seq`.
     pub(crate) fn before(&self, partition: PartitionId, seq: u64) -> u32 {
         if self.own == 0 {
@@ -72,6 +78,11 @@ pub(super) fn check_version(
 ) -> Result<(), String> {
     if found <= limit {
         return Ok(());
+    }
+    if found == RETIRED {
+        return Err(format!(
+            "the state `{name}` is retired, but {whose} does not call `retire` for it"
+        ));
     }
     Err(format!(
         "the state `{name}` has version {found}, but {whose} has only version {limit}"

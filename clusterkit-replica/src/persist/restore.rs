@@ -9,8 +9,10 @@ use std::io;
 
 use bytes::Bytes;
 use clusterkit::{PartitionId, describe as describe_error};
+use clusterkit_core::health::RETIRED;
 
 use crate::machine::adapter::AnyStore;
+use crate::machine::retired::HAS_DATA;
 use crate::machine::{DEFAULT, Machine, NamedState};
 use crate::persist::index::Indexed;
 use crate::persist::record::{self, Change};
@@ -322,6 +324,9 @@ fn find_source(
         (Some(kept), _) => Ok(Source::Itself(kept.seq)),
         (None, Some(_)) if is_spooled => Ok(Source::Spool),
         (None, None) if !is_newer => Ok(Source::Pages),
+        (None, _) if state.versions.own == RETIRED && !state.store.may_keep() => {
+            Err(HAS_DATA.into())
+        }
         (None, _) => {
             let has = kept.map_or_else(|| String::from("nothing"), |it| format!("operation {it}"));
             let (store, after, count) = (describe(state), index.position, index.count);

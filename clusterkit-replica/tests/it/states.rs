@@ -1,7 +1,7 @@
 //! Several named states in one node, and nodes that lack one.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 
 use clusterkit::describe;
 use clusterkit_replica::{Error, InMemory, OnDisk, Options, Replica};
@@ -150,6 +150,104 @@ async fn a_state_is_adopted_by_a_rolling_upgrade_and_a_node_without_it_drops_not
     let wrong = nodes(&cluster).next().unwrap().state::<Memory>("second");
     assert!(matches!(wrong, Err(Error::NotConfigured { .. })));
     cluster.shutdown().await;
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Build {
+    Using,
+    Retiring,
+    Retired,
+}
+
+async fn start_build(options: Options, build: Build) -> Result<Replica<Disk>, Error> {
+    let mut builder = Replica::builder(options.clone(), Disk::open(&options).await?);
+    if build != Build::Retired {
+        builder = builder
+            .state("second", Disk::open_named(&options, "second").await?)
+            .state("third", Memory::default());
+    }
+    if build != Build::Using {
+        builder = builder.retire("second").retire("third");
+    }
+    builder.start().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_state_keeps_its_data_until_all_nodes_retire_it() {
+    let next = Arc::new(Mutex::new(Build::Using));
+    let build = Arc::clone(&next);
+    let mut old = cluster(3, move |_, options| {
+        start_build(options, *build.lock().unwrap())
+    })
+    .await;
+    let replace =
+        async |cluster: &mut Cluster<Disk>, number, refused: Option<(Build, &str)>, build| {
+            cluster.stop(number).await;
+            if let Some((refused, reason)) = refused {
+                *next.lock().unwrap() = refused;
+                let error = describe(&cluster.restart(number).await.unwrap_err());
+                assert!(error.contains(reason), "{error}");
+            }
+            *next.lock().unwrap() = build;
+            cluster.restart(number).await.unwrap();
+            expect_equal_replicas(cluster).await;
+        };
+    add_to_all(&old).await;
+    compact(&old).await;
+    let backups = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    old.node(1)
+        .admin()
+        .backups()
+        .backup(&backups[0])
+        .await
+        .unwrap();
+    replace(
+        &mut old,
+        1,
+        Some((Build::Retired, "still has data")),
+        Build::Retiring,
+    )
+    .await;
+    old.application(1).state::<Disk>("second").unwrap_err();
+    replace(&mut old, 1, None, Build::Using).await;
+    assert_eq!(add_to_all(&old).await, [2, 20, 200]);
+
+    for number in 1..=3 {
+        replace(&mut old, number, None, Build::Retiring).await;
+    }
+    until("the states are retired", async || {
+        old.running()
+            .all(|node| node.log_view().state.application_versions().len() == 2)
+    })
+    .await;
+    add::<Disk>(&old, "default", 1).await;
+    compact(&old).await;
+    for number in 1..=3 {
+        replace(
+            &mut old,
+            number,
+            Some((Build::Using, "retire")),
+            Build::Retired,
+        )
+        .await;
+    }
+    old.add().await.unwrap();
+    drain(&old, 1).await;
+    old.node(2)
+        .admin()
+        .backups()
+        .backup(&backups[1])
+        .await
+        .unwrap();
+    old.shutdown().await;
+
+    let retired = cluster(1, |_, options| start_build(options, Build::Retired)).await;
+    let unaware = cluster(1, |_, options| start(options, false)).await;
+    for (new, backup, sum) in [(retired, &backups[0], 1), (unaware, &backups[1], 3)] {
+        new.node(1).admin().backups().restore(backup).await.unwrap();
+        assert_eq!(ask(&new, tally).await.unwrap().sum, sum);
+        new.shutdown().await;
+    }
 }
 
 #[tokio::test]

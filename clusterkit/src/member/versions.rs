@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use clusterkit_core::config::ConfigError;
+use clusterkit_core::health::RETIRED;
 use clusterkit_core::member::message::JoinRequest;
 use clusterkit_core::state::ClusterState;
 use serde::{Deserialize, Serialize};
@@ -33,6 +34,13 @@ pub(crate) struct JoinVersions {
 pub(crate) fn check_versions(versions: &Versions, state: &ClusterState) -> Result<(), ConfigError> {
     for (name, &used) in state.application_versions() {
         let own = versions.get(name).copied().unwrap_or(0);
+        if own < used && used == RETIRED {
+            return Err(ConfigError::new(
+                "state",
+                name,
+                "retired, as it is in the cluster: see `ReplicaBuilder::retire`",
+            ));
+        }
         if own < used {
             let field = format!("the version of the state `{name}`");
             let limit =
