@@ -19,7 +19,12 @@ pub(crate) fn setting(text: &str) -> Result<(String, Value), String> {
             .into_iter()
             .flat_map(Map::keys)
             .map(String::as_str)
-            .chain(["ack", "primary_zones", "bypass_slow_nodes"]),
+            .chain([
+                "ack",
+                "primary_zones",
+                "bypass_slow_nodes",
+                "move_bytes_per_second",
+            ]),
     );
     if !names.contains(&name) {
         return Err(format!(
@@ -35,6 +40,9 @@ pub(crate) fn setting(text: &str) -> Result<(String, Value), String> {
             .into(),
         "primary_zones" => input::list(input::clean(value)).collect(),
         "bypass_slow_nodes" => input::switch(value)
+            .map_err(|limit| format!("{name} must be {limit}"))?
+            .into(),
+        "move_bytes_per_second" => input::bytes::<u64>(input::clean(value).trim_end_matches("/s"))
             .map_err(|limit| format!("{name} must be {limit}"))?
             .into(),
         _ => number(name, value)?.into(),
@@ -78,6 +86,10 @@ mod tests {
         assert!(setting("partitions=3").unwrap_err().contains("min_in_sync"));
         assert_eq!(setting("CLUSTERKIT_ACK= Quorum").unwrap().1, "quorum");
         assert_eq!(setting("bypass-slow-nodes=Off").unwrap().1, false);
+        assert_eq!(
+            setting("move-bytes-per-second=20 MB/s").unwrap().1,
+            20_000_000
+        );
         assert!(setting("ack=2").unwrap_err().contains("all or quorum"));
         assert_eq!(
             setting("primary-zones=a, b").unwrap().1,

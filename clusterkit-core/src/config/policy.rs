@@ -49,6 +49,9 @@ impl FromStr for AckMode {
     }
 }
 
+/// With fewer bytes per second, a sender would take the pause between two chunks for an abandoned transfer.
+const MOVE_RATE_MIN: u64 = 1_000_000;
+
 /// A change to where the primaries are, and to what their writes wait for. `None` keeps the current value.
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,20 +67,31 @@ pub struct WritePolicy {
     /// `true`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bypass_slow_nodes: Option<bool>,
+    /// How fast each node of `clusterkit-replica` may fetch snapshots. Default 0, which is no limit; otherwise at least
+    /// 1,000,000.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub move_bytes_per_second: Option<u64>,
 }
 
 impl WritePolicy {
     /// Returns whether no field is set.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
-        self.ack.is_none() && self.primary_zones.is_none() && self.bypass_slow_nodes.is_none()
+        self.ack.is_none()
+            && self.primary_zones.is_none()
+            && self.bypass_slow_nodes.is_none()
+            && self.move_bytes_per_second.is_none()
     }
 
-    /// Checks the limits of the zones.
+    /// Checks the limits of the fields.
     ///
     /// # Errors
-    /// [`ConfigError`] if there are too many, or if a name is empty or too long.
+    /// [`ConfigError`] if there are too many zones, if a name is empty or too long, or if the rate of moves is too low.
     pub fn validate(&self) -> Result<(), ConfigError> {
+        if let Some(rate @ 1..MOVE_RATE_MIN) = self.move_bytes_per_second {
+            let limit = format_args!("0 for no limit, or at least {MOVE_RATE_MIN}");
+            return Err(ConfigError::new("move_bytes_per_second", rate, limit));
+        }
         let zones = self.primary_zones.as_deref().unwrap_or_default();
         if zones.len() > ZONES_MAX
             || zones

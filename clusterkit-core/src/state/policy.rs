@@ -33,6 +33,12 @@ impl ClusterState {
         self.policy.bypass_slow_nodes.unwrap_or(true)
     }
 
+    /// Returns how fast each node may fetch snapshots, or 0 if there is no limit.
+    #[must_use]
+    pub fn move_bytes_per_second(&self) -> u64 {
+        self.policy.move_bytes_per_second.unwrap_or(0)
+    }
+
     /// Returns the position of the zone of `node` in [`Self::primary_zones`]. All other nodes share the last rank. So
     /// does a node in a crash loop, which would otherwise get all primaries back at each start.
     pub(crate) fn zone_rank(&self, node: RaftId, at: UnixMillis) -> usize {
@@ -70,6 +76,9 @@ impl ClusterState {
         let before = self.policy.clone();
         self.policy.ack = policy.ack.or(before.ack);
         self.policy.bypass_slow_nodes = policy.bypass_slow_nodes.or(before.bypass_slow_nodes);
+        self.policy.move_bytes_per_second = policy
+            .move_bytes_per_second
+            .or(before.move_bytes_per_second);
         if !self.bypasses_slow_nodes() {
             self.end_slowness(change);
         }

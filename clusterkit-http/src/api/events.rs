@@ -219,9 +219,9 @@ fn sentence(event: &Event, state: &ClusterState) -> String {
             format!("{} is draining{leaves}", name(it.node))
         }
         EventKind::DrainCancelled(it) => format!("{} accepts data again", name(it.node)),
-        EventKind::ConfigChanged(change) if *change == ConfigChange::default() => {
-            String::from("settings changed: ack, primary_zones or bypass_slow_nodes")
-        }
+        EventKind::ConfigChanged(change) if *change == ConfigChange::default() => String::from(
+            "settings changed: ack, primary_zones, bypass_slow_nodes or move_bytes_per_second",
+        ),
         EventKind::ConfigChanged(it) => format!("settings changed: {it}"),
         EventKind::WorkPaused(it) => match &*it.reason {
             "" => format!("{} was paused", it.work),

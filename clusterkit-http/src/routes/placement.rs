@@ -115,6 +115,7 @@ impl ClusterApi {
             let state = &self.formed()?.view.state;
             let mut document = ConfigDocument::from(state.config());
             document.policy.ack = Some(state.ack_mode());
+            document.policy.move_bytes_per_second = Some(state.move_bytes_per_second());
             document.policy.bypass_slow_nodes = Some(state.bypasses_slow_nodes());
             document.policy.primary_zones = Some(state.primary_zones().to_vec());
             return Ok(Response::json(200, &document));

@@ -384,9 +384,11 @@ fn liveness_commands() -> Vec<Command> {
         .into();
     report.awaits_replicas = Some(true);
     report.machine = Some("machine-1".into());
+    report.moves_data = true;
     let mut policy = WritePolicy::default();
     (policy.ack, policy.primary_zones) = (Some(AckMode::Quorum), Some(vec!["east".into()]));
     policy.bypass_slow_nodes = Some(false);
+    policy.move_bytes_per_second = Some(20_000_000);
     vec![
         Command::ReportApplication {
             node: RaftId(1),

@@ -181,6 +181,10 @@ impl<'a> ClusterView<'a> {
         self.state().ack_mode() == AckMode::Quorum
     }
 
+    pub(crate) fn move_bytes_per_second(&self) -> u64 {
+        self.state().move_bytes_per_second()
+    }
+
     pub(crate) fn reduction(&self) -> Reduction {
         self.state().config().hash.algorithm.reduction()
     }

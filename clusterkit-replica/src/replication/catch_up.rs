@@ -64,6 +64,7 @@ impl Replication {
                 biased;
                 () = copying.ended() => return,
                 () = source_down => REPLACED.into(),
+                never = self.report_throttling(&copying) => never,
                 followed = self.follow(partition, stage) => match followed {
                     Ok(Some(epoch)) => break epoch,
                     Ok(None) => {
@@ -292,6 +293,9 @@ impl Replication {
                     // Reconciliation is exempt: the partition is unavailable without this snapshot.
                     if stage.is_some() && !self.partitions.has_space_for_snapshot(partition, size) {
                         return Err(NoSpace.into());
+                    }
+                    if stage.is_some() {
+                        self.throttle(partition, bytes.len()).await;
                     }
                     if ends_page {
                         let page = std::mem::take(&mut page).freeze();

@@ -16,6 +16,7 @@ mod reconcile;
 mod sender;
 mod snapshots;
 mod succession;
+mod throttle;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -24,6 +25,7 @@ use clusterkit::{PartitionId, RaftId, StageId, UnixMillis};
 use clusterkit_core::time::Instant;
 use tokio::sync::{Mutex as AsyncMutex, Semaphore, SemaphorePermit};
 
+use self::throttle::Throttle;
 use crate::host::Host;
 use crate::machine::Machine;
 use crate::machine::chunks::Chunks;
@@ -50,6 +52,7 @@ pub(crate) struct Replication {
     opening: Arc<AsyncMutex<()>>,
     /// Limits the snapshots that this node fetches at the same time.
     fetch_slots: Semaphore,
+    throttle: Throttle,
     /// The requests of peers that may be handled at the same time.
     handlers: Arc<Semaphore>,
     /// When the last warning about lagging replicas was logged.
@@ -73,6 +76,7 @@ impl Replication {
             transfers: Mutex::default(),
             opening: Arc::default(),
             fetch_slots: Semaphore::new(FETCHES_MAX),
+            throttle: Throttle::default(),
             handlers: Arc::new(Semaphore::new(HANDLERS_MAX as usize)),
             lag_warned_at: Mutex::default(),
         })
