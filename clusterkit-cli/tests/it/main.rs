@@ -9,6 +9,9 @@ mod guide;
 mod new;
 #[cfg(target_os = "linux")]
 mod run;
+#[allow(dead_code, reason = "as for `template`")]
+#[path = "../../src/commands/new/sqlite/main.rs"]
+mod sqlite;
 #[allow(
     dead_code,
     reason = "only its test runs here; `new` runs its `main` as an example"

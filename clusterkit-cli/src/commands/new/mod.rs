@@ -1,6 +1,7 @@
 //! `clusterkit new`: writes the Cargo package of a replicated service, or a Python project with the files in `python`.
 //!
-//! Its `main.rs` is `template.rs`, which is also the example `template` and a module of the tests. `source` says where
+//! Its `main.rs` is `template.rs`, which is also the example `template` and a module of the tests. `sqlite` is the same
+//! for `--sqlite`. `source` says where
 //! the package gets ClusterKit from.
 
 mod source;
@@ -37,6 +38,36 @@ const RESERVED: [&str; 16] = [
     "clusterkit-tls",
 ];
 
+/// A Rust service.
+struct Template {
+    manifest: &'static str,
+    sources: &'static [(&'static str, &'static str)],
+    /// The arguments of `curl` for a first write and a first read.
+    requests: [&'static str; 2],
+}
+
+const IN_MEMORY: Template = Template {
+    manifest: include_str!("manifest.toml"),
+    sources: &[("src/main.rs", include_str!("template.rs"))],
+    requests: [
+        "-X PUT 127.0.0.1:28051/lists/shopping/milk",
+        "127.0.0.1:28052/lists/shopping",
+    ],
+};
+
+const SQLITE: Template = Template {
+    manifest: include_str!("sqlite/manifest.toml"),
+    sources: &[
+        ("src/main.rs", include_str!("sqlite/main.rs")),
+        ("src/schema.rs", include_str!("sqlite/schema.rs")),
+        ("src/store.rs", include_str!("sqlite/store.rs")),
+    ],
+    requests: [
+        "-X PUT -d Ada 127.0.0.1:28051/items/user:1",
+        "127.0.0.1:28052/items/user:1",
+    ],
+};
+
 #[derive(Debug, Args)]
 pub(crate) struct NewArgs {
     /// A new or empty directory. Its name is that of the package.
@@ -51,6 +82,9 @@ pub(crate) struct NewArgs {
     /// Write a FastAPI application with durable objects, which needs no Rust.
     #[arg(long, conflicts_with_all = ["git", "path"])]
     python: bool,
+    /// Keep the data in SQLite, with one file for each partition.
+    #[arg(long, conflicts_with = "python")]
+    sqlite: bool,
 }
 
 pub(crate) fn run(args: NewArgs) -> Result<Answer, Failure> {
@@ -70,7 +104,9 @@ pub(crate) fn run(args: NewArgs) -> Result<Answer, Failure> {
         (None, Some(path)) => Source::clone_at(&path)?,
         (None, None) => Source::of_this_command()?,
     };
-    let manifest = include_str!("manifest.toml")
+    let template = if args.sqlite { SQLITE } else { IN_MEMORY };
+    let manifest = template
+        .manifest
         .replace("{name}", &name)
         .replace("{clusterkit}", &source.dependency("clusterkit"))
         .replace(
@@ -82,15 +118,16 @@ pub(crate) fn run(args: NewArgs) -> Result<Answer, Failure> {
         &[
             ("Cargo.toml", &manifest),
             (".gitignore", "/target\n/clusterkit-data\n"),
-            ("src/main.rs", include_str!("template.rs")),
         ],
     )?;
+    write(directory, template.sources)?;
+    let [put, get] = template.requests;
     output::say(output::escaped_lines(&format!(
         "Created {}, with ClusterKit from {source}. In that directory, run:\n  \
          cargo test\n  \
          cargo build && clusterkit dev -- target/debug/{name}\n  \
-         curl -X PUT 127.0.0.1:28051/lists/shopping/milk\n  \
-         curl 127.0.0.1:28052/lists/shopping",
+         curl {put}\n  \
+         curl {get}",
         directory.display()
     )));
     Ok(Answer::Yes)
