@@ -4,23 +4,21 @@
 //! after acknowledging it. `server-side`: the client sends to any node, and the nodes do the rest. The nodes of the
 //! first two run the example `copies`, those of the last one `kv`.
 
-use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
+#[path = "../../clusterkit-examples/src/bin/copies-client/client.rs"]
+mod copies_client;
+
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use clap::{Args, ValueEnum};
+use clusterkit_client::SimpleClient;
 use clusterkit_client::http::{HttpClient, HttpError, HttpRequest};
-use clusterkit_client::merge::{HybridClock, Version, last_write};
-use clusterkit_client::{Client, SimpleClient, Target, TargetRole};
-use clusterkit_http::headers;
-use clusterkit_http::query::escape;
 use futures_util::StreamExt;
-use futures_util::future::join_all;
 use futures_util::stream;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
+use self::copies_client::{CopiesClient, Mode};
 use crate::bench::percentile;
 use crate::clock::{Stopwatch, human, wall};
 use crate::harness::{Cluster, NodeArgs, ProgramArgs};
@@ -193,12 +191,7 @@ fn table(phases: &[String], figures: &[(Duration, Vec<Duration>)]) -> String {
 /// A client of the running service.
 enum Service {
     /// Of `copies`.
-    Copies {
-        client: Client,
-        http: HttpClient,
-        clock: Mutex<HybridClock>,
-        writes_to_all: bool,
-    },
+    Copies(CopiesClient),
     /// Of `kv`.
     Any {
         client: SimpleClient,
@@ -214,12 +207,14 @@ impl Service {
             let client = SimpleClient::new(addresses)?;
             return Ok(Self::Any { client, http });
         }
-        Ok(Self::Copies {
-            client: Client::connect(cluster.seeds()).await?,
-            http,
-            clock: Mutex::new(HybridClock::new(1)),
-            writes_to_all: strategy == Strategy::Sync,
-        })
+        let mode = if strategy == Strategy::Sync {
+            Mode::Majority
+        } else {
+            Mode::Primary
+        };
+        Ok(Self::Copies(
+            CopiesClient::connect(cluster.seeds(), mode, 1).await?,
+        ))
     }
 
     /// Writes record `number`, and returns how long that took.
@@ -251,28 +246,7 @@ impl Service {
     async fn try_write(&self, number: u32) -> anyhow::Result<()> {
         let (key, value) = (key(number), value(number));
         match self {
-            Self::Copies {
-                client,
-                http,
-                clock,
-                writes_to_all,
-            } => {
-                let version = stamped(clock, value);
-                let put = |target: Target| put(http, target, &key, &version, !writes_to_all);
-                if !writes_to_all {
-                    let call = client.call(key.as_bytes()).idempotent(true);
-                    return Ok(call.send(put).await?);
-                }
-                let partition = client.topology().partition(key.as_bytes());
-                let targets = client.write_set(partition);
-                let done = join_all(targets.iter().cloned().map(put)).await;
-                let done: Vec<bool> = done.iter().map(Result::is_ok).collect();
-                let written = is_written(&targets, &done);
-                if written.is_err() {
-                    client.refresh().await?;
-                }
-                written
-            }
+            Self::Copies(client) => client.write(&key, value, wall()).await,
             Self::Any { client, http } => {
                 let document = json!({"key": key, "value": value});
                 let send = client.send(|address| {
@@ -290,26 +264,7 @@ impl Service {
     async fn read(&self, number: u32) -> anyhow::Result<Option<String>> {
         let key = key(number);
         match self {
-            Self::Copies {
-                client,
-                http,
-                writes_to_all,
-                ..
-            } => {
-                let get = |target: Target| get(http, target, &key);
-                let found = if *writes_to_all {
-                    let partition = client.topology().partition(key.as_bytes());
-                    let targets = client.write_set(partition);
-                    let found = join_all(targets.iter().cloned().map(get)).await;
-                    let done: Vec<bool> = found.iter().map(Result::is_ok).collect();
-                    is_written(&targets, &done)?;
-                    found.into_iter().flatten().flatten().reduce(last_write)
-                } else {
-                    let call = client.call(key.as_bytes()).idempotent(true);
-                    call.send(get).await?
-                };
-                Ok(found.and_then(|version| version.value))
-            }
+            Self::Copies(client) => client.read(&key).await,
             Self::Any { client, http } => {
                 let path = format!("/kv/get?key={key}");
                 let send = client.send(|address| {
@@ -327,57 +282,6 @@ impl Service {
             }
         }
     }
-}
-
-fn stamped(clock: &Mutex<HybridClock>, value: String) -> Version<String> {
-    let mut clock = clock.lock().unwrap_or_else(PoisonError::into_inner);
-    clock.write(wall(), value)
-}
-
-/// Checks that more than half of the members, and all nodes that are copying the partition, have acknowledged.
-fn is_written(targets: &[Target], done: &[bool]) -> anyhow::Result<()> {
-    let target = targets.first().context("no replica is up")?;
-    let members = target.topology().members(target.partition()).count();
-    let answers = || targets.iter().zip(done);
-    let missing: BTreeSet<String> = answers()
-        .filter(|(_, done)| !**done)
-        .map(|(target, _)| target.id().to_string())
-        .collect();
-    let have = answers().filter(|(target, done)| target.role() != TargetRole::Joining && **done);
-    let is_joined = answers().all(|(target, done)| target.role() != TargetRole::Joining || *done);
-    ensure!(
-        have.count() > members / 2 && is_joined,
-        "no response from {missing:?}"
-    );
-    Ok(())
-}
-
-async fn put(
-    http: &HttpClient,
-    target: Target,
-    key: &str,
-    version: &Version<String>,
-    pass_on: bool,
-) -> Result<(), HttpError> {
-    let (partition, epoch) = (target.partition(), target.topology().epoch());
-    let path = format!("/copies/{partition}?pass_on={pass_on}&key={}", escape(key));
-    let request = HttpRequest::post(path)
-        .header(headers::EPOCH, epoch.to_string())
-        .json_body(version)
-        .within(ATTEMPT_TIMEOUT);
-    let response = http.send(target.address(), request).await?;
-    response.require_success(target.address()).map(drop)
-}
-
-async fn get(
-    http: &HttpClient,
-    target: Target,
-    key: &str,
-) -> Result<Option<Version<String>>, HttpError> {
-    let path = format!("/copies/{}?key={}", target.partition(), escape(key));
-    let request = HttpRequest::get(path).within(ATTEMPT_TIMEOUT);
-    let found: Vec<(String, Version<String>)> = http.json(target.address(), request).await?;
-    Ok(found.into_iter().next().map(|(_, version)| version))
 }
 
 fn key(number: u32) -> String {

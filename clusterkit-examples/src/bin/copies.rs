@@ -1,8 +1,8 @@
 //! A key-value service that replicates by itself, with hooks. Every replica accepts writes, and the last write wins.
 //!
 //! A client writes to all replicas of a key, or only to its primary, which responds at once and forwards the write
-//! asynchronously (`pass_on=true`). The data is in memory. `cargo xtask example sync` and `cargo xtask example async`
-//! are such clients. In the example `own-replication`, the primary replicates, and the data is on disk.
+//! asynchronously (`pass_on=true`). The data is in memory. The example `copies-client` does both.
+//! In the example `own-replication`, the primary replicates, and the data is on disk.
 //!
 //! A new replica misses no write: before a source sends its data, it waits until its topology has the new replica. From
 //! then on it rejects clients with an older topology, because they do not write to the new replica.
