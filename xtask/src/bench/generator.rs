@@ -6,6 +6,7 @@
 use std::collections::VecDeque;
 use std::io::{ErrorKind, Read, Write};
 use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
@@ -101,6 +102,16 @@ impl Load {
         per_second: f64,
         lasts: Duration,
     ) -> anyhow::Result<Vec<Duration>> {
+        self.latencies_until(per_second, lasts, &AtomicBool::new(false))
+    }
+
+    /// As [`Self::latencies`], but ends early when another thread sets `is_done`.
+    pub(super) fn latencies_until(
+        &self,
+        per_second: f64,
+        mut lasts: Duration,
+        is_done: &AtomicBool,
+    ) -> anyhow::Result<Vec<Duration>> {
         let clients = usize::from(self.clients);
         // The first operation of each client opens its connection, and does not count.
         let (mut run, mut events) = Run::start(self, clients, clients)?;
@@ -110,6 +121,9 @@ impl Load {
         let (watch, mut next) = (Stopwatch::start(), Duration::ZERO);
         while next < lasts || !queue.is_empty() || run.idle.len() < clients {
             let now = watch.elapsed();
+            if is_done.load(Ordering::Relaxed) {
+                lasts = lasts.min(now);
+            }
             ensure!(
                 now < lasts + RESPONSE_TIMEOUT,
                 "the server does not sustain {per_second:.0} operations per second"
@@ -133,6 +147,28 @@ impl Load {
                     .iter()
                     .map(|client| now - due_at[*client]),
             );
+        }
+        Ok(latencies)
+    }
+
+    /// Sends every operation once, as fast as the clients get their responses, and returns the latencies. Blocks the thread.
+    pub(super) fn latencies_of_all(&self) -> anyhow::Result<Vec<Duration>> {
+        let (clients, count, watch) = (
+            usize::from(self.clients),
+            self.operations.len(),
+            Stopwatch::start(),
+        );
+        let (mut run, mut events) = Run::start(self, clients, 0)?;
+        let (mut sent_at, mut latencies) = (vec![Duration::ZERO; clients], Vec::new());
+        while run.finished < run.started {
+            run.receive(&mut events)?;
+            let now = watch.elapsed();
+            while let Some(client) = run.idle.pop() {
+                latencies.push(now - std::mem::replace(&mut sent_at[client], now));
+                if run.started < count {
+                    run.start_operation(client)?;
+                }
+            }
         }
         Ok(latencies)
     }
@@ -299,6 +335,12 @@ mod tests {
         let (filled, requests) = on_echo(&["ok\n"], Load::fill);
         filled.unwrap();
         assert_eq!(requests, 1);
+    }
+
+    #[test]
+    fn a_closed_loop_times_each_operation_once() {
+        let (latencies, requests) = on_echo(&["ok\n"; 5], Load::latencies_of_all);
+        assert_eq!((latencies.unwrap().len(), requests), (5, 5));
     }
 
     #[test]

@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 use anyhow::ensure;
 
 use super::row::{Missing, Outcome};
-use crate::harness::{ProgramArgs, build_first_kv, build_small};
+use crate::harness::{
+    FORMAT_1_RELEASE, OBJECTS_RELEASE, ProgramArgs, build_released_kv, build_small,
+};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Program {
@@ -20,6 +22,8 @@ pub(super) enum Program {
     Agent,
     /// `kv` of the first release.
     FirstKv,
+    /// `kv` of 0.1.4, whose `OnDisk` has no write buffer.
+    UnbufferedKv,
 }
 
 impl Program {
@@ -33,12 +37,14 @@ impl Program {
             Self::Cli => "clusterkit",
             Self::Agent => "clusterkit-agent",
             Self::FirstKv => "kv-f3c2f78",
+            Self::UnbufferedKv => "kv-56d6c244",
         }
     }
 
     fn build(self) -> Outcome<PathBuf> {
         Ok(match self {
-            Self::FirstKv => build_first_kv()?,
+            Self::FirstKv => build_released_kv(FORMAT_1_RELEASE)?,
+            Self::UnbufferedKv => build_released_kv(OBJECTS_RELEASE)?,
             Self::Embed => build_small(self.name())?,
             _ => ProgramArgs::of(true, None).prepare_program(self.name())?,
         })

@@ -45,13 +45,19 @@ pub(super) fn http(line: &str, body: &str) -> Vec<u8> {
 
 /// Returns a `PutRequest` as a gRPC message.
 pub(super) fn etcd_put(key: &str, value: &str) -> Vec<u8> {
-    let length = |bytes: &[u8]| {
-        let short = i8::try_from(bytes.len()).expect("invariant: a length is a varint of one byte");
-        short.cast_unsigned()
-    };
-    let (key, value) = (key.as_bytes(), value.as_bytes());
-    let message = [&[0x0a, length(key)], key, &[0x12, length(value)], value].concat();
-    [&[0, 0, 0, 0, length(&message)], &message[..]].concat()
+    let mut message = Vec::new();
+    for (tag, field) in [(0x0a, key), (0x12, value)] {
+        message.push(tag);
+        let mut length = field.len();
+        while length >= 0x80 {
+            message.push(length.to_le_bytes()[0] | 0x80);
+            length >>= 7;
+        }
+        message.push(length.to_le_bytes()[0]);
+        message.extend_from_slice(field.as_bytes());
+    }
+    let [.., high, middle, low] = message.len().to_be_bytes();
+    [&[0, 0, high, middle, low], &message[..]].concat()
 }
 
 /// The state of one connection, with at most one request in flight.

@@ -14,8 +14,8 @@ use super::command::framed;
 use super::programs::{Program, Programs};
 use super::row::{self, Row};
 use super::subjects::{
-    agent, balancing, failover, footprint, formation, idle, library, objects, resp, services,
-    throughput,
+    agent, balancing, failover, footprint, formation, idle, library, objects, records, resp,
+    services, throughput,
 };
 use super::turns::Turns;
 use crate::workspace::root;
@@ -27,8 +27,8 @@ pub(super) struct ReportArgs {
     /// Measure only these sections.
     #[arg(long, value_enum, value_delimiter = ',', value_name = "SECTIONS")]
     only: Vec<Section>,
-    /// Build nothing, and take `kv`, `resp`, `hooks`, `embed`, `measure`, `clusterkit`, `clusterkit-agent` and `kv-f3c2f78` from
-    /// this directory. Rows whose program is missing are skipped.
+    /// Build nothing, and take `kv`, `resp`, `hooks`, `embed`, `measure`, `clusterkit`, `clusterkit-agent`, `kv-f3c2f78` and
+    /// `kv-56d6c244` from this directory. Rows whose program is missing are skipped.
     #[arg(long, value_name = "DIR")]
     programs: Option<PathBuf>,
     /// Number of runs of each load, and of kills of each kind. A figure is their median.
@@ -49,6 +49,10 @@ enum Section {
     Commits,
     /// Writes and reads of `kv`, against Valkey.
     Kv,
+    /// `OnDisk` with 200,000 records, against etcd and against the release 56d6c244, which is built for it.
+    Records,
+    /// `OnDisk` with 2 million records. Needs 15 GB of disk space.
+    ManyRecords,
     /// Writes and reads of `resp`, against Valkey, with the same requests.
     Resp,
     /// The latency of `resp`'s writes on disk over a minute, against Valkey.
@@ -83,7 +87,8 @@ impl Section {
     const fn programs(self) -> &'static [Program] {
         match self {
             Self::Commits | Self::Idle => &[Program::Hooks],
-            Self::Kv | Self::Services | Self::Balancing => &[Program::Kv],
+            Self::Kv | Self::Services | Self::Balancing | Self::ManyRecords => &[Program::Kv],
+            Self::Records => &[Program::Kv, Program::UnbufferedKv],
             Self::Resp | Self::RespLatency => &[Program::Resp],
             Self::Library => &[Program::Kv, Program::Measure],
             Self::GoClients => &[Program::Kv, Program::FirstKv],
@@ -99,6 +104,8 @@ impl Section {
         match self {
             Self::Commits => Box::pin(throughput::commits(programs, turns)).await,
             Self::Kv => Box::pin(throughput::kv(programs, turns)).await,
+            Self::Records => Box::pin(records::rows(programs)).await,
+            Self::ManyRecords => Box::pin(records::growth(programs)).await,
             Self::Resp => Box::pin(resp::rates(programs, turns)).await,
             Self::RespLatency => Box::pin(resp::latency(programs)).await,
             Self::Services => Box::pin(services::rows(programs, turns)).await,

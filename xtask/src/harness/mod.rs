@@ -53,7 +53,7 @@ pub(crate) use observe::NodeRow;
 pub(crate) use observe::{PartitionRow, View};
 pub(crate) use old_builds::{
     Builds, FORMAT_1_RELEASE, FORMAT_2_RELEASE, FROZEN_FORMATS, LATEST_RELEASE, LOCKS_RELEASE,
-    ON_DISK_RELEASE, RELEASES, build_first_kv, check_history, check_out,
+    OBJECTS_RELEASE, ON_DISK_RELEASE, RELEASES, build_released_kv, check_history, check_out,
 };
 use ports::Ports;
 pub(crate) use process::installed;

@@ -22,13 +22,15 @@ pub(crate) const FORMAT_2_RELEASE: &str = "65e241e";
 pub(crate) const ON_DISK_RELEASE: &str = "92b8cec7";
 /// The first release with request ids, timers and locks: 0.1.3.
 pub(crate) const LOCKS_RELEASE: &str = "62fdec41";
+/// The first release with durable objects: 0.1.4.
+pub(crate) const OBJECTS_RELEASE: &str = "56d6c244";
 /// The commits of all releases, oldest first.
 pub(crate) const RELEASES: &[&str] = &[
     "f3c2f78",
     FORMAT_2_RELEASE,
     ON_DISK_RELEASE,
     LOCKS_RELEASE,
-    "56d6c244",
+    OBJECTS_RELEASE,
 ];
 /// The newest release.
 pub(crate) const LATEST_RELEASE: &str = RELEASES[RELEASES.len() - 1];
@@ -68,9 +70,9 @@ impl Builds {
     }
 }
 
-/// Builds `kv` of the first release, in release mode.
-pub(crate) fn build_first_kv() -> anyhow::Result<PathBuf> {
-    let checkout = check_out(&root()?, FORMAT_1_RELEASE)?;
+/// Builds `kv` of the commit `release`, in release mode.
+pub(crate) fn build_released_kv(release: &str) -> anyhow::Result<PathBuf> {
+    let checkout = check_out(&root()?, release)?;
     build_in(&checkout, "kv", &["--release"])
 }
 

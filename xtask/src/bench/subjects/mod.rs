@@ -11,6 +11,7 @@ pub(super) mod idle;
 pub(super) mod library;
 pub(super) mod memory;
 pub(super) mod objects;
+pub(super) mod records;
 pub(super) mod resp;
 pub(super) mod services;
 pub(super) mod slow_nodes;
