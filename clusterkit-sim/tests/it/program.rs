@@ -43,6 +43,9 @@ fn the_guide_prints_the_example() {
     let example = include_str!("../../examples/failover/scheduler.rs");
     let blocks = page.split("```rs\n").skip(1);
     let blocks: Vec<&str> = blocks.filter_map(|rest| rest.split("```").next()).collect();
-    assert_eq!(blocks.len(), 1);
-    assert!(example.contains(blocks[0]), "{}", blocks[0]);
+    assert_eq!(blocks.len(), 2);
+    let hooks = include_str!("../../../clusterkit-examples/src/bin/own-replication/tests.rs");
+    for (source, block) in [hooks, example].into_iter().zip(blocks) {
+        assert!(source.contains(block), "{block}");
+    }
 }
