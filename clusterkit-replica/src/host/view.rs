@@ -181,6 +181,10 @@ impl<'a> ClusterView<'a> {
         self.state().ack_mode() == AckMode::Quorum
     }
 
+    pub(crate) fn is_rebalancing(&self) -> bool {
+        self.state().plan_id().is_some()
+    }
+
     pub(crate) fn move_bytes_per_second(&self) -> u64 {
         self.state().move_bytes_per_second()
     }
@@ -386,6 +390,21 @@ impl<'a> PartitionView<'a> {
         // A view from before the start of this process may be older than the data on its disk.
         let me = self.cluster.me();
         me.is_some_and(|me| self.primary().is_some() && !self.involves(me))
+    }
+
+    /// Returns whether the cluster waits for this node to delete its replica.
+    pub(crate) fn awaits_cleanup(self) -> bool {
+        self.cluster
+            .me()
+            .is_some_and(|me| self.record.leaving().contains(&me))
+    }
+
+    /// Returns whether the ISR has as many live replicas as the cluster wants, so that a further one is no repair.
+    pub(crate) fn is_fully_replicated(self) -> bool {
+        self.in_sync()
+            .filter(|node| self.cluster.is_live(*node))
+            .count()
+            >= self.cluster.planned_replicas()
     }
 
     /// Returns whether this node is in the ISR, and another member has every acknowledged write.

@@ -67,6 +67,8 @@ pub(crate) struct Machine {
     pub(crate) skipped: Vec<(PartitionId, Epoch, u64)>,
     /// Whether the next start could have an operation to replay, or lack a part of a history.
     pub(crate) has_applied: AtomicBool,
+    /// The number of operations that this process has applied.
+    pub(crate) operations: AtomicU64,
     pub(crate) bases: Bases,
     pub(crate) calls: Arc<Calls>,
     is_blocking: bool,
@@ -144,6 +146,7 @@ impl Machine {
             drift: Drift::default(),
             skipped: Vec::new(),
             has_applied: AtomicBool::new(false),
+            operations: AtomicU64::new(0),
             bases: Bases::new(history_bytes),
             calls,
             execution: Execution::Inline,
@@ -414,6 +417,7 @@ impl Machine {
         }
         if let Some(state) = due.state {
             self.states[state].applied.fetch_add(1, Ordering::Relaxed);
+            self.operations.fetch_add(1, Ordering::Relaxed);
             self.has_applied.store(true, Ordering::Relaxed);
         }
     }

@@ -31,7 +31,7 @@ use crate::store::StoreError;
 pub(super) const FILE: &str = "replica.store";
 
 /// A flush takes further partitions while it has fewer bytes. The fsyncs of the WAL wait behind that of a flush.
-const FLUSH_BYTES: usize = 512 << 10;
+const FLUSH_BYTES: usize = 1 << 20;
 
 /// For the same reason, one in so many pages of snapshots gets an fsync.
 const UNSYNCED_PAGES_MAX: usize = 4;

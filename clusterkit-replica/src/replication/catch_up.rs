@@ -43,6 +43,9 @@ const ORDINARY_RETRIES: Duration = Duration::from_secs(4);
 /// How long a replica waits for the report of its halt, which may end meanwhile.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// How often a node with many transfers reports those that are complete. Below a second.
+const BATCH_PERIOD: Duration = Duration::from_millis(200);
+
 const REPLACED: &str = "another node has become the primary";
 
 #[derive(Debug, thiserror::Error)]
@@ -96,8 +99,24 @@ impl Replication {
             tokio::time::sleep(backoff).await;
         };
         self.await_halt_reported(partition).await;
+        self.await_batch(partition).await;
         if let Err(error) = copying.admitted(epoch).await {
             tracing::debug!(%partition, %error, "admission to the ISR was not recorded");
+        }
+    }
+
+    /// While all transfer slots are taken, waits for the next multiple of [`BATCH_PERIOD`], unless the replica is a repair.
+    /// The moves then share their commits in the control plane, which take more CPU than a small partition does.
+    async fn await_batch(&self, partition: PartitionId) {
+        if self.fetch_slots.available_permits() == 0
+            && self
+                .host
+                .view()
+                .partition(partition)
+                .is_some_and(PartitionView::is_fully_replicated)
+        {
+            let passed = self.host.now().as_nanos() % u64::from(BATCH_PERIOD.subsec_nanos());
+            tokio::time::sleep(BATCH_PERIOD.saturating_sub(Duration::from_nanos(passed))).await;
         }
     }
 
@@ -275,6 +294,7 @@ impl Replication {
                 stage,
                 part,
             };
+            let requested_at = self.host.now();
             match self.peers.request(from, &request, REQUEST_TIMEOUT).await? {
                 Response::Part {
                     position,
@@ -295,7 +315,8 @@ impl Replication {
                         return Err(NoSpace.into());
                     }
                     if stage.is_some() {
-                        self.throttle(partition, bytes.len()).await;
+                        self.throttle(partition, bytes.len() as u64, requested_at)
+                            .await;
                     }
                     if ends_page {
                         let page = std::mem::take(&mut page).freeze();

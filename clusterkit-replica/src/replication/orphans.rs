@@ -23,6 +23,7 @@ impl Replication {
     pub(crate) async fn delete_orphans(self: Arc<Self>) {
         // The last view in which no orphan was left.
         let mut checked: Option<ClusterView<'_>> = None;
+        let mut has_garbage = false;
         loop {
             let view = self.host.view();
             let mut orphans: Vec<PartitionId> = match &checked {
@@ -33,10 +34,29 @@ impl Replication {
                 None => self.partitions.ids().collect(),
             };
             orphans.retain(|it| has_moved_away(&view, *it) && self.has_data(*it));
+            has_garbage |= !orphans.is_empty()
+                && self
+                    .machine
+                    .used()
+                    .any(|(_, state)| !state.store.keeps_snapshots());
+            // The hook deletes these. If it cannot, they are orphans once their stage has ended.
+            orphans.retain(|partition| {
+                !view
+                    .partition(*partition)
+                    .is_some_and(PartitionView::awaits_cleanup)
+            });
             if !orphans.is_empty() && !self.delete(&orphans).await {
                 checked = None;
                 tokio::time::sleep(RETRY_BACKOFF).await;
                 continue;
+            }
+            // The data leaves the WAL in one compaction. One for each move would delay writes throughout.
+            if has_garbage
+                && !view.is_rebalancing()
+                && !view.partitions().any(PartitionView::awaits_cleanup)
+            {
+                has_garbage = false;
+                self.partitions.request_compaction();
             }
             checked = view.me().map(|_| view.clone());
             view.next(None).await;
@@ -61,7 +81,6 @@ impl Replication {
         });
         let deleted = join_all(deletions).await.into_iter().flatten().count();
         if deleted > 0 {
-            self.partitions.request_compaction();
             tracing::info!(
                 partitions = deleted,
                 "deleted replicas of partitions that have moved to other nodes"

@@ -1,4 +1,5 @@
-//! [`Throttle`]: holds the snapshots that `catch_up` fetches to the cluster's `move_bytes_per_second`.
+//! [`Throttle`]: paces the snapshots that `catch_up` fetches. They keep to the cluster's `move_bytes_per_second`. Without
+//! that limit, a move that repairs nothing yields to the users' writes.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -7,7 +8,6 @@ use std::time::Duration;
 use clusterkit::{Copying, Instant, PartitionId};
 use tokio::time::sleep;
 
-use crate::host::view::PartitionView;
 use crate::replication::Replication;
 
 /// How much unused time a transfer may make up for, such as that for storing the last chunk.
@@ -15,50 +15,96 @@ const BURST: Duration = Duration::from_millis(250);
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
+/// Moves yield on a node that applies more operations per second. It counts them over at least [`BURST`].
+const BUSY_OPERATIONS: u32 = 20;
+
+/// A chunk then costs this many times as long as its request took. The busier the nodes are, the longer that is.
+const YIELD_FACTOR: u32 = 8;
+
+/// Yielding leaves at least so many bytes per second, because a request also takes long if its peer is far away.
+const YIELDING_RATE_MIN: u64 = 4_000_000;
+
 /// A token bucket for all transfers to this node.
 #[derive(Default)]
 pub(super) struct Throttle {
-    /// When the bytes so far are paid for.
-    free_at: Mutex<Instant>,
+    bucket: Mutex<Bucket>,
     /// How many bytes have had to wait.
     delayed_bytes: AtomicU64,
 }
 
-impl Throttle {
-    /// Counts `bytes` that have arrived, and returns how long their transfer must pause.
-    fn take(&self, bytes: u64, per_second: u64, now: Instant) -> Duration {
-        let Some(nanos) = bytes.saturating_mul(1_000_000_000).checked_div(per_second) else {
-            return Duration::ZERO;
-        };
-        let mut free_at = self.free_at.lock().unwrap_or_else(PoisonError::into_inner);
-        *free_at = now.max(*free_at) + Duration::from_nanos(nanos);
-        free_at.saturating_since(now + BURST)
+#[derive(Default)]
+struct Bucket {
+    /// When the chunks so far are paid for.
+    free_at: Instant,
+    /// When the operations of the node were last counted, and their number.
+    counted: (Instant, u64),
+    is_busy: bool,
+}
+
+impl Bucket {
+    /// Returns whether users are writing, now that the node has applied so many `operations`.
+    fn is_busy(&mut self, operations: u64, now: Instant) -> bool {
+        let (since, before) = self.counted;
+        let elapsed = now.saturating_since(since);
+        if elapsed >= BURST {
+            self.is_busy = operations - before > (elapsed * BUSY_OPERATIONS).as_secs();
+            self.counted = (now, operations);
+        }
+        self.is_busy
+    }
+
+    /// Pays the `cost` of a chunk that has arrived, and returns how long its transfer must pause.
+    fn take(&mut self, cost: Duration, now: Instant) -> Duration {
+        self.free_at = now.max(self.free_at) + cost;
+        self.free_at.saturating_since(now + BURST)
     }
 }
 
 impl Replication {
-    /// Pauses a transfer after a chunk of `bytes`, unless `partition` takes no write without this replica.
-    pub(super) async fn throttle(&self, partition: PartitionId, bytes: usize) {
-        let view = self.host.view();
-        if view
-            .partition(partition)
-            .is_some_and(PartitionView::is_below_min_in_sync)
+    /// Pauses a transfer after a chunk of `bytes`, which was `requested_at` that time.
+    pub(super) async fn throttle(&self, partition: PartitionId, bytes: u64, requested_at: Instant) {
+        if let Some(pause) = self
+            .pause_after(partition, bytes, requested_at)
+            .filter(|pause| !pause.is_zero())
         {
-            return;
-        }
-        let pause = self
-            .throttle
-            .take(bytes as u64, view.move_bytes_per_second(), self.host.now());
-        drop(view);
-        if !pause.is_zero() {
             self.throttle
                 .delayed_bytes
-                .fetch_add(bytes as u64, Ordering::Relaxed);
+                .fetch_add(bytes, Ordering::Relaxed);
             sleep(pause).await;
         }
     }
 
-    /// Shows in the operations that `copying` waits for the limit, which also restarts its deadline. Never returns.
+    fn pause_after(
+        &self,
+        partition: PartitionId,
+        bytes: u64,
+        requested_at: Instant,
+    ) -> Option<Duration> {
+        let (view, now) = (self.host.view(), self.host.now());
+        // Otherwise the partition takes no write without this replica.
+        let record = view
+            .partition(partition)
+            .filter(|record| !record.is_below_min_in_sync())?;
+        let at_rate = |per_second: u64| {
+            Duration::from_nanos(bytes.saturating_mul(1_000_000_000) / per_second)
+        };
+        let mut bucket = self
+            .throttle
+            .bucket
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let is_busy = bucket.is_busy(self.machine.operations.load(Ordering::Relaxed), now);
+        let cost = match view.move_bytes_per_second() {
+            0 if is_busy && record.is_fully_replicated() => {
+                at_rate(YIELDING_RATE_MIN).min(now.saturating_since(requested_at) * YIELD_FACTOR)
+            }
+            0 => return None,
+            limit => at_rate(limit),
+        };
+        Some(bucket.take(cost, now))
+    }
+
+    /// Shows in the operations that `copying` is held back, which also restarts its deadline. Never returns.
     pub(super) async fn report_throttling<T>(&self, copying: &Copying) -> T {
         let delayed = || self.throttle.delayed_bytes.load(Ordering::Relaxed);
         loop {
@@ -68,7 +114,7 @@ impl Replication {
                 drop(copying.progress(
                     delayed(),
                     None,
-                    "bytes to this node, limited by move_bytes_per_second",
+                    "bytes to this node, held back by user writes or move_bytes_per_second",
                 ));
             }
         }
@@ -81,16 +127,22 @@ mod tests {
 
     #[test]
     fn transfers_share_the_rate_and_an_idle_node_saves_up_one_burst() {
-        let throttle = Throttle::default();
-        let take = |rate, millis| {
-            throttle
-                .take(1_000_000, rate, Instant::from_millis(millis))
+        let mut bucket = Bucket::default();
+        let take = |at| {
+            bucket
+                .take(Duration::from_millis(500), Instant::from_millis(at))
                 .as_millis()
         };
+        assert_eq!([0, 0, 750, 60_000].map(take), [250, 750, 500, 250]);
+    }
+
+    #[test]
+    fn a_trickle_of_writes_holds_no_move_back() {
+        let mut bucket = Bucket::default();
+        let counts = [(10, 1_000), (100, 2_000), (100, 2_010), (101, 3_000)];
         assert_eq!(
-            [0, 0, 750, 60_000].map(|at| take(2_000_000, at)),
-            [250, 750, 500, 250]
+            counts.map(|(operations, at)| bucket.is_busy(operations, Instant::from_millis(at))),
+            [false, true, true, false]
         );
-        assert_eq!(take(0, 60_000), 0);
     }
 }
