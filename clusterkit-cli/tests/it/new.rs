@@ -73,6 +73,19 @@ fn a_new_package_depends_on_the_clone_or_the_url_that_it_is_given() {
     assert_eq!(package(&created).1["source"], format!("git+{url}"));
     let main = fs::read_to_string(created.join("src/main.rs")).unwrap();
     assert_eq!(main, include_str!("../../src/commands/new/template.rs"));
+
+    new(program(), dir.path(), &["shelf", "--sqlite"], 0);
+    assert_eq!(package(&dir.path().join("shelf")).0, "shelf");
+    for file in fs::read_dir(root.join("clusterkit-cli/src/commands/new/sqlite"))
+        .unwrap()
+        .flatten()
+    {
+        let written = fs::read(dir.path().join("shelf/src").join(file.file_name()));
+        assert!(
+            file.file_name() == "manifest.toml"
+                || written.unwrap() == fs::read(file.path()).unwrap()
+        );
+    }
 }
 
 #[test]

@@ -411,3 +411,30 @@ async fn deleting_frees_space_on_a_full_disk() {
     assert_eq!(read(&node, Fresh::Latest, "").await.len(), 2);
     node.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_limited_move_says_why_it_waits_and_ends_without_the_limit() {
+    let one = start(&Machine::large(), 1, None).await;
+    for key in 0..20 {
+        one.write(P, put(&key.to_string(), 1_000_000))
+            .await
+            .unwrap();
+    }
+    let limit = async |rate| {
+        let mut policy = clusterkit_core::config::WritePolicy::default();
+        policy.move_bytes_per_second = Some(rate);
+        one.cluster().admin().set_write_policy(policy).await
+    };
+    let refused = clusterkit::describe(&limit(20).await.unwrap_err());
+    assert!(refused.contains("at least 1000000"), "{refused}");
+    limit(1_000_000).await.unwrap();
+    let two = start(&Machine::large(), 2, Some(&one)).await;
+    until("the operations name the limit", async || {
+        format!("{:?}", two.cluster().admin().operations()).contains("move_bytes_per_second")
+    })
+    .await;
+    limit(0).await.unwrap();
+    two.cluster().wait_settled(LIMIT).await.unwrap();
+    assert_eq!(read(&two, Fresh::Within(LIMIT), "").await.len(), 20);
+    tokio::join!(one.shutdown(), two.shutdown());
+}

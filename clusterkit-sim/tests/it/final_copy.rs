@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use clusterkit::{ChangeStage, ClusterKit, HookResult, PartitionChange, PartitionId, Subscriber};
 use clusterkit_sim::{Process, Program, ProgramError, Simulation, Violation};
 use futures_util::future::join_all;
-use tokio::time::{Instant, interval_at};
+use tokio::time::timeout;
 
 use crate::seeds::variants;
 
@@ -18,7 +18,7 @@ const DEADLINE: Duration = Duration::from_millis(300);
 
 /// Stands for work of the application that takes so much virtual time.
 async fn take(time: Duration) {
-    interval_at(Instant::now() + time, time).tick().await;
+    timeout(time, pending::<()>()).await.unwrap_err();
 }
 
 #[derive(Default)]
