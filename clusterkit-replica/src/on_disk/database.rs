@@ -18,7 +18,7 @@ use redb::{
 };
 
 use crate::on_disk::buffer::{Buffer, Changes, Frozen};
-use crate::on_disk::file::Opened;
+use crate::on_disk::file::{Opened, with_checked_leaves};
 use crate::on_disk::migrate::add_checksums;
 use crate::on_disk::records::{Fault, Records, Tables, Writable, guarded};
 use crate::on_disk::transaction::{Target, Transaction};
@@ -108,7 +108,7 @@ impl Database {
         file.sync()?;
         let mut database = Opened::new(file, capacity)?;
         let durable = add_checksums(database.get_mut()?)?;
-        commit_durably(database.get()?.begin_write()?)?;
+        with_checked_leaves(|| commit_durably(database.get()?.begin_write()?))?;
         if is_new {
             directory.rename(&new_name, &name)?;
         }

@@ -1,11 +1,48 @@
 //! [`Opened`]: redb on a file of the node's directory. `database` decides what is in it.
 
+use std::cell::Cell;
 use std::io;
 
 use clusterkit::disk::DiskFile;
 use redb::StorageBackend;
 
 use crate::on_disk::records::{Fault, guarded};
+
+/// The first byte of a leaf in redb's file format.
+const LEAF: u8 = 1;
+
+thread_local! {
+    /// Whether this thread is within [`with_checked_leaves`].
+    static CHECKS_LEAVES: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Runs the first `commit` on a file, which must change no table, and refuses the malformed leaves that it reads. With one
+/// of those in its list of freed pages, redb would panic again while it unwinds, and so abort the process.
+pub(super) fn with_checked_leaves(commit: impl FnOnce() -> Result<(), Fault>) -> Result<(), Fault> {
+    CHECKS_LEAVES.set(true);
+    let result = guarded(commit);
+    CHECKS_LEAVES.set(false);
+    result
+}
+
+/// A leaf of redb's own tables begins with its number of entries, and the offset at which each key or value ends.
+fn is_malformed_leaf(page: &[u8]) -> bool {
+    let [LEAF, _, low, high, rest @ ..] = page else {
+        return false;
+    };
+    let count = usize::from(u16::from_le_bytes([*low, *high]));
+    let ends = rest
+        .as_chunks()
+        .0
+        .iter()
+        .take(count)
+        .map(|end| u32::from_le_bytes(*end) as usize);
+    ![4 + 4 * count]
+        .into_iter()
+        .chain(ends)
+        .chain([page.len()])
+        .is_sorted()
+}
 
 /// An open redb. Closing it commits once more, which may panic on a damaged page.
 #[derive(Default)]
@@ -58,6 +95,12 @@ impl StorageBackend for Backend {
             // Only a damaged pointer leads there. After an error, redb would refuse all partitions.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => out.fill(0),
             read => read?,
+        }
+        if CHECKS_LEAVES.get() && is_malformed_leaf(out) {
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                "a page is malformed",
+            ));
         }
         Ok(())
     }
