@@ -10,6 +10,7 @@ use std::time::Duration;
 use clusterkit::PartitionId;
 use clusterkit_core::level::LIVENESS;
 
+use crate::buffer::WriteBuffer;
 use crate::host::Host;
 use crate::machine::Machine;
 use crate::machine::adapter::AnyStore;
@@ -136,11 +137,13 @@ impl Compactor {
         let lagging = unless_panic(|| Ok(self.retain_for_buffers(partition)));
         drop(data);
         // Without the lock, so that operations do not wait for the flush.
-        let flushed = unless_panic(|| {
-            lagging?
-                .into_iter()
-                .try_for_each(|store| store.sync(partition))
-        });
+        let flushing = async {
+            for buffer in lagging? {
+                self.partitions.flush_buffer(buffer, partition).await?;
+            }
+            Ok(())
+        };
+        let flushed = flushing.await;
         let data = locks.data.read().await;
         let start = flushed.and_then(|()| unless_panic(|| self.choose_start(partition)));
         drop(data);
@@ -171,12 +174,12 @@ impl Compactor {
         written
     }
 
-    /// Returns the stores whose buffer has too much of `partition`, and retains the log that follows their flush.
-    fn retain_for_buffers(&self, partition: PartitionId) -> Vec<&dyn AnyStore> {
-        let stores = self.machine.buffered_stores();
-        let lagging = Vec::from_iter(stores.filter(|store| {
-            self.retain_for(*store, partition, UNSYNCED_MAX_BYTES)
-                .is_none()
+    /// Returns the buffers that have too much of `partition`, and retains the log that follows their flush.
+    fn retain_for_buffers(&self, partition: PartitionId) -> Vec<&dyn WriteBuffer> {
+        let lagging = Vec::from_iter(self.machine.stores().filter_map(|store| {
+            let buffer = store.write_buffer()?;
+            let retained = self.retain_for(store, partition, UNSYNCED_MAX_BYTES);
+            retained.is_none().then_some(buffer)
         }));
         if !lagging.is_empty() {
             self.partitions.peek(partition, |local| {
@@ -252,7 +255,7 @@ impl Compactor {
         if self.disk.space().is_last() {
             store.sync(partition)?;
             max_bytes = 0;
-        } else if store.buffer_capacity() > 0 {
+        } else if store.write_buffer().is_some() {
             // It was flushed a moment ago.
             max_bytes = usize::MAX;
         }

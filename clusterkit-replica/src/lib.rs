@@ -76,6 +76,7 @@
 
 mod ack;
 mod backup;
+pub mod buffer;
 mod check;
 mod compaction;
 mod engine;

@@ -14,6 +14,7 @@ use clusterkit_raft::codec;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::buffer::WriteBuffer;
 use crate::position::{Position, Write};
 
 /// The size of a page of a snapshot, in bytes.
@@ -158,22 +159,10 @@ pub trait Store: Send + Sync + 'static {
         Ok(writes.into_iter().map(apply).collect())
     }
 
-    /// Returns how many bytes of changes a [blocking](Self::is_blocking), durable store collects in memory before it writes
-    /// them. The WAL may grow by as much. The result must never change. The default is 0: the store has no write buffer.
-    ///
-    /// With a buffer, [`Self::flush`] and [`Self::sync`] are called while operations of the same partition are applied.
-    #[doc(alias = "memtable")]
-    fn buffer_capacity(&self) -> usize {
-        0
-    }
-
-    /// Writes a part of the [buffer](Self::buffer_capacity), at least if that has more than `max_bytes`. Returns whether it
-    /// has written anything. Called on a thread of its own shortly after operations, until it returns false.
-    ///
-    /// # Errors
-    /// The database has failed. The node stops.
-    fn flush(&self, _max_bytes: usize) -> Result<bool, StoreError> {
-        Ok(false)
+    /// Returns the buffer in which a [blocking](Self::is_blocking), durable store collects changes before it writes them.
+    /// The result must never change. The default is `None`.
+    fn write_buffer(&self) -> Option<&dyn WriteBuffer> {
+        None
     }
 
     /// Returns whether calls may block, for example on a disk. The default is true: operations are then applied in

@@ -8,12 +8,12 @@ use std::sync::atomic::Ordering;
 
 use clusterkit::{Options, PartitionId, StartError, Volatile};
 
+use crate::buffer::WriteBuffer;
 use crate::compaction::Compactor;
 use crate::engine::Engine;
 use crate::error::Error;
 use crate::host::WAIT_TIMEOUT;
 use crate::machine::Machine;
-use crate::machine::adapter::AnyStore;
 use crate::persist::restore::{expect_empty, restore};
 use crate::persist::writer::Disk;
 use crate::protocol::ReplicaState;
@@ -121,7 +121,11 @@ impl Engine {
     /// The engine's own tasks keep all parts alive until [`Self::shutdown`].
     fn spawn_tasks(self: &Arc<Self>) {
         let tasks = &self.host.tasks;
-        let buffer_bytes = self.machine.stores().map(AnyStore::buffer_capacity).sum();
+        let buffer_bytes = self
+            .machine
+            .write_buffers()
+            .map(WriteBuffer::capacity)
+            .sum();
         if buffer_bytes > 0 {
             tasks.spawn(Arc::clone(&self.partitions).flush_buffers());
         }

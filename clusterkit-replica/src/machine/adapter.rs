@@ -13,6 +13,7 @@ use clusterkit_raft::codec::{self, CodecError};
 
 use super::due::{Action, Due};
 use super::results::hash_answer;
+use crate::buffer::WriteBuffer;
 use crate::error::Error;
 use crate::position::{Position, Write};
 use crate::rt::calls::Calls;
@@ -41,8 +42,7 @@ pub(crate) trait AnyStore: Any + Send + Sync {
     fn is_from_other_build(&self, page: &[u8]) -> bool;
     fn apply(&self, partition: PartitionId, due: &mut Due) -> Result<(), StoreError>;
     fn apply_batch(&self, partition: PartitionId, batch: Vec<&mut Due>) -> Result<(), StoreError>;
-    fn buffer_capacity(&self) -> usize;
-    fn flush(&self, max_bytes: usize) -> Result<bool, StoreError>;
+    fn write_buffer(&self) -> Option<&dyn WriteBuffer>;
     /// Returns the next timer, if its operation needs at most `version`.
     fn next_timer(&self, partition: PartitionId, version: u32) -> Option<(UnixMillis, TimerOp)>;
     /// Returns the due timers before the first one that needs more than `version`.
@@ -320,13 +320,9 @@ impl<S: Store> AnyStore for Adapter<S> {
         Ok(())
     }
 
-    fn buffer_capacity(&self) -> usize {
-        self.store.buffer_capacity()
-    }
-
     // No request waits for a flush, so the watchdog does not time it. If it hangs, the buffer fills and `apply_batch` hangs.
-    fn flush(&self, max_bytes: usize) -> Result<bool, StoreError> {
-        self.store.flush(max_bytes)
+    fn write_buffer(&self) -> Option<&dyn WriteBuffer> {
+        self.store.write_buffer()
     }
 
     fn next_timer(&self, partition: PartitionId, version: u32) -> Option<(UnixMillis, TimerOp)> {

@@ -43,6 +43,7 @@ use self::ids::{IdHash, IdLimits, Ids, Remembered};
 pub(crate) use self::operation::DEFAULT;
 use self::operation::{Encoded, Operation};
 use self::versions::{Versions, check_version, decode_upgrade};
+use crate::buffer::WriteBuffer;
 use crate::error::Error;
 use crate::position::Position;
 use crate::protocol::log::Entry;
@@ -170,9 +171,8 @@ impl Machine {
         self.states.iter().map(|it| &*it.store)
     }
 
-    /// Returns the stores that have a [write buffer](crate::Store::buffer_capacity).
-    pub(crate) fn buffered_stores(&self) -> impl Iterator<Item = &dyn AnyStore> {
-        self.stores().filter(|store| store.buffer_capacity() > 0)
+    pub(crate) fn write_buffers(&self) -> impl Iterator<Item = &dyn WriteBuffer> {
+        self.stores().filter_map(AnyStore::write_buffer)
     }
 
     /// Returns the states that may have data, each with its index.

@@ -43,7 +43,7 @@ pub(super) struct Buffer {
 #[derive(Default)]
 struct Layers {
     active: Arc<Changes>,
-    frozen: Option<Arc<Changes>>,
+    frozen: Option<Frozen>,
     /// The last operation in `active`, if it has any.
     position: Option<Position>,
     /// Why `frozen` could not be written. The partition stays readable, and takes no further operation.
@@ -51,6 +51,7 @@ struct Layers {
 }
 
 /// The changes of a partition up to `position`, on their way to the file.
+#[derive(Clone)]
 pub(super) struct Frozen {
     pub(super) partition: PartitionId,
     pub(super) position: Position,
@@ -66,7 +67,11 @@ impl Buffer {
     pub(super) fn layers(&self, partition: PartitionId) -> Vec<Arc<Changes>> {
         let layers = self.partitions.get(&partition).into_iter();
         layers
-            .flat_map(|layers| [&layers.active].into_iter().chain(&layers.frozen))
+            .flat_map(|layers| {
+                [&layers.active]
+                    .into_iter()
+                    .chain(layers.frozen.as_ref().map(|frozen| &frozen.changes))
+            })
             .cloned()
             .collect()
     }
@@ -123,8 +128,8 @@ impl Buffer {
         )
     }
 
-    /// Freezes partitions from `first` on, until they have `enough_bytes`. Each needs [`Self::end_flush`] before the next call.
-    pub(super) fn freeze(&mut self, first: PartitionId, enough_bytes: usize) -> Vec<Frozen> {
+    /// Freezes partitions from `first` on, until they have `enough_bytes`. One that is frozen already stays as it is.
+    pub(super) fn freeze(&mut self, first: PartitionId, enough_bytes: usize) {
         let (mut chosen, mut bytes) = (Vec::new(), 0);
         for (partition, changes) in self.in_turn(first) {
             chosen.push(partition);
@@ -133,19 +138,27 @@ impl Buffer {
                 break;
             }
         }
-        let freeze = |partition: PartitionId| {
+        for partition in chosen {
             self.next = partition.value().wrapping_add(1);
-            let layers = self.partitions.get_mut(&partition)?;
-            debug_assert!(layers.frozen.is_none(), "flushes do not overlap");
-            let position = layers.position.take()?;
-            let changes = Arc::clone(layers.frozen.insert(std::mem::take(&mut layers.active)));
-            Some(Frozen {
-                partition,
-                position,
-                changes,
-            })
-        };
-        chosen.into_iter().filter_map(freeze).collect()
+            if let Some(layers) = self.partitions.get_mut(&partition)
+                && layers.frozen.is_none()
+            {
+                layers.frozen = layers.position.take().map(|position| Frozen {
+                    partition,
+                    position,
+                    changes: std::mem::take(&mut layers.active),
+                });
+            }
+        }
+    }
+
+    /// Returns the changes that wait for [`Self::end_flush`].
+    pub(super) fn frozen(&self) -> Vec<Frozen> {
+        let sound = self
+            .partitions
+            .values()
+            .filter(|layers| layers.fault.is_none());
+        sound.filter_map(|layers| layers.frozen.clone()).collect()
     }
 
     /// Records whether the file has the frozen changes of `partition`.
@@ -155,7 +168,10 @@ impl Buffer {
         };
         layers.fault = result.err();
         if layers.fault.is_none() {
-            self.bytes -= layers.frozen.take().map_or(0, |frozen| frozen.bytes);
+            self.bytes -= layers
+                .frozen
+                .take()
+                .map_or(0, |frozen| frozen.changes.bytes);
             if layers.position.is_none() {
                 self.remove(partition);
             }

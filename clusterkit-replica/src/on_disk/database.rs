@@ -17,6 +17,7 @@ use redb::{
     WriteTransaction,
 };
 
+use crate::buffer::WriteBuffer;
 use crate::on_disk::buffer::{Buffer, Changes, Frozen};
 use crate::on_disk::file::{Opened, with_checked_leaves};
 use crate::on_disk::migrate::add_checksums;
@@ -63,7 +64,7 @@ pub(super) struct Database {
     buffer: Mutex<Buffer>,
     kept: Mutex<BTreeMap<PartitionId, Position>>,
     /// The size of the buffer, and also that of redb's cache, in bytes.
-    pub(super) capacity: usize,
+    capacity: usize,
     pub(super) damage: Damage,
     /// Dropping it releases the lock, after `database` was closed.
     _lock: Box<dyn DirectoryLock>,
@@ -188,6 +189,7 @@ impl Database {
         if let Some(error) = self.damage.io_error() {
             return Err(error.into());
         }
+        self.make_room()?;
         let mut changes = Changes::default();
         let worked = self.view(partition, |before| {
             Transaction::on(
@@ -200,19 +202,18 @@ impl Database {
         });
         let result = worked.inspect_err(|fault| self.damage.note(partition, fault))?;
         self.buffer().add(partition, position, changes)?;
-        let is_full = || self.buffer().bytes() > self.capacity;
-        while is_full() && self.flush(self.capacity)? {}
         Ok(result)
     }
 
-    /// See [`Store::flush`](crate::Store::flush).
-    pub(super) fn flush(&self, max_bytes: usize) -> Result<bool, StoreError> {
-        let mut writer = self.writer();
-        let Some(first) = self.buffer().due(max_bytes) else {
-            return Ok(false);
-        };
-        self.flush_from(&mut writer, first, FLUSH_BYTES)
-            .map(|()| true)
+    fn make_room(&self) -> Result<(), StoreError> {
+        while self.bytes() > self.capacity {
+            let mut writer = self.writer();
+            let Some(first) = self.due(self.capacity) else {
+                break;
+            };
+            self.flush_from(&mut writer, first, FLUSH_BYTES)?;
+        }
+        Ok(())
     }
 
     /// Flushes `partition`. The next ones share its fsync, because a WAL compaction asks for them next.
@@ -224,14 +225,21 @@ impl Database {
         Ok(())
     }
 
-    /// Flushes partitions from `first` on. A damaged one stays in the buffer, and is no error.
+    /// Flushes what is frozen, and then partitions from `first` on.
     fn flush_from(
         &self,
         writer: &mut Writer,
         first: PartitionId,
         enough_bytes: usize,
     ) -> Result<(), StoreError> {
-        let mut group = self.buffer().freeze(first, enough_bytes);
+        self.flush_frozen(writer)?;
+        self.buffer().freeze(first, enough_bytes);
+        self.flush_frozen(writer)
+    }
+
+    /// A damaged partition stays in the buffer, and is no error.
+    fn flush_frozen(&self, writer: &mut Writer) -> Result<(), StoreError> {
+        let mut group = self.buffer().frozen();
         let written = self.write_frozen(writer, &mut group);
         let result = written
             .as_ref()
@@ -433,6 +441,34 @@ impl Database {
         result.map_err(|fault| {
             with_advice(&self.name, self.damage.io_error().map_or(fault, Fault::Io))
         })
+    }
+}
+
+impl WriteBuffer for Database {
+    fn capacity(&self) -> usize {
+        self.capacity
+    }
+
+    fn bytes(&self) -> usize {
+        self.buffer().bytes()
+    }
+
+    fn due(&self, max_bytes: usize) -> Option<PartitionId> {
+        self.buffer().due(max_bytes)
+    }
+
+    fn freeze(&self, partition: PartitionId) -> bool {
+        let _writer = self.writer();
+        let mut buffer = self.buffer();
+        let is_dirty = buffer.is_dirty(partition).unwrap_or(false);
+        if is_dirty {
+            buffer.freeze(partition, FLUSH_BYTES);
+        }
+        is_dirty
+    }
+
+    fn flush(&self) -> Result<(), StoreError> {
+        self.flush_frozen(&mut self.writer())
     }
 }
 

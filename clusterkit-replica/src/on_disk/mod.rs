@@ -32,6 +32,7 @@ use self::database::{Database, FILE};
 use self::transaction::Target;
 pub use self::transaction::Transaction;
 pub use self::view::DiskView;
+use crate::buffer::WriteBuffer;
 use crate::error::Error;
 use crate::machine::{DEFAULT, check_name};
 use crate::position::{Position, Write};
@@ -283,12 +284,8 @@ impl<T: DiskState> Store for OnDisk<T> {
         })
     }
 
-    fn buffer_capacity(&self) -> usize {
-        self.database.capacity
-    }
-
-    fn flush(&self, max_bytes: usize) -> Result<bool, StoreError> {
-        self.database.flush(max_bytes)
+    fn write_buffer(&self) -> Option<&dyn WriteBuffer> {
+        Some(&self.database)
     }
 
     fn is_delete(op: &T::Op) -> bool {

@@ -13,6 +13,9 @@ use super::*;
 
 const PARTITIONS: usize = 3;
 
+/// The last batch may overfill the buffer.
+const BATCH_MAX_BYTES: usize = 5 << 10;
+
 type Data = BTreeMap<Vec<u8>, Vec<u8>>;
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -127,8 +130,9 @@ impl Model {
                 store.sync(partition)?;
                 assert_eq!(self.history.keys().last(), Some(&store.kept(partition)));
             }
-            2 => drop(store.flush(rng.index(9_000))?),
-            3..=6 => {
+            2 => drop(store.database.freeze(partition)),
+            3 => store.database.flush()?,
+            4..=7 => {
                 let taken = (store.snapshot(partition), self.data.clone());
                 if let Some((snapshot, expected)) = self.snapshot.replace(taken) {
                     assert_eq!(read(snapshot)?, Vec::from_iter(expected));
@@ -144,7 +148,7 @@ impl Model {
                 self.history
                     .insert(Some(position(self.seq)), self.data.clone());
                 assert_eq!(apply(store, partition, self.seq, ops)?, expected);
-                assert!(store.database.buffer().bytes() <= store.buffer_capacity());
+                assert!(store.database.bytes() <= store.database.capacity() + BATCH_MAX_BYTES);
             }
         }
         self.history = self.history.split_off(&store.kept(partition));
@@ -236,7 +240,9 @@ fn a_flush_on_another_thread_changes_no_result() {
             }
         });
         while !writer.is_finished() {
-            has_flushed.fetch_or(store.flush(0).unwrap(), Ordering::Relaxed);
+            let is_frozen = store.database.freeze(PartitionId(0));
+            store.database.flush().unwrap();
+            has_flushed.fetch_or(is_frozen, Ordering::Relaxed);
         }
     });
 }
@@ -246,12 +252,13 @@ fn operations_continue_while_a_flush_has_the_file() {
     let store = OnDisk::open_in(&SimDisk::new("disk", Rng::new(1)).directory()).unwrap();
     let (partition, key) = (PartitionId(0), vec![1]);
     apply(&store, partition, 1, vec![Op::Put(key.clone(), vec![7])]).unwrap();
-    store.database.buffer().freeze(partition, 0);
+    assert!(store.database.freeze(partition));
     let pop = || apply(&store, partition, 2, vec![Op::Pop(Vec::new()); 2]).unwrap();
     let popped = store.database.write(PartitionId(1), None, |_| Ok(pop()));
     assert_eq!(popped.unwrap(), [Some(Some((key, vec![7]))), Some(None)]);
     assert_eq!(read(store.snapshot(partition)).unwrap(), []);
-    store.clear(partition).unwrap();
+    store.database.flush().unwrap();
+    assert_eq!(store.kept(partition), Some(position(1)));
 }
 
 #[test]
@@ -263,7 +270,7 @@ fn a_queue_is_flushed_before_its_tombstones_pile_up() {
             Op::Pop(Vec::new()),
         ];
         apply(&store, PartitionId(0), *seq, ops).unwrap();
-        store.flush(usize::MAX).unwrap()
+        store.database.due(usize::MAX).is_some()
     });
     assert!(matches!(flushed_at, Some(100..200)), "{flushed_at:?}");
 }

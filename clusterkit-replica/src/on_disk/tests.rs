@@ -218,7 +218,9 @@ fn damage_in_one_partition_of_a_flush_costs_no_partition_an_operation() {
     for partition in all {
         write(&store, partition, 2).unwrap();
     }
-    assert!(store.flush(0).unwrap() && !store.flush(0).unwrap());
+    assert!(store.database.freeze(all[0]));
+    store.database.flush().unwrap();
+    assert_eq!(store.database.due(0), None);
     assert_eq!(store.damaged(), BTreeSet::from([all[1]]));
     assert_eq!(
         all.map(|partition| store.kept(partition).unwrap().seq),
@@ -390,9 +392,11 @@ fn every_error_after_a_full_disk_names_that_cause() {
         .publish("probe", &[1; PAGE])
         .unwrap_err()
         .to_string();
-    for seq in 1..=2 {
-        let large = (0..5).map(|key| (key.to_string(), "v".repeat(7 << 20), false));
-        let error = write_all(&store, PARTITIONS[0], seq, large).unwrap_err();
+    let large = || (0..5).map(|key| (key.to_string(), "v".repeat(7 << 20), false));
+    // This batch fills the buffer, so the next one flushes it.
+    write_all(&store, PARTITIONS[0], 1, large()).unwrap();
+    for seq in 2..=3 {
+        let error = write_all(&store, PARTITIONS[0], seq, large()).unwrap_err();
         assert!(error.to_string().contains(&cause), "{error}");
     }
     assert!(store.failure().unwrap().contains(&cause));

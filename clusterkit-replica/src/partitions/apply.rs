@@ -167,6 +167,7 @@ impl Partitions {
             // A partition that waits for its lock does not delay the others.
             let mut waiting = FuturesUnordered::new();
             loop {
+                partitions.prepare_overflow().await;
                 let due = partitions.unapplied.take(usize::MAX).into_iter();
                 waiting.extend(due.map(|partition| partitions.take_batch(partition)));
                 tokio::select! {
@@ -215,6 +216,7 @@ impl Partitions {
 
     /// Applies `batch`, and acknowledges it.
     fn apply_batch(&self, mut batch: Batch<'_>) -> Result<(), StoreError> {
+        let _applying = self.applying.lock();
         let partition = batch.partition;
         if let Err(error) = unless_panic(|| self.machine.apply_batch(partition, &mut batch.entries))
         {

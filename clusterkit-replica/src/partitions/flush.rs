@@ -3,8 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use clusterkit::describe;
+use clusterkit::{PartitionId, describe};
 
+use crate::buffer::WriteBuffer;
 use crate::partitions::Partitions;
 use crate::persist::compacted::unless_panic;
 use crate::rt::tasks::run_on_thread;
@@ -19,7 +20,7 @@ impl Partitions {
         let partitions = Arc::clone(&self);
         let flushing = async move {
             loop {
-                match unless_panic(|| partitions.flush_step()) {
+                match partitions.flush_step().await {
                     // A cancellation point.
                     Ok(true) => tokio::task::yield_now().await,
                     Ok(false) => {
@@ -36,15 +37,52 @@ impl Partitions {
     }
 
     /// Returns whether a store has written anything.
-    fn flush_step(&self) -> Result<bool, StoreError> {
+    async fn flush_step(&self) -> Result<bool, StoreError> {
         let room = self
             .disk
             .as_ref()
             .map_or(usize::MAX, |disk| disk.space().buffer_room());
         let mut has_written = false;
-        for store in self.machine.buffered_stores() {
-            has_written |= store.flush(room.min(store.buffer_capacity() / 2))?;
+        for buffer in self.machine.write_buffers() {
+            let max_bytes = room.min(buffer.capacity() / 2);
+            if let Some(partition) = unless_panic(|| Ok(buffer.due(max_bytes)))? {
+                self.flush_buffer(buffer, partition).await?;
+                has_written = true;
+            }
         }
         Ok(has_written)
+    }
+
+    /// Makes what `buffer` has of `partition` durable, after the answers of those operations.
+    pub(crate) async fn flush_buffer(
+        &self,
+        buffer: &dyn WriteBuffer,
+        partition: PartitionId,
+    ) -> Result<(), StoreError> {
+        let _flushing = self.flushing.lock().await;
+        let is_frozen = unless_panic(|| Ok(buffer.freeze(partition)))?;
+        if is_frozen {
+            // The running batch may be frozen already, and has yet to submit its answers.
+            drop(self.applying.lock());
+            self.log_answers().await;
+            unless_panic(|| buffer.flush())?;
+        }
+        Ok(())
+    }
+
+    /// Called between batches: the next one flushes a buffer that is too full.
+    pub(super) async fn prepare_overflow(&self) {
+        let is_full = |buffer: &dyn WriteBuffer| buffer.bytes() > buffer.capacity();
+        if self.machine.write_buffers().any(is_full) {
+            self.log_answers().await;
+        }
+    }
+
+    async fn log_answers(&self) {
+        if let Some(disk) = &self.disk {
+            disk.flush_answers();
+            // The writer reports its own failure, and stops the node.
+            drop(disk.flushed().await);
+        }
     }
 }

@@ -53,6 +53,10 @@ pub(crate) struct Partitions {
     unapplied: PartitionQueue,
     /// Notifies that a blocking store has applied a batch.
     unflushed: Notify,
+    /// Held while a blocking store applies a batch, and until the answers are submitted.
+    applying: Mutex<()>,
+    /// Held from the freeze of a write buffer to its flush.
+    flushing: AsyncMutex<()>,
     /// The sum of [`LocalPartition::backlog`].
     backlog: watch::Sender<usize>,
     /// Held while pages in memory are restored: each takes twice its size meanwhile.
@@ -84,6 +88,8 @@ impl Partitions {
             replica_count: AtomicUsize::new(0),
             unapplied: PartitionQueue::default(),
             unflushed: Notify::new(),
+            applying: Mutex::new(()),
+            flushing: AsyncMutex::new(()),
             backlog: watch::Sender::new(0),
             filling: AsyncMutex::new(()),
             setting_aside: AsyncMutex::new(()),

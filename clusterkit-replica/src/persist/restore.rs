@@ -358,7 +358,7 @@ pub(crate) fn expect_empty(
     let mut replicas =
         partitions.flat_map(|it| machine.states.iter().map(move |state| (state, it)));
     match replicas.find_map(|(state, it)| Some((state, it, state.store.kept(it).transpose()?))) {
- Some((.., Err(error))) => Err(error),
+        Some((.., Err(error))) => Err(error),
         Some((state, partition, Ok(kept))) => Err(format!(
             "{} has kept operation {kept} of partition {partition}, but {FILE} is missing, damaged or from \
              another cluster: {ADVICE}; if other nodes have all partitions, you can also move the stores of all states aside",

@@ -335,6 +335,8 @@ impl Disk {
             let _ = tokio::time::timeout(ANSWER_DELAY, self.changed.notified()).await;
         }
         let mut batch = self.batch();
+        // So that `flushed` waits for answers that are on their way.
+        batch.count += u64::from(!batch.answers.is_empty());
         let count = batch.count;
         let rest = Batch {
             count,

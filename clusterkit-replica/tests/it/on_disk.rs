@@ -175,9 +175,12 @@ async fn a_node_stops_when_its_store_fails_and_loses_nothing() {
     let node = start(&machine, 1, None).await;
     node.write(P, put("before", 1)).await.unwrap();
     machine.is_store_broken.store(true, Ordering::SeqCst);
-    // The file has to grow for this value.
-    let unknown = node.write(P, put("during", 2_000_000)).await;
-    assert!(matches!(unknown, Err(Error::Unknown { .. })), "{unknown:?}");
+    // This value causes a flush, which may fail before or after the acknowledgement.
+    let written = node.write(P, put("during", 2_000_000)).await;
+    assert!(
+        matches!(written, Ok(_) | Err(Error::Unknown { .. })),
+        "{written:?}"
+    );
     let error = node.run_until_signal().await.unwrap_err().to_string();
     assert!(error.starts_with("the store has failed"), "{error}");
     drop(node);
