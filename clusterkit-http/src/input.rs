@@ -148,7 +148,9 @@ pub fn bytes<T: TryFrom<u64>>(text: &str) -> Result<T, &'static str> {
             .try_into()
             .ok()
     };
-    parse().ok_or("a whole number of bytes, or one with a unit, like `50MB` or `64MiB`")
+    parse().ok_or(
+        "a whole number of bytes below 2^64, or of KB, MB, GB, KiB, MiB or GiB, like `64MiB`",
+    )
 }
 
 /// Parses a path. A leading `~` or `$HOME` is the home directory. A path that [`is_in_use`] exactly as typed is not
