@@ -10,6 +10,7 @@ use crate::seeds::seeds;
 mod queue;
 mod registers;
 mod resp;
+mod retirement;
 mod scheduler;
 
 /// The time after the last fault within which progress must resume.

@@ -55,6 +55,8 @@ pub(super) fn of(quorum: bool, zones: bool) -> WritePolicy {
     } else {
         Vec::new()
     });
+    // The lowest limit, in the same runs.
+    policy.move_bytes_per_second = Some(if zones { 1_000_000 } else { 0 });
     policy
 }
 

@@ -1,5 +1,6 @@
 //! Rewrites a backup of `kv` as if a cluster with fewer partitions had written it, so that its restore splits them.
-//! That cluster had the settings of a balancer, which one with older nodes cannot take.
+//! That cluster had the settings of a balancer, which one with older nodes cannot take. The first partition of `OnDisk` may
+//! become one of `InMemory`, so that the restore imports it.
 //!
 //! It follows docs/reference/formats.md, and shares no code with the product's reader.
 
@@ -48,7 +49,7 @@ pub(super) fn merge(
     for parent in 0..PARENTS {
         let children = (0..count).filter(|it| parent_of(*it) == parent);
         let children: Result<Vec<_>, _> = children.map(|it| read(&file(it))).collect();
-        files.push((file(parent), merged(&children?, medium)?));
+        files.push((file(parent), merged(&children?, medium, parent == 0)?));
     }
     let mut checksums = String::new();
     for (name, content) in files {
@@ -62,13 +63,20 @@ pub(super) fn merge(
 }
 
 /// Returns one snapshot with the records of all `children`, and the locks and request ids of the first one.
-fn merged(children: &[Vec<u8>], medium: Medium) -> Result<Vec<u8>, Box<dyn Error>> {
+fn merged(
+    children: &[Vec<u8>],
+    medium: Medium,
+    may_convert: bool,
+) -> Result<Vec<u8>, Box<dyn Error>> {
     let is_tagged = |page: &Vec<u8>| page.starts_with(TAG);
     let mut all: Vec<_> = pages(&children[0]).into_iter().filter(is_tagged).collect();
     let records = children.iter().flat_map(|it| pages(it));
     let records = records.filter(|it| !is_tagged(it));
     if medium == Medium::Database {
-        all.extend(records);
+        match text_records(records.clone()).filter(|_| may_convert) {
+            Some(values) => all.push(codec::encode("state", &values)?),
+            None => all.extend(records),
+        }
     } else {
         let mut values = BTreeMap::new();
         for page in records {
@@ -87,6 +95,22 @@ fn merged(children: &[Vec<u8>], medium: Medium) -> Result<Vec<u8>, Box<dyn Error
     snapshot.put_u8(SNAPSHOT_ENDS);
     snapshot.put_u32(0);
     Ok(snapshot)
+}
+
+/// Returns the records in `pages` of `OnDisk`, unless one is an expiry, whose key is not text.
+fn text_records(pages: impl Iterator<Item = Vec<u8>>) -> Option<BTreeMap<String, Bytes>> {
+    let mut values = BTreeMap::new();
+    for page in pages {
+        let mut rest = &page[1..];
+        while !rest.is_empty() {
+            let [key, value] = [(); 2].map(|()| {
+                let length = rest.get_u32();
+                rest.copy_to_bytes(length as usize)
+            });
+            values.insert(String::from_utf8(key.into()).ok()?, value);
+        }
+    }
+    Some(values)
 }
 
 fn pages(snapshot: &[u8]) -> Vec<Vec<u8>> {
