@@ -1,6 +1,7 @@
 //! [`FetchedSnapshot`]: a snapshot on its way into this node. `install` adds its pages, and installs it.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use clusterkit::UnixMillis;
@@ -20,6 +21,8 @@ pub(crate) struct FetchedSnapshot {
     /// The pages of the stores that keep snapshots, and their states.
     pub(super) spool: Option<Spool>,
     pub(super) spooled: BTreeSet<usize>,
+    /// The disk space that other snapshots leave to this one.
+    pub(super) claim: Option<Arc<i64>>,
     /// The log after it.
     pub(crate) entries: Vec<Entry>,
     /// Whether the replica keeps its own log after it instead.

@@ -244,6 +244,18 @@ impl Partitions {
         })
     }
 
+    /// Returns whether the disk has space for `bytes` of `data`, and claims it until `data` is installed or dropped.
+    pub(crate) fn claim_space(
+        &self,
+        partition: PartitionId,
+        data: &mut FetchedSnapshot,
+        bytes: usize,
+    ) -> bool {
+        let disk = self.disk.as_ref();
+        data.claim = disk.map(|disk| disk.space().claim_snapshot(partition, bytes));
+        self.has_space_for_snapshot(partition, bytes)
+    }
+
     pub(crate) fn has_space_for_snapshot(&self, partition: PartitionId, bytes: usize) -> bool {
         let is_needed = self.is_needed(partition);
         let disk = self.disk.as_ref();

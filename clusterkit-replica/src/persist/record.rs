@@ -96,9 +96,11 @@ impl Change {
 
     pub(super) fn count_in(&self, space: &mut Space) {
         match self {
-            Self::Log(partition, ..) | Self::Answer(partition, ..) => {
+            Self::Log(partition, ..) => {
                 space.appended(*partition, self.size());
+                space.claim(*partition, self.size());
             }
+            Self::Answer(partition, ..) => space.appended(*partition, self.size()),
             Self::Data(partition, ..)
             | Self::Again(partition, ..)
             | Self::Kept(partition, ..)

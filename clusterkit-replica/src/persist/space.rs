@@ -3,13 +3,17 @@
 //!
 //! A compaction writes all live data into a second file, so that much space must stay available, and a reserve for the
 //! Raft store and for deletes. What is available beyond both is the *headroom*. A write takes twice its size from it:
-//! once in the WAL, and once as possibly live data. Only a compaction shows how much data is live.
+//! once in the WAL, and once as possibly live data. Only a compaction shows how much data is live. A store with a
+//! write buffer takes its space only later, so more is set aside for it, also until the next compaction.
 //!
 //! A compaction starts before the headroom is used up. The disk is *full* when little headroom is left after one.
 
 use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
 
 use clusterkit::PartitionId;
+
+use crate::store::PAGE_BYTES;
 
 /// The reason that a node with a full disk reports. Other nodes recognise it by `UnhealthyReport::is_disk_full`.
 pub(crate) const FULL_REASON: &str =
@@ -26,6 +30,9 @@ const AMPLE_HEADROOM_BYTES: i64 = 32 << 20;
 
 /// How many times its size a buffered change may take on the disk: a small record makes a B-tree copy two pages.
 const FLUSH_AMPLIFICATION: i64 = 64;
+
+/// How many times its size a large value may take in a store: redb rounds it up to a power of two.
+const VALUE_AMPLIFICATION: i64 = 2;
 
 /// Not even a delete takes the last bytes.
 const FLOOR_BYTES: i64 = 32 << 10;
@@ -64,6 +71,12 @@ pub(crate) struct Space {
     sizes: BTreeMap<PartitionId, i64>,
     /// The sum of `sizes`.
     live: i64,
+    /// What the stores may still need for the entries of each partition.
+    claims: BTreeMap<PartitionId, i64>,
+    /// The sum of `claims`.
+    claimed: i64,
+    /// What the stores need for the snapshots that are being fetched.
+    incoming: BTreeMap<PartitionId, Weak<i64>>,
     compaction: Option<Compaction>,
     /// Whether another compaction could have a better result than the last one.
     is_dirty: bool,
@@ -122,7 +135,20 @@ impl Space {
     }
 
     fn headroom(&self) -> i64 {
-        self.free() - (self.live - self.copied()).max(0) - self.reserve()
+        self.free() - (self.live - self.copied()).max(0) - self.claimed - self.reserve()
+    }
+
+    const fn claim_for(&self, entry_bytes: i64) -> i64 {
+        if self.buffer_capacity > 0 {
+            VALUE_AMPLIFICATION * entry_bytes
+        } else {
+            0
+        }
+    }
+
+    /// Returns what entries take from the headroom.
+    const fn cost(&self, entry_bytes: i64) -> i64 {
+        2 * entry_bytes + self.claim_for(entry_bytes)
     }
 
     fn is_low(&self) -> bool {
@@ -148,7 +174,7 @@ impl Space {
         let room = if self.is_full {
             0
         } else {
-            (self.headroom() + garbage) / 2
+            (self.headroom() + self.claimed + garbage) / 2
         };
         (self.available < UNLIMITED).then(|| room.max(0).unsigned_abs())
     }
@@ -173,14 +199,28 @@ impl Space {
         self.is_dirty = true;
     }
 
+    /// Sets space aside for the stores, which will apply these entries of `partition`.
+    pub(crate) fn claim(&mut self, partition: PartitionId, bytes: usize) {
+        let claim = self.claim_for(signed(bytes));
+        *self.claims.entry(partition).or_default() += claim;
+        self.claimed += claim;
+    }
+
+    fn release_claim(&mut self, partition: PartitionId) {
+        self.claimed -= self.claims.remove(&partition).unwrap_or(0);
+    }
+
     /// Records that a snapshot was submitted that replaces the data of `partition`.
     pub(crate) fn replaced(&mut self, partition: PartitionId, bytes: usize) {
+        self.release_claim(partition);
         self.resize(partition, 0);
         self.appended(partition, bytes);
     }
 
     /// Records that the compaction is about to write its snapshot of `partition`.
     pub(crate) fn snapshotted(&mut self, partition: PartitionId, bytes: usize) {
+        // It submits the entries again that the stores lack.
+        self.release_claim(partition);
         self.resize(partition, signed(bytes));
         self.pending += signed(bytes);
         if let Some(compaction) = &mut self.compaction {
@@ -230,7 +270,7 @@ impl Space {
 
     /// Decides about a write on the primary.
     pub(crate) fn admit(&mut self, bytes: usize, is_delete: bool) -> Admission {
-        let fits = !self.is_full && 2 * signed(bytes) <= self.headroom();
+        let fits = !self.is_full && self.cost(signed(bytes)) <= self.headroom();
         if fits || (is_delete && self.can_write(bytes)) {
             return Admission::Accept;
         }
@@ -247,8 +287,22 @@ impl Space {
     /// Returns whether this replica accepts entries from its primary. It uses half of the reserve for those that are
     /// sent before the primary knows of the full disk. If it `is_needed`, the primary accepts only deletes.
     pub(crate) fn accepts_entries(&self, bytes: usize, is_needed: bool) -> bool {
-        let fits = 2 * signed(bytes) <= self.headroom() + self.reserve() / 2;
-        bytes == 0 || ((fits || is_needed) && self.can_write(bytes))
+        let size = signed(bytes);
+        let fits = self.cost(size) <= self.headroom() + self.reserve() / 2;
+        // Large entries are writes that several primaries have accepted at once. A store that finds no space stops the node.
+        let unflushed = self.claimed / VALUE_AMPLIFICATION;
+        // The next compaction may copy the unflushed entries.
+        let spares_stores = self.claim_for(size) <= FLOOR_BYTES
+            || self.cost(size) + self.claimed + unflushed <= self.free();
+        bytes == 0 || ((fits || (is_needed && spares_stores)) && self.can_write(bytes))
+    }
+
+    /// Keeps the space for a snapshot of `partition` from other snapshots, until the result is dropped.
+    pub(crate) fn claim_snapshot(&mut self, partition: PartitionId, bytes: usize) -> Arc<i64> {
+        let claim = Arc::new(self.claim_for(signed(bytes + bytes.min(PAGE_BYTES))));
+        self.incoming.retain(|_, claim| claim.strong_count() > 0);
+        self.incoming.insert(partition, Arc::downgrade(&claim));
+        claim
     }
 
     /// Returns whether this replica accepts a snapshot of `partition`. Most of the reserve is open to one that
@@ -264,7 +318,16 @@ impl Space {
             true => (self.headroom() + self.reserve() / 4 * 3).max(0),
             false => self.headroom(),
         };
-        let accepts = 2 * new - old <= limit && self.can_write(bytes);
+        let others = self
+            .incoming
+            .iter()
+            .filter(|(other, _)| **other != partition);
+        let taken: i64 = others
+            .filter_map(|(_, claim)| Some(*claim.upgrade()?))
+            .sum();
+        // No measurement has seen the last page of its spool yet.
+        let unmeasured = self.claim_for(signed(bytes.min(PAGE_BYTES)));
+        let accepts = 2 * new - old + unmeasured + taken <= limit && self.can_write(bytes);
         self.is_requested |= !accepts && self.is_dirty;
         accepts
     }
@@ -301,7 +364,7 @@ impl Space {
 
     fn wants_compaction(&self) -> bool {
         // Three quarters of the headroom after the last compaction are used. The rest is for writes during this one.
-        let is_tight = 2 * (self.wal - self.compacted) >= 3 * self.headroom();
+        let is_tight = self.cost(self.wal - self.compacted) >= 3 * self.headroom();
         is_tight || self.is_full || self.is_requested
     }
 
@@ -352,6 +415,35 @@ impl Space {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_needed_follower_keeps_room_for_its_store_and_a_compaction_but_takes_deletes() {
+        const ENTRY: usize = 1 << 20;
+        let (mut space, partition, mut count) = (Space::default(), PartitionId(0), 0);
+        space.set_buffer_capacity(ENTRY);
+        space.measured(Some(40 << 20), 0, 0);
+        while space.accepts_entries(ENTRY, true) {
+            space.appended(partition, ENTRY);
+            space.claim(partition, ENTRY);
+            count += 1;
+        }
+        assert_eq!(count, 10);
+        assert!(space.accepts_entries(100, true));
+        space.snapshotted(partition, 0);
+        assert!(space.accepts_entries(ENTRY, false));
+    }
+
+    #[test]
+    fn two_snapshots_do_not_count_on_the_same_space() {
+        let mut space = Space::default();
+        space.set_buffer_capacity(1 << 20);
+        space.measured(Some(40 << 20), 0, 0);
+        let claim = space.claim_snapshot(PartitionId(0), 10 << 20);
+        let mut accepts = |number| space.accepts_snapshot(PartitionId(number), 10 << 20, true);
+        assert!(accepts(0) && !accepts(1));
+        drop(claim);
+        assert!(accepts(1));
+    }
 
     #[test]
     fn a_compaction_hurries_when_anything_depends_on_it() {

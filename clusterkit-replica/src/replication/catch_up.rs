@@ -311,7 +311,7 @@ impl Replication {
                     page.extend_from_slice(&bytes);
                     size += if is_unlogged(&page) { 0 } else { bytes.len() };
                     // Reconciliation is exempt: the partition is unavailable without this snapshot.
-                    if stage.is_some() && !self.partitions.has_space_for_snapshot(partition, size) {
+                    if stage.is_some() && !self.partitions.claim_space(partition, &mut data, size) {
                         return Err(NoSpace.into());
                     }
                     if stage.is_some() {

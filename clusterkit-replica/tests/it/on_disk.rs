@@ -11,6 +11,9 @@ use clusterkit_replica::{
     DiskState, DiskView, Error, Fresh, OnDisk, PartitionId, Replica, Transaction, Write,
     check_store,
 };
+use clusterkit_sim::Rng;
+use clusterkit_sim::disk::SimDisk;
+use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
 use crate::faulty::{LIMIT, Machine, get, options, until};
@@ -412,6 +415,42 @@ async fn deleting_frees_space_on_a_full_disk() {
     .await;
     assert!(size() < full / 2, "{} of {full}", size());
     assert_eq!(read(&node, Fresh::Latest, "").await.len(), 2);
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_burst_of_large_values_is_refused_before_the_store_runs_out_of_space() {
+    // As a real one, this disk counts only the written pages of a file.
+    let disk = SimDisk::new("disk", Rng::new(1));
+    disk.full(Some(32 << 20));
+    let options = options(1, None).directory(disk.directory());
+    let store = OnDisk::open(&options).await.unwrap();
+    let node: Node = Replica::start(options, store).await.unwrap();
+    node.cluster().wait_ready(LIMIT).await.unwrap();
+    let fill = async |client: u32| {
+        let partition = PartitionId(client % 8);
+        for number in 0.. {
+            // Just above a power of two.
+            match node
+                .write(partition, put(&format!("{client}-{number}"), 530_000))
+                .await
+            {
+                Ok(_) | Err(Error::Busy { .. }) => {}
+                Err(Error::DiskFull { .. }) => break,
+                Err(error) => panic!("{error}"),
+            }
+        }
+    };
+    join_all((0..32).map(fill)).await;
+    for partition in (0..8).map(PartitionId) {
+        node.write(partition, Op::DeleteAll(String::new()))
+            .await
+            .unwrap();
+    }
+    until("writes resume", async || {
+        node.write(P, put("new", 530_000)).await.is_ok()
+    })
+    .await;
     node.shutdown().await;
 }
 
