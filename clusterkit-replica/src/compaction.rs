@@ -76,6 +76,7 @@ impl Compactor {
         let mut has_warned = false;
         loop {
             self.disk.space_needed().await;
+            self.partitions.request_flush();
             let begun = self.host.now();
             let reclaim =
                 |machine: &Machine| machine.stores().try_for_each(AnyStore::reclaim_space);

@@ -381,7 +381,6 @@ impl Database {
     /// Moves the records to the start of the file, and truncates it. All other calls wait meanwhile.
     pub(super) fn reclaim_space(&self) -> Result<(), StoreError> {
         let mut writer = self.writer();
-        self.flush_from(&mut writer, PartitionId(0), usize::MAX)?;
         if writer.freed_bytes < RECLAIM_MIN_BYTES {
             return Ok(());
         }

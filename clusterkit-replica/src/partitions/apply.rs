@@ -228,7 +228,7 @@ impl Partitions {
                 .then_some(())
                 .ok_or(error);
         }
-        self.unflushed.notify_one();
+        self.request_flush();
         let last = batch.entries.last().map(|due| due.position);
         let has_ids = batch.entries.iter().any(|due| due.id.is_some());
         for due in batch.entries {

@@ -36,6 +36,11 @@ impl Partitions {
             .fail(ended.unwrap_or_else(|error| describe(&error)));
     }
 
+    /// Lets the thread look at the buffers again.
+    pub(crate) fn request_flush(&self) {
+        self.unflushed.notify_one();
+    }
+
     /// Returns whether a store has written anything.
     async fn flush_step(&self) -> Result<bool, StoreError> {
         let room = self
@@ -65,7 +70,8 @@ impl Partitions {
             // The running batch may be frozen already, and has yet to submit its answers.
             drop(self.applying.lock());
             self.log_answers().await;
-            unless_panic(|| buffer.flush())?;
+            unless_panic(|| buffer.flush())
+                .inspect_err(|error| self.machine.fail(describe(&**error)))?;
         }
         Ok(())
     }

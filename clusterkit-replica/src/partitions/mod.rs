@@ -51,7 +51,7 @@ pub(crate) struct Partitions {
     replica_count: AtomicUsize,
     /// The partitions with entries for a blocking store.
     unapplied: PartitionQueue,
-    /// Notifies that a blocking store has applied a batch.
+    /// Notifies that a write buffer may be due for a flush.
     unflushed: Notify,
     /// Held while a blocking store applies a batch, and until the answers are submitted.
     applying: Mutex<()>,

@@ -185,6 +185,10 @@ impl Space {
 
     /// Returns how much a store may buffer, so that its flush still finds space.
     pub(crate) fn buffer_room(&self) -> usize {
+        // A delete frees nothing until it is flushed.
+        if self.is_full {
+            return 0;
+        }
         usize::try_from(self.headroom().max(0) / FLUSH_AMPLIFICATION).unwrap_or(usize::MAX)
     }
 
