@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use bytes::Bytes;
 use clusterkit_replica::{Epoch, PartitionId, Position, Snapshot, Store, StoreError, Write};
@@ -103,7 +103,13 @@ impl Store for Sqlite {
         if shard.is_missing() {
             return None;
         }
-        self.or_fail(shard.durably(position))?
+        let was_closed = shard.connection().is_none();
+        let kept = self.or_fail(shard.durably(position))?;
+        // The node asks for every partition in turn, and a full disk has no room for all their journals.
+        if was_closed {
+            shard.close();
+        }
+        kept
     }
 
     fn failure(&self) -> Option<String> {
@@ -200,10 +206,13 @@ impl Shard {
 
     /// Returns the space of deleted rows and of SQLite's own WAL. The next call opens the file again.
     fn close(&self) {
-        *self
-            .connection
+        *self.connection() = None;
+    }
+
+    fn connection(&self) -> MutexGuard<'_, Option<Connection>> {
+        self.connection
             .lock()
-            .unwrap_or_else(PoisonError::into_inner) = None;
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     fn is_missing(&self) -> bool {
@@ -231,10 +240,7 @@ impl Shard {
         &self,
         work: impl FnOnce(&mut Connection) -> rusqlite::Result<T>,
     ) -> Result<T, StoreError> {
-        let mut connection = self
-            .connection
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut connection = self.connection();
         let sql = match &mut *connection {
             Some(sql) => sql,
             closed => {
