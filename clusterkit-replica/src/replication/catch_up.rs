@@ -52,6 +52,14 @@ const REPLACED: &str = "another node has become the primary";
 #[error("the disk has no space for a snapshot of this partition")]
 struct NoSpace;
 
+/// The transfer of a snapshot for a catch-up.
+#[derive(Clone, Copy)]
+pub(crate) struct Transfer {
+    stage: StageId,
+    /// Whether `throttle` applies.
+    is_paced: bool,
+}
+
 impl Replication {
     /// Catches up under the stage of `copying`, until the replica is admitted or no longer needed.
     pub(crate) async fn catch_up(self: Arc<Self>, copying: Copying) {
@@ -165,9 +173,15 @@ impl Replication {
             (has_space && !local.condition().needs_snapshot())
                 .then(|| local.replica.applied_and_last())
         });
+        // If the primary's log has outrun one snapshot, it would outrun the next one at the same pace.
+        let mut is_first = true;
+        let mut transfer = || {
+            let is_paced = std::mem::take(&mut is_first);
+            self.transfer_snapshot(primary, partition, Transfer { stage, is_paced })
+        };
         let mut positions = match positions.flatten() {
             Some(positions) => positions,
-            None => self.transfer_snapshot(primary, partition, stage).await?,
+            None => transfer().await?,
         };
         let epoch = loop {
             // The primary counts this log as durable.
@@ -177,7 +191,7 @@ impl Replication {
             match response.await? {
                 Response::Following(epoch) => break epoch,
                 Response::NotFollowed(NotFollowed::NeedsData) => {
-                    positions = self.transfer_snapshot(primary, partition, stage).await?;
+                    positions = transfer().await?;
                 }
                 Response::NotFollowed(reason) => return Err(reason.into()),
                 other => return Err(format!("unexpected response: {other:?}").into()),
@@ -257,7 +271,7 @@ impl Replication {
         &self,
         primary: RaftId,
         partition: PartitionId,
-        stage: StageId,
+        transfer: Transfer,
     ) -> Result<(Position, Position), StoreError> {
         let partitions = &self.partitions;
         let discarded = self.discard(partition, Reason::CatchUp).await?;
@@ -265,7 +279,9 @@ impl Replication {
         if self.host.primary(partition) != Some(primary) {
             return Err(REPLACED.into());
         }
-        let mut data = self.fetch_snapshot(primary, partition, Some(stage)).await?;
+        let mut data = self
+            .fetch_snapshot(primary, partition, Some(transfer))
+            .await?;
         // A primary that cannot commit may have acknowledged more than it has applied. Keep what this replica has of
         // that.
         let last = partitions.peek(partition, |local| local.replica.last());
@@ -278,15 +294,16 @@ impl Replication {
         Ok(positions.ok_or(NOT_NEEDED)?)
     }
 
-    /// Fetches a snapshot of `partition` from the member `from`: with a `stage` for catch-up, without for
+    /// Fetches a snapshot of `partition` from the member `from`: with a `transfer` for catch-up, without for
     /// reconciliation.
     pub(crate) async fn fetch_snapshot(
         &self,
         from: RaftId,
         partition: PartitionId,
-        stage: Option<StageId>,
+        transfer: Option<Transfer>,
     ) -> Result<FetchedSnapshot, StoreError> {
         let (mut page, mut data) = (BytesMut::new(), FetchedSnapshot::default());
+        let stage = transfer.map(|transfer| transfer.stage);
         let mut size = 0;
         for part in 0.. {
             let request = Request::Copy {
@@ -314,7 +331,7 @@ impl Replication {
                     if stage.is_some() && !self.partitions.claim_space(partition, &mut data, size) {
                         return Err(NoSpace.into());
                     }
-                    if stage.is_some() {
+                    if transfer.is_some_and(|transfer| transfer.is_paced) {
                         self.throttle(partition, bytes.len() as u64, requested_at)
                             .await;
                     }
