@@ -135,3 +135,10 @@ pub(super) const SLOW_NETWORK: &str = "\
 
 /// A Deployment rolls two builds out and back.
 pub(super) const RELEASES: &str = "1.2s mixed-builds\n1.2s platform ephemeral=true";
+
+/// The only node restarts again and again, and so flushes its write buffer.
+pub(super) const FLUSHES: &str = "\
+    2s restart node=1 older=false lasts=0.2s\n\
+    3s restart node=1 older=false lasts=0.2s\n\
+    4s restart node=1 older=false lasts=0.2s\n\
+    5s restart node=1 older=false lasts=0.2s\n";

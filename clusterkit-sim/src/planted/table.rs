@@ -493,16 +493,17 @@ pub(super) const TABLE: &[Row] = &[
     .with_scene(3, scenes::FLIPPED_BITS),
     full(
         "scan-skips-buffer",
-        Checker::ReplicasEndEqual,
-        200,
+        Checker::NoWriteIsLost,
+        60,
         "a snapshot lacks the newest writes",
     ),
     full(
         "flush-drops-deletes",
-        Checker::ReplicasEndEqual,
-        200,
+        Checker::NoWriteIsLost,
+        20,
         "a deleted record comes back",
-    ),
+    )
+    .with_scene(1, scenes::FLUSHES),
     full(
         "store-panic-is-skipped",
         Checker::ReplicasEndEqual,
