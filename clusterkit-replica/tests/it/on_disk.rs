@@ -409,8 +409,9 @@ async fn deleting_frees_space_on_a_full_disk() {
     };
     until("the disk is full", is_refused).await;
     node.write(P, Op::DeleteAll("old".into())).await.unwrap();
+    // The node may have deleted its ballast, which alone must not make room for this value.
     until("writes resume", async || {
-        node.write(P, put("new", 500_000)).await.is_ok()
+        node.write(P, put("new", 900_000)).await.is_ok()
     })
     .await;
     assert!(size() < full / 2, "{} of {full}", size());
