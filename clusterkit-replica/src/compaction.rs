@@ -10,7 +10,6 @@ use std::time::Duration;
 use clusterkit::PartitionId;
 use clusterkit_core::level::LIVENESS;
 
-use crate::buffer::WriteBuffer;
 use crate::host::Host;
 use crate::machine::Machine;
 use crate::machine::adapter::AnyStore;
@@ -23,6 +22,7 @@ use crate::persist::writer::Disk;
 use crate::position::Position;
 use crate::rt::tasks::run_on_thread;
 use crate::store::StoreError;
+use crate::store::buffer::WriteBuffer;
 
 /// A durable store is asked to fsync if the WAL would otherwise keep more of a partition's log, in bytes.
 const UNSYNCED_MAX_BYTES: usize = 64 << 10;

@@ -76,7 +76,6 @@
 
 mod ack;
 mod backup;
-pub mod buffer;
 mod check;
 mod compaction;
 mod engine;
@@ -118,4 +117,4 @@ pub use on_disk::{DiskState, DiskView, OnDisk, Transaction};
 pub use position::{Position, Write, Written};
 pub use replica::jobs::OwnedPartition;
 pub use replica::{Fresh, Replica};
-pub use store::{InMemory, Snapshot, State, Store, StoreError};
+pub use store::{InMemory, Snapshot, State, Store, StoreError, buffer};

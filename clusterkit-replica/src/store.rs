@@ -1,5 +1,7 @@
 //! What the application implements: a [`State`] for one partition in memory, or a [`Store`] for all partitions.
 
+pub mod buffer;
+
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -14,8 +16,8 @@ use clusterkit_raft::codec;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::buffer::WriteBuffer;
 use crate::position::{Position, Write};
+use crate::store::buffer::WriteBuffer;
 
 /// The size of a page of a snapshot, in bytes.
 pub(crate) const PAGE_BYTES: usize = 1 << 20;

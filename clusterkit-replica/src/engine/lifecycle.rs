@@ -8,7 +8,6 @@ use std::sync::atomic::Ordering;
 
 use clusterkit::{Options, PartitionId, StartError, Volatile};
 
-use crate::buffer::WriteBuffer;
 use crate::compaction::Compactor;
 use crate::engine::Engine;
 use crate::error::Error;
@@ -19,6 +18,7 @@ use crate::persist::writer::Disk;
 use crate::protocol::ReplicaState;
 use crate::protocol::condition::Flaw;
 use crate::store::StoreError;
+use crate::store::buffer::WriteBuffer;
 
 impl Engine {
     pub(crate) async fn start(options: Options, machine: Machine) -> Result<Arc<Self>, Error> {

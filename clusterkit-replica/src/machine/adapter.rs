@@ -13,10 +13,10 @@ use clusterkit_raft::codec::{self, CodecError};
 
 use super::due::{Action, Due};
 use super::results::hash_answer;
-use crate::buffer::WriteBuffer;
 use crate::error::Error;
 use crate::position::{Position, Write};
 use crate::rt::calls::Calls;
+use crate::store::buffer::WriteBuffer;
 use crate::store::{Snapshot, Store, StoreError, catch_apply, ignored_field};
 
 /// The most timers of a state that fire in one commit. Other writes of the partition wait behind them.

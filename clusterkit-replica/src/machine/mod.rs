@@ -43,12 +43,12 @@ use self::ids::{IdHash, IdLimits, Ids, Remembered};
 pub(crate) use self::operation::DEFAULT;
 use self::operation::{Encoded, Operation};
 use self::versions::{Versions, check_version, decode_upgrade};
-use crate::buffer::WriteBuffer;
 use crate::error::Error;
 use crate::position::Position;
 use crate::protocol::log::Entry;
 use crate::rt::calls::Calls;
 use crate::store::StoreError;
+use crate::store::buffer::WriteBuffer;
 
 /// The largest operation, in bytes: a value of 8 MiB, with room for its key and its encoding.
 const OPERATION_MAX_BYTES: usize = (8 << 20) + (64 << 10);

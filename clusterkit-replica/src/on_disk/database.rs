@@ -17,7 +17,6 @@ use redb::{
     WriteTransaction,
 };
 
-use crate::buffer::WriteBuffer;
 use crate::on_disk::buffer::{Buffer, Changes, Frozen};
 use crate::on_disk::file::{Opened, with_checked_leaves};
 use crate::on_disk::migrate::add_checksums;
@@ -27,6 +26,7 @@ use crate::on_disk::view::{Damage, DiskView};
 use crate::persist::wal::{self, refuse_older_format};
 use crate::position::Position;
 use crate::store::StoreError;
+use crate::store::buffer::WriteBuffer;
 
 /// The file of the default state.
 pub(super) const FILE: &str = "replica.store";

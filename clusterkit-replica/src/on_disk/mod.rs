@@ -32,10 +32,10 @@ use self::database::{Database, FILE};
 use self::transaction::Target;
 pub use self::transaction::Transaction;
 pub use self::view::DiskView;
-use crate::buffer::WriteBuffer;
 use crate::error::Error;
 use crate::machine::{DEFAULT, check_name};
 use crate::position::{Position, Write};
+use crate::store::buffer::WriteBuffer;
 use crate::store::{PAGE_BYTES, Snapshot, Store, StoreError, catch_apply};
 
 /// The first byte of a page. Records follow, each as key and value with a big-endian length of 32 bits before both.

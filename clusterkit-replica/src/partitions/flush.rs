@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use clusterkit::{PartitionId, describe};
 
-use crate::buffer::WriteBuffer;
 use crate::partitions::Partitions;
 use crate::persist::compacted::unless_panic;
 use crate::rt::tasks::run_on_thread;
 use crate::store::StoreError;
+use crate::store::buffer::WriteBuffer;
 
 /// The shortest pause after the buffers were found small enough. Otherwise each batch would wake the thread.
 const PAUSE: Duration = Duration::from_millis(10);
