@@ -3,13 +3,15 @@
 import asyncio
 import selectors
 from collections import deque
-from collections.abc import Awaitable, Generator, Mapping
+from collections.abc import Awaitable, Generator
 from http.client import HTTPException
 from time import monotonic
 from typing import TypeVar, cast
 
 import h11
 
+from ._content import BODY_TIMED_OUT, Headers, collect_body
+from ._errors import UnservedError
 from ._http import (
     CONNECT_TIMEOUT,
     IDLE_MAX,
@@ -49,7 +51,7 @@ class AsyncHttpPool:
         method: str,
         path: str,
         body: bytes | None,
-        headers: Mapping[str, str],
+        headers: Headers,
         timeout: float,
         deadline: float | None = None,
     ) -> Response:
@@ -59,6 +61,7 @@ class AsyncHttpPool:
         others. Otherwise a burst would time out in its own queue, and its retries would add to the load.
         """
         deadline, method = deadline or monotonic() + timeout, method.upper()
+        body = await read_body_async(body, deadline)
         request = prepare(address, method, path, body, headers)
         response = await self._exchange(address, request, timeout, deadline)
         if response.status == 307 and (owner := response.headers.get(OWNER_HEADER)):
@@ -270,6 +273,16 @@ class _Connection(asyncio.Protocol):
         self._is_at_eof = True
         if self._pending:
             _fail(self._pending[1], error or HTTPException("the connection was closed before the end of the response"))
+
+
+async def read_body_async(body: object, until: float) -> bytes | None:
+    """Returns the bytes of any form of body, or raises `UnservedError` at the deadline."""
+    if body is None or isinstance(body, bytes):
+        return body
+    try:
+        return await within(until - monotonic(), collect_body(body, until))
+    except TimeoutError as error:
+        raise UnservedError(BODY_TIMED_OUT) from error
 
 
 async def within(timeout: float, awaitable: Awaitable[T]) -> T:

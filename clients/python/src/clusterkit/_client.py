@@ -12,6 +12,7 @@ from typing import TypeVar
 import grpc
 
 from ._call import Call
+from ._content import Headers, normalise_headers, read_body
 from ._data import DataRequest, DataValue, delete, get, list_keys, put, put_if
 from ._errors import CallError, ClosedError, ForkedError, NoTargetError, RefusedError, UnservedError
 from ._follower import Follower
@@ -199,8 +200,9 @@ class Client:
         gets a random id, unless `headers` have one, and is retried like an idempotent one, for at most 30 s. That has
         no effect while the cluster has a node of a build without request ids.
         """
-        given = {name.lower(): value for name, value in (headers or {}).items()}
+        given = normalise_headers(headers)
         call = self._start(key, idempotent, read_from, deadline, self._attempt_timeout)
+        body = read_body(body, call.until)
         if deduplicated:
             self._deduplicate(key, call, given)
         return call.send(self._http_attempt(method, path, params, body, given, service))
@@ -255,9 +257,11 @@ class Client:
         return self._data(list_keys(prefix))
 
     def _data(self, request: DataRequest[T]) -> T:
-        attempt = self._http_attempt(request.method, request.path, None, request.body, request.headers, None)
+        call = self._start_data(request)
+        body = read_body(request.body, call.until)
+        attempt = self._http_attempt(request.method, request.path, None, body, request.headers, None)
         try:
-            return request.read(self._start_data(request).send(attempt))
+            return request.read(call.send(attempt))
         except RefusedError as error:
             return request.recover(error)
 
@@ -265,7 +269,7 @@ class Client:
         # Every node serves custom data.
         return self._start(request.path, request.method == "GET", ReadFrom.ANY_IN_SYNC, None, self._attempt_timeout)
 
-    def _deduplicate(self, key: str | bytes, call: Call, headers: dict[str, str]) -> None:
+    def _deduplicate(self, key: str | bytes, call: Call, headers: dict[str, str | bytes]) -> None:
         if self._check_request_ids(key, call.until - monotonic()):
             headers.setdefault("idempotency-key", secrets.token_hex(16))
             call.idempotent, call.until = True, min(call.until, monotonic() + DEDUPLICATED_MAX)
@@ -287,7 +291,7 @@ class Client:
         path: str,
         params: Mapping[str, str | bytes] | None,
         body: bytes | None,
-        given: Mapping[str, str],
+        given: Headers,
         service: str | None,
     ) -> Callable[[Target, float], Response]:
         path = with_query(path, params)
@@ -316,7 +320,7 @@ class Client:
             self._agents.add(target.node.raft_id)
         return is_agent
 
-    def _headers(self, target: Target, given: Mapping[str, str]) -> dict[str, str]:
+    def _headers(self, target: Target, given: Headers) -> Headers:
         return {**self._authorization, EPOCH_HEADER: str(target.epoch), **given}
 
     def _check_process(self) -> None:

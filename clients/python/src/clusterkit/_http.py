@@ -14,6 +14,7 @@ from time import monotonic
 from typing import Any, TypeVar
 from urllib.parse import quote, urlencode, urlsplit
 
+from ._content import Headers
 from ._outcome import AttemptError, Outcome
 from ._settings import CaFile
 
@@ -58,7 +59,7 @@ class HttpPool:
         self._idle: list[tuple[str, _Connection, float]] = []
 
     def send(
-        self, address: str, method: str, path: str, body: bytes | None, headers: Mapping[str, str], timeout: float
+        self, address: str, method: str, path: str, body: bytes | None, headers: Headers, timeout: float
     ) -> Response:
         """Returns a success, or raises `AttemptError`. Follows one redirect to the owner of the key."""
         until = monotonic() + timeout
@@ -70,7 +71,7 @@ class HttpPool:
         return response
 
     def _exchange(
-        self, address: str, method: str, path: str, body: bytes | None, headers: Mapping[str, str], until: float
+        self, address: str, method: str, path: str, body: bytes | None, headers: Headers, until: float
     ) -> Response:
         if monotonic() >= until:
             raise AttemptError("the timeout expired before the request was sent", Outcome.UNAVAILABLE)

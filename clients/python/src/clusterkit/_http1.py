@@ -1,11 +1,12 @@
 """Requests and responses in the terms of h11, which implements HTTP/1.1. `_async_http` has the connections."""
 
-from collections.abc import Generator, Mapping
+from collections.abc import Generator
 from http.client import HTTPException
 from urllib.parse import quote
 
 import h11
 
+from ._content import Headers
 from ._http import INTERIM_MAX, RESPONSE_MAX_BYTES, Response
 
 HEAD_MAX_BYTES = 256 << 10
@@ -13,7 +14,7 @@ HEAD_MAX_BYTES = 256 << 10
 Request = tuple[h11.Request, h11.Data, h11.EndOfMessage]
 
 
-def prepare(address: str, method: str, path: str, body: bytes | None, headers: Mapping[str, str]) -> Request:
+def prepare(address: str, method: str, path: str, body: bytes | None, headers: Headers) -> Request:
     """Returns a request. The names in `headers` are in lower case."""
     fields = {"host": address, **headers}
     # Only the body determines the framing.
@@ -21,7 +22,7 @@ def prepare(address: str, method: str, path: str, body: bytes | None, headers: M
     if body or method in ("POST", "PUT", "PATCH") or "content-length" in fields:
         fields["content-length"] = str(len(body or b""))
     target = "/" + quote(path.partition("#")[0], safe="%/?:@!$&'()*+,;=[]").removeprefix("/")
-    lines = [(name.encode(), value.strip(" \t").encode()) for name, value in fields.items()]
+    lines = [(name.encode(), _bytes(value).strip(b" \t")) for name, value in fields.items()]
     try:
         return h11.Request(method=method, target=target, headers=lines), h11.Data(body or b""), h11.EndOfMessage()
     except h11.LocalProtocolError as error:
@@ -46,6 +47,10 @@ def receive(http: h11.Connection) -> Generator[None, None, Response]:
         elif (interim := interim + 1) >= INTERIM_MAX:
             raise HTTPException(f"no final response after {INTERIM_MAX} interim ones")
     return Response(status, headers, bytes(body))
+
+
+def _bytes(value: str | bytes) -> bytes:
+    return value.encode() if isinstance(value, str) else value
 
 
 def _text(value: bytes) -> str:

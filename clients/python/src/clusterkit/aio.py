@@ -5,8 +5,9 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar
 
-from ._async_http import AsyncHttpPool, within
+from ._async_http import AsyncHttpPool, read_body_async, within
 from ._client import Client
+from ._content import Headers, normalise_headers
 from ._data import AsyncData, DataRequest
 from ._errors import RefusedError
 from ._http import NoTlsError, Response, with_query
@@ -84,8 +85,9 @@ class AsyncClient(AsyncData):
         read_from: ReadFrom = ReadFrom.PRIMARY,
         deadline: float | None = None,
     ) -> Response:
-        client, given = self._client, {name.lower(): value for name, value in (headers or {}).items()}
+        client, given = self._client, normalise_headers(headers)
         call = client._start(key, idempotent, read_from, deadline, client._attempt_timeout)
+        body = await read_body_async(body, call.until)
         if deduplicated and client._has_request_ids:
             client._deduplicate(key, call, given)
         elif deduplicated:
@@ -95,14 +97,15 @@ class AsyncClient(AsyncData):
 
     async def _data(self, request: DataRequest[T]) -> T:
         call = self._client._start_data(request)
-        attempt = self._http_attempt(request.method, request.path, request.body, request.headers, None, call.until)
+        body = await read_body_async(request.body, call.until)
+        attempt = self._http_attempt(request.method, request.path, body, request.headers, None, call.until)
         try:
             return request.read(await call.send_async(attempt, self._threads))
         except RefusedError as error:
             return request.recover(error)
 
     def _http_attempt(
-        self, method: str, path: str, body: bytes | None, given: Mapping[str, str], service: str | None, deadline: float
+        self, method: str, path: str, body: bytes | None, given: Headers, service: str | None, deadline: float
     ) -> Callable[[Target, float], Awaitable[Response]]:
         async def attempt(target: Target, timeout: float) -> Response:
             client, headers = self._client, self._client._headers(target, given)
