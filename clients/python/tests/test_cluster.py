@@ -159,6 +159,30 @@ with connect() as parent:
     assert run.stdout.splitlines() == ["child 200", "parent 200"], run.stderr
 
 
+@pytest.mark.parametrize("preloaded", ["sys", "clusterkit"])
+def test_a_client_under_gevent_lets_other_greenlets_run(cluster, dead_address, preloaded):
+    program = f"""
+import {preloaded}
+from gevent import monkey
+monkey.patch_all()
+import gevent, sys
+from clusterkit import Client
+
+waiting = gevent.spawn(Client, "{dead_address}", wait_for_seeds=600)
+with Client(sys.argv[1], token=sys.argv[2], ca_file=sys.argv[3], wait_for_seeds=60, deadline=60) as client:
+    def put(number):
+        with client.lock(f"green-{{number}}"):
+            gevent.sleep(0.1)
+            return client.request("a", "PUT", "/kv/set?key=a", body=b"", idempotent=True).status
+
+    print(*(greenlet.get() for greenlet in [gevent.spawn(put, number) for number in range(3)]))
+waiting.kill()
+"""
+    arguments = [cluster.first.address, cluster.credentials["token"], cluster.credentials["ca_file"]]
+    run = subprocess.run([sys.executable, "-c", program, *arguments], capture_output=True, text=True, timeout=LIMIT)
+    assert (run.returncode, run.stdout) == (0, "200 200 200\n"), run.stderr
+
+
 def test_a_grpc_call_has_the_token_and_the_nodes_agree_on_partitions(cluster):
     with connect(cluster.first.address, **cluster.credentials) as client:
         for key in ("", "ä", "{user:1}:cart", *map(str, range(20))):

@@ -1,13 +1,15 @@
 """Keeps the topology current: watches one node in the background, and fails over to another."""
 
+import inspect
 import logging
 import math
 import queue
 import random
 import threading
+import time
 from collections.abc import Callable, Iterable
 from functools import partial
-from time import monotonic, sleep
+from time import monotonic
 from typing import Any
 
 import grpc
@@ -67,6 +69,11 @@ def _channel_options(is_node: bool) -> list[tuple[str, int]]:
     ]
 
 
+def _has_green_threads() -> bool:
+    """Whether gevent or eventlet has patched `threading`."""
+    return not inspect.isbuiltin(threading.get_ident)
+
+
 class Follower:
     """The current topology, the gRPC channels, and the thread that watches."""
 
@@ -78,7 +85,8 @@ class Follower:
         self._ca, self._pem, self._token = ca, b"", token
         self._http, self._headers = HttpPool(ca), {"authorization": f"Bearer {token}"} if token else {}
         # Set once a node has responded over HTTP only. Every node serves HTTP.
-        self._uses_http = False
+        # grpcio waits in C, which would block all green threads for as long as the watch lasts.
+        self._uses_http = _has_green_threads()
         # Guards the topology, the channels and `is_closed`. An RPC starts under it, so never on a closed channel.
         self._changed = threading.Condition()
         self._channels: dict[str, grpc.Channel] = {}
@@ -94,7 +102,8 @@ class Follower:
             # Waiting does not help a gRPC server that has the topology in neither protocol.
             if monotonic() + (delay := next(delays)) >= until or all(it.endswith(_GRPC_OFF) for it in failures):
                 raise ConnectError(f"no seed responded: {'; '.join(failures)}")
-            sleep(delay)
+            # gevent may have replaced `sleep` since this module was imported.
+            time.sleep(delay)
         arguments = (idle_timeout, verify_interval)
         self._thread = threading.Thread(target=self._follow, args=arguments, name="clusterkit-follower", daemon=True)
         self._thread.start()

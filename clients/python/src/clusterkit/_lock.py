@@ -4,8 +4,8 @@ import json
 import logging
 import secrets
 import threading
+import time
 from collections.abc import Callable, Mapping
-from time import sleep
 
 from ._clock import monotonic
 from ._errors import CallError, ClosedError, LockHeldError, RefusedError
@@ -48,7 +48,7 @@ def acquire(send: Send, ttl: float, wait: float | None) -> "LockGuard":
             if isinstance(error, RefusedError) or monotonic() >= until:
                 raise
             was_granted = False
-            sleep(RETRY_BACKOFF)
+            time.sleep(RETRY_BACKOFF)
             continue
         # The time to live counts from the request, so after a wait the holder asks again.
         if token is not None and (was_granted or monotonic() - sent < ttl / 3):
@@ -116,7 +116,7 @@ class LockGuard:
                 try:
                     token = _ask(self._send, "renew", params, 0, max(self._remaining(), 0.001))
                 except CallError:
-                    sleep(RETRY_BACKOFF)
+                    time.sleep(RETRY_BACKOFF)
                     continue
                 with self._mutex:
                     if token is None or self._remaining() <= 0:
