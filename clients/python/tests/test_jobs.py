@@ -5,6 +5,7 @@ import sys
 import time
 from contextlib import suppress
 
+import anyio
 import pytest
 from fakes import LIMIT
 
@@ -84,6 +85,11 @@ async def in_a_group(work):
         group.create_task(work)
 
 
+async def in_a_group_of_anyio(work):
+    async with anyio.create_task_group() as group:
+        group.start_soon(directly, work)
+
+
 def from_3_11(*cases):
     return cases if sys.version_info >= (3, 11) else ()
 
@@ -99,7 +105,7 @@ async def settle():
 
 
 @pytest.mark.parametrize("factory", [None, getattr(asyncio, "eager_task_factory", wrapping_factory)])
-@pytest.mark.parametrize("runner", [directly, gathered, *from_3_11(in_a_group)])
+@pytest.mark.parametrize("runner", [directly, gathered, in_a_group_of_anyio, *from_3_11(in_a_group)])
 @pytest.mark.parametrize("work", [plain, after_wait_for, within_wait_for, *from_3_11(after_timeout)])
 def test_no_way_of_waiting_takes_a_step_after_the_lease(monkeypatch, work, runner, factory):
     now, steps = [0], []
@@ -128,6 +134,29 @@ def test_no_way_of_waiting_takes_a_step_after_the_lease(monkeypatch, work, runne
     for iterations in range(8):
         asyncio.run(run(iterations))
     assert set(steps) == {True}
+
+
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="eager tasks need Python 3.12")
+def test_an_eager_factory_stays_eager_and_anyio_works_within_and_after_a_job():
+    class CustomTask(asyncio.Task):
+        pass
+
+    async def time_out():
+        with anyio.move_on_after(0.001):
+            await anyio.sleep_forever()
+
+    async def check():
+        task = asyncio.create_task(asyncio.Lock().acquire())
+        assert task.done() and isinstance(task, CustomTask)
+        async with anyio.create_task_group() as group:
+            group.start_soon(time_out)
+
+    async def run():
+        asyncio.get_running_loop().set_task_factory(asyncio.create_eager_task_factory(CustomTask))
+        await _scope.Scope(check(), lambda: LIMIT, set()).task
+        await check()
+
+    asyncio.run(asyncio.wait_for(run(), LIMIT))
 
 
 def test_a_job_that_ignores_cancellations_is_closed_and_a_task_of_a_library_survives(monkeypatch, caplog):

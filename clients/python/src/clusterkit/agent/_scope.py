@@ -130,13 +130,7 @@ def _instrument(loop: asyncio.AbstractEventLoop) -> None:
     if loop in _instrumented:
         return
     _instrumented.add(loop)
-    factory, submit = loop.get_task_factory(), loop.run_in_executor
-
-    def create_task(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> Any:
-        scope = _current.get()
-        if scope and not scope.is_stopped and asyncio.iscoroutine(coroutine) and not isinstance(coroutine, _Gate):
-            coroutine = _Gate(coroutine, scope)
-        return factory(loop, coroutine, **options) if factory else asyncio.Task(coroutine, loop=loop, **options)
+    submit = loop.run_in_executor
 
     def run_in_executor(executor: Executor | None, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:
         scope = _current.get()
@@ -161,5 +155,31 @@ def _instrument(loop: asyncio.AbstractEventLoop) -> None:
         result.add_done_callback(track)
         return result
 
-    loop.set_task_factory(create_task)
+    loop.set_task_factory(_gating_factory(loop.get_task_factory()))
     loop.run_in_executor = run_in_executor  # type: ignore[method-assign, assignment]
+
+
+def _gating_factory(factory: Any) -> Any:
+    """Returns a task factory that does what `factory` does, and puts the tasks of jobs behind a gate."""
+    if sys.version_info >= (3, 12) and getattr(factory, "__code__", None) is asyncio.eager_task_factory.__code__:
+        # The tasks of anyio must not start eagerly. It recognises this factory by its code, and calls the constructor
+        # in its closure instead. So the factory must keep its code, and the gate belongs in the constructor.
+        constructor = factory.__closure__[0].cell_contents
+
+        def construct(coroutine: Any, **options: Any) -> Any:
+            return constructor(_gated(coroutine), **options)
+
+        return asyncio.create_eager_task_factory(construct)
+
+    def create_task(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> Any:
+        coroutine = _gated(coroutine)
+        return factory(loop, coroutine, **options) if factory else asyncio.Task(coroutine, loop=loop, **options)
+
+    return create_task
+
+
+def _gated(coroutine: Any) -> Any:
+    scope = _current.get()
+    if scope and not scope.is_stopped and asyncio.iscoroutine(coroutine) and not isinstance(coroutine, _Gate):
+        return _Gate(coroutine, scope)
+    return coroutine
