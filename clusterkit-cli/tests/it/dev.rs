@@ -247,6 +247,17 @@ fn a_local_cluster_starts_loses_a_node_and_gets_it_back() {
 }
 
 #[test]
+fn the_traceback_of_a_running_application_is_shown_as_escaped_text() {
+    let script =
+        r"printf 'Traceback (most recent call last):\nKeyError: \033[2J\n' >&2; exec sleep 600";
+    let mut dev = Dev::run_program(9, 1, &[], None, &["sh", "-c", script]);
+    dev.hear("node-1 | Traceback");
+    assert_eq!(dev.hear("KeyError"), r"node-1 | KeyError: \u{1b}[2J");
+    dev.tell("l 1");
+    assert_eq!(dev.hear("KeyError"), r"  KeyError: \u{1b}[2J");
+}
+
+#[test]
 fn commands_look_at_a_cluster_and_change_it() {
     let dev = Dev::start(1, 3, &[], None);
     dev.hear("healthy");

@@ -4,6 +4,8 @@
 mod process;
 #[cfg(unix)]
 mod supervisor;
+#[cfg(unix)]
+mod tracebacks;
 
 #[cfg(unix)]
 pub(crate) use supervisor::run;

@@ -6,11 +6,14 @@ use std::path::PathBuf;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
+use clusterkit_http::input::escaped;
+use console::style;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use tokio::process::{Child, Command};
 use tokio::time::sleep;
 
+use super::tracebacks::Tracebacks;
 use crate::commands::death;
 use crate::failure::Failure;
 use crate::output::note;
@@ -51,6 +54,7 @@ pub(super) struct Node {
     child: Option<Child>,
     /// The process group: a wrapper script may exit before the application does.
     group: Option<Pid>,
+    tracebacks: Tracebacks,
 }
 
 /// How often, and how many times, the process group is polled after its leader has exited.
@@ -60,6 +64,7 @@ const GROUP_POLLS_MAX: usize = 250;
 impl Node {
     pub(super) fn start(config: NodeConfig, program: &[String]) -> Result<Self, Failure> {
         let mut node = Self {
+            tracebacks: Tracebacks::from_end_of(&config.log),
             config,
             child: None,
             group: None,
@@ -158,14 +163,29 @@ impl Node {
         self.group = None;
     }
 
+    /// Prints the tracebacks that the application has logged since the last call.
+    pub(super) fn print_tracebacks(&mut self) {
+        for line in self.tracebacks.poll(&self.config.log) {
+            note(format!("{} | {}", style(self.id()).red(), printable(&line)));
+        }
+    }
+
     pub(super) fn last_lines(&self, count: usize) -> String {
         let text = std::fs::read(&self.config.log).unwrap_or_default();
         let text = String::from_utf8_lossy(&text);
         let lines: Vec<&str> = text.lines().collect();
         let last = &lines[lines.len().saturating_sub(count)..];
-        let last: Vec<String> = last.iter().map(|line| format!("  {line}")).collect();
+        let last: Vec<String> = last
+            .iter()
+            .map(|line| format!("  {}", printable(line)))
+            .collect();
         last.join("\n")
     }
+}
+
+/// Escapes a line of a log, which can contain text from requests.
+fn printable(line: &str) -> String {
+    escaped(&line.replace('\t', "    "))
 }
 
 fn spawn(config: &NodeConfig, program: &[String]) -> Result<Child, Failure> {

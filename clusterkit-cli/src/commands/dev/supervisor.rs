@@ -226,7 +226,10 @@ impl Dev {
     /// Prints what has changed since the last poll.
     async fn poll(&mut self) {
         for node in &mut self.nodes {
-            if let Some(ended) = node.take_exit().await {
+            // In this order, the traceback of a process that has exited is complete.
+            let exit = node.take_exit().await;
+            node.print_tracebacks();
+            if let Some(ended) = exit {
                 note(format!(
                     "{} exited unexpectedly: {ended}. Its last lines:\n{}",
                     node.id(),
@@ -320,6 +323,7 @@ impl Dev {
                 node.kill().await;
             }
         }
+        self.nodes.iter_mut().for_each(Node::print_tracebacks);
         if self.args.keep.is_none() {
             remove(&self.directory)?;
             if let Some(prefix) = &self.etcd_prefix {
