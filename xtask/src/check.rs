@@ -117,6 +117,8 @@ enum Step {
     Dist,
     /// Rolling upgrades from older builds, which are compiled first.
     Upgrade,
+    /// The Python tests of 0.1.3 and 0.1.4 on the current package and binaries. Needs what `agent` and `go` do, and the git history.
+    OldPython,
     /// Six nodes balance a skewed load, also in the dashboard. Only a release build sustains that load on two cores.
     Balancing,
     /// The files of `deploy` as containers. Needs Docker.
@@ -241,6 +243,7 @@ impl Step {
                 "rolling-upgrade-latest",
                 "rolling-upgrade-database",
             ]),
+            Self::OldPython => old_python(),
             Self::Balancing => {
                 xtask("cluster-test --release --scenario balancing --scenario dashboard-load")
             }
@@ -390,6 +393,16 @@ fn agent_tests(marks: &str) -> anyhow::Result<()> {
     let mut pytest = command(&format!("{PYTEST} {AGENT}/tests -m {marks}"));
     pytest.env("AGENT", build(AGENT)?);
     run_command(pytest.env("CLI", build("clusterkit")?))
+}
+
+fn old_python() -> anyhow::Result<()> {
+    needs("python3 -m pip show clusterkit")?;
+    needs("python3 -m pip show gunicorn")?;
+    let run = compat::python_tests::run;
+    match needs_etcd().and_then(|()| needs("go version")) {
+        Ok(()) => run(PYTEST),
+        Err(skipped) => run(&format!("{PYTEST} -m not(go)and(not(etcd))")).and(Err(skipped)),
+    }
 }
 
 fn resp() -> anyhow::Result<()> {

@@ -2,11 +2,13 @@
 //!
 //! `listing` compares today's public interface with the checked-in one; `rust`, `external`, `served` and `python`
 //! collect it. `programs` generates the programs of the releases for the package `compat`, which is compiled here.
+//! `python_tests` takes much longer, and is a separate step of `cargo xtask test`.
 
 mod external;
 mod listing;
 mod programs;
 mod python;
+pub(crate) mod python_tests;
 mod rust;
 mod served;
 mod tokens;
