@@ -1,5 +1,7 @@
 """Unchanged cluster clients, with their defaults, on three and four nodes."""
 
+import os
+import re
 import signal
 import subprocess
 import threading
@@ -58,7 +60,7 @@ def test_no_acknowledged_write_is_lost_through_a_kill_and_a_join(servers, store)
             servers.kill(0)
             await_progress()
             servers.start(0, 3)
-            eventually(lambda: b"myself" in Raw(servers.ports[3]).call("CLUSTER", "NODES"))
+            eventually(lambda: re.search(rb"myself.* connected \d", Raw(servers.ports[3]).call("CLUSTER", "NODES")))
             await_progress()
         finally:
             is_done.set()
@@ -137,3 +139,10 @@ def test_a_directory_with_a_wal_is_not_served_from_memory(servers):
     variables = {"NODE_ID": "node-0", "DATA_DIR": "node-0", "HTTP_ADDR": f"{HOST}:0", "PORT": "0", "STORE": "memory"}
     refused = servers.spawn(servers.processes[0].args, env=variables, stderr=subprocess.PIPE)
     assert b"must be disk" in refused.communicate(timeout=TIMEOUT)[1] and refused.returncode == 1
+
+
+def test_a_drained_node_lists_itself_without_slots(servers):
+    servers.form(4)
+    drained = run(f"{os.environ['CLI']} --connect {HOST}:{servers.cluster_ports[0]} drain node-3 --yes")
+    assert drained.returncode == 0, drained
+    eventually(lambda: re.search(rb"myself.* connected\n", Raw(servers.ports[3]).call("CLUSTER", "NODES")))

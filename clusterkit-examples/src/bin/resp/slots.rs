@@ -135,7 +135,14 @@ pub(super) fn describe_slots(topology: &Topology) -> Reply {
 /// Returns the reply to `CLUSTER NODES`.
 pub(super) fn describe_nodes(topology: &Topology) -> Reply {
     let (mut lines, epoch) = (String::new(), topology.epoch());
-    for (node, ranges) in primaries(topology) {
+    let mut nodes = primaries(topology);
+    // Clients look for the line with `myself`, also on a drained node.
+    if let Some(myself) = topology.this_node()
+        && nodes.iter().all(|(node, _)| node.id != myself.id)
+    {
+        nodes.push((myself, Vec::new()));
+    }
+    for (node, ranges) in nodes {
         let (id, (host, port)) = (id(node), address(node).unwrap_or_default());
         let is_myself = topology.node_id() == Some(&node.id);
         let flags = if is_myself { "myself,master" } else { "master" };
