@@ -28,6 +28,10 @@ def encode(*words):
     return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in words)
 
 
+def split(script):
+    return [command.split() for command in script.split(";")]
+
+
 class Raw:
     """A connection that shows the bytes of each reply."""
 

@@ -141,6 +141,14 @@ def test_a_directory_with_a_wal_is_not_served_from_memory(servers):
     assert b"must be disk" in refused.communicate(timeout=TIMEOUT)[1] and refused.returncode == 1
 
 
+def test_a_cluster_client_scans_and_flushes_all_nodes(servers):
+    servers.form(3, CLUSTERKIT_PROFILE="wan")
+    client, keys = redis.RedisCluster(HOST, servers.ports[0]), [b"k%03d" % number for number in range(200)]
+    client.mset_nonatomic(dict.fromkeys([*keys, "other"], 1))
+    assert sorted(client.scan_iter("k*")) == keys
+    assert client.flushdb() and not any(client.mget_nonatomic(keys))
+
+
 def test_a_drained_node_lists_itself_without_slots(servers):
     servers.form(4)
     drained = run(f"{os.environ['CLI']} --connect {HOST}:{servers.cluster_ports[0]} drain node-3 --yes")

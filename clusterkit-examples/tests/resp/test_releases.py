@@ -8,16 +8,16 @@ from pathlib import Path
 
 import pytest
 import valkey
-from conftest import HOST, TIMEOUT
+from conftest import HOST, TIMEOUT, Raw, eventually, split
 
-SAMPLES = sorted((Path(__file__).parents[1] / "releases").glob("*/resp.tar.xz"))
+RELEASES = Path(__file__).parents[1] / "releases"
+SAMPLES = sorted(RELEASES.glob("*/resp.tar.xz"))
 assert SAMPLES
 NODES = (1, 2, 3)
 
 
-@pytest.mark.parametrize("source", ["node-*", "backup"])
-@pytest.mark.parametrize("archive", SAMPLES, ids=lambda archive: archive.parent.name)
-def test_the_records_of_every_release_open_whole(servers, archive, source):
+def start_sample(servers, archive, source, **overrides):
+    """Unpacks `source`, starts the nodes, and returns the expected records."""
     manifest = json.loads(archive.with_name("resp.json").read_text())
     assert manifest.pop("commit") == archive.parent.name
     records, variables = manifest.pop("records"), manifest.pop("variables")
@@ -25,12 +25,19 @@ def test_the_records_of_every_release_open_whole(servers, archive, source):
     unpack = ["tar", "-xJf", archive, "--strip-components=1", "--wildcards", f"resp/{source}"]
     subprocess.run(unpack, cwd=servers.directory, check=True)
     seeds = [f"{HOST}:{servers.cluster_ports[node]}" for node in NODES]
-    variables |= {"JOIN_ADDR": ",".join(seeds), "EXPECT": len(NODES)}
+    variables |= {"JOIN_ADDR": ",".join(seeds), "EXPECT": len(NODES), **overrides}
     servers.variables = {name: str(value) for name, value in variables.items()}
     servers.start(*NODES)
+    return records
+
+
+@pytest.mark.parametrize("source", ["node-*", "backup"])
+@pytest.mark.parametrize("archive", SAMPLES, ids=lambda archive: archive.parent.name)
+def test_the_records_of_every_release_open_whole(servers, archive, source):
+    records, seed = start_sample(servers, archive, source), f"{HOST}:{servers.cluster_ports[NODES[0]]}"
 
     def cli(*words):
-        return subprocess.check_output([os.environ["CLI"], "--connect", seeds[0], *words], text=True, timeout=TIMEOUT)
+        return subprocess.check_output([os.environ["CLI"], "--connect", seed, *words], text=True, timeout=TIMEOUT)
 
     if source == "backup":
         cli("restore", servers.directory / "backup")
@@ -44,3 +51,22 @@ def test_the_records_of_every_release_open_whole(servers, archive, source):
     assert "partitions are equal" in cli("verify")
     for key in records:
         assert client.set(key, "later", xx=True) and client.get(key) == "later"
+
+
+def test_commands_that_an_older_build_cannot_apply_wait_for_the_version(servers):
+    start_sample(servers, RELEASES / "56d6c244/resp.tar.xz", "node-*", CLUSTERKIT_HOLD_VERSION="true")
+
+    def primary():
+        connections = (Raw(servers.ports[node]) for node in NODES)
+        return next((raw for raw in connections if raw.call("EXISTS", "k").startswith(b":")), None)
+
+    raw = eventually(primary)
+    for command in split("SETNX k 1; APPEND k 1; SET k 1 GET; GETDEL k; GETEX k; PERSIST k; PTTL k; FLUSHDB"):
+        before, refusal, after = raw.pipeline([["SETEX", "k", 999, 5], command, ["DECR", "k"]])
+        assert (before, after) == (b"+OK\r\n", b":4\r\n") and b"needs version 1" in refusal, command
+    assert raw.pipeline(split("MULTI; INCR k; PERSIST k; EXEC"))[-1].startswith(b"-EXECABORT")
+    assert raw.pipeline(split("MULTI; INCR k; EXEC"))[-1] == b"*1\r\n:5\r\n"
+    servers.kill(*NODES)
+    del servers.variables["CLUSTERKIT_HOLD_VERSION"]
+    servers.start(*NODES)
+    eventually(lambda: eventually(primary).call("PERSIST", "k") == b":1\r\n")

@@ -1,10 +1,9 @@
-//! The table of commands, and the parsing of those with keys. Errors have Valkey's words, because clients compare them.
+//! The table of commands; `arguments` parses those with keys. Errors have Valkey's words, because clients compare them.
 
 use bytes::Bytes;
 use resp_rs::cluster::hash_slot;
 
 use super::protocol::{Reply, shown};
-use super::state::{Command, Query, integer, invalid_expiry};
 
 /// What `COMMAND` tells clients about a command, so that they can find its keys.
 pub(super) struct Spec {
@@ -33,8 +32,41 @@ const COMMANDS: &[Spec] = &[
     Spec::new("ttl", 2, Keys::First),
     Spec::new("mget", -2, Keys::Every(1)),
     Spec::new("mset", -3, Keys::Every(2)),
+    Spec::new("msetnx", -3, Keys::Every(2)),
+    Spec::new("setnx", 3, Keys::First),
+    Spec::new("setex", 4, Keys::First),
+    Spec::new("psetex", 4, Keys::First),
+    Spec::new("getset", 3, Keys::First),
+    Spec::new("getdel", 2, Keys::First),
+    Spec::new("getex", -2, Keys::First),
+    Spec::new("append", 3, Keys::First),
+    Spec::new("strlen", 2, Keys::First),
+    Spec::new("type", 2, Keys::First),
+    Spec::new("decr", 2, Keys::First),
+    Spec::new("decrby", 3, Keys::First),
+    Spec::new("pexpire", -3, Keys::First),
+    Spec::new("expireat", -3, Keys::First),
+    Spec::new("pexpireat", -3, Keys::First),
+    Spec::new("persist", 2, Keys::First),
+    Spec::new("pttl", 2, Keys::First),
+    Spec::new("unlink", -2, Keys::Every(1)),
+    Spec::new("touch", -2, Keys::Every(1)),
+    Spec::new("watch", -2, Keys::Every(1)),
+    Spec::new("unwatch", 1, Keys::None),
+    Spec::new("multi", 1, Keys::None),
+    Spec::new("exec", 1, Keys::None),
+    Spec::new("discard", 1, Keys::None),
+    Spec::new("scan", -2, Keys::None),
+    Spec::new("keys", 2, Keys::None),
+    Spec::new("dbsize", 1, Keys::None),
+    Spec::new("flushdb", -1, Keys::None),
+    Spec::new("flushall", -1, Keys::None),
     Spec::new("wait", 3, Keys::None),
     Spec::new("ping", -1, Keys::None),
+    Spec::new("echo", 2, Keys::None),
+    Spec::new("select", 2, Keys::None),
+    Spec::new("quit", -1, Keys::None),
+    Spec::new("auth", -2, Keys::None),
     Spec::new("hello", -1, Keys::None),
     Spec::new("info", -1, Keys::None),
     Spec::new("client", -2, Keys::None),
@@ -69,37 +101,9 @@ impl Spec {
         let mut slots = arguments.iter().step_by(step).map(|key| hash_slot(key));
         let first = slots.next();
         if slots.any(|slot| Some(slot) != first) {
-            return Err(Reply::Error(
-                "CROSSSLOT Keys in request don't hash to the same slot".into(),
-            ));
+            return Err(cross_slot());
         }
         Ok(first)
-    }
-
-    /// Parses a command with keys.
-    pub(super) fn parse(&self, arguments: &[Bytes]) -> Result<Command, Reply> {
-        Ok(match (self.name, arguments) {
-            ("get", [key]) => Command::Query(Query::Get(key.clone())),
-            ("ttl", [key]) => Command::Query(Query::Ttl(key.clone())),
-            ("mget", keys) => Command::Query(Query::GetAll(keys.to_vec())),
-            ("exists", keys) => Command::Query(Query::Exists(keys.to_vec())),
-            ("set", [key, value]) => Command::Set(key.clone(), value.clone()),
-            ("set", [key, value, options @ ..]) => set_with(key.clone(), value.clone(), options)?,
-            ("mset", pairs) if pairs.len().is_multiple_of(2) => {
-                Command::SetAll(pairs.as_chunks().0.to_vec())
-            }
-            ("del", keys) => Command::Delete(keys.to_vec()),
-            ("incr", [key]) => Command::Add(key.clone(), 1),
-            ("incrby", [key, amount]) => Command::Add(key.clone(), integer(amount)?),
-            ("expire", [key, seconds]) => Command::Expire {
-                key: key.clone(),
-                ttl_ms: integer(seconds)?
-                    .checked_mul(1_000)
-                    .ok_or_else(|| invalid_expiry("expire"))?,
-            },
-            ("expire", [_, _, option, ..]) => return Err(self.unsupported(option)),
-            _ => return Err(self.wrong_arity()),
-        })
     }
 
     pub(super) fn wrong_arity(&self) -> Reply {
@@ -140,38 +144,6 @@ pub(super) fn is(word: &[u8], keyword: &str) -> bool {
     word.eq_ignore_ascii_case(keyword.as_bytes())
 }
 
-fn set_with(key: Bytes, value: Bytes, options: &[Bytes]) -> Result<Command, Reply> {
-    let (mut if_exists, mut ttl, mut options) = (None, None, options.iter());
-    while let Some(option) = options.next() {
-        let is_valid = match &option.to_ascii_lowercase()[..] {
-            b"nx" => if_exists.replace(false) != Some(true),
-            b"xx" => if_exists.replace(true) != Some(false),
-            name @ (b"ex" | b"px") => options.next().is_some_and(|amount| {
-                let unit_ms = if name == b"ex" { 1_000 } else { 1 };
-                ttl.replace((amount, unit_ms))
-                    .is_none_or(|(_, earlier)| earlier == unit_ms)
-            }),
-            _ => {
-                return Err(Reply::error(format!(
-                    "the option of 'set' is '{}', must be NX, XX, EX or PX",
-                    shown(option)
-                )));
-            }
-        };
-        if !is_valid {
-            return Err(Reply::error("syntax error"));
-        }
-    }
-    let ttl_ms = ttl.map(|(amount, unit_ms)| {
-        let ttl_ms = integer(amount)?.checked_mul(unit_ms);
-        ttl_ms
-            .filter(|ms| *ms > 0)
-            .ok_or_else(|| invalid_expiry("set"))
-    });
-    Ok(Command::SetWith {
-        key,
-        value,
-        if_exists,
-        ttl_ms: ttl_ms.transpose()?,
-    })
+pub(super) fn cross_slot() -> Reply {
+    Reply::Error("CROSSSLOT Keys in request don't hash to the same slot".into())
 }

@@ -19,19 +19,26 @@ use tokio::task::{JoinSet, unconstrained};
 use tokio::time::{sleep, timeout};
 
 use super::command::{Spec, is};
+use super::keyspace;
 use super::protocol::{IO_BYTES, REQUEST_MAX_BYTES, Reply, Requests};
-use super::slots::{self, Prober, REPLY_TIMEOUT};
-use super::state::{Strings, integer};
+use super::session::{Action, PasswordCheck, Session};
+use super::slots::{self, Prober, REPLY_TIMEOUT, Route};
+use super::state::{Command, Strings, integer};
 use super::store::{Failure, Group, Store};
+use super::transaction::Transaction;
 
 const CONNECTIONS_MAX: usize = 4_096;
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+
+/// Unauthenticated clients must not fill the memory. This leaves room for a password.
+const UNAUTHENTICATED_MAX_BYTES: usize = 16 << 10;
 
 /// Accepts clients. Dropping the future closes their connections.
 pub(super) async fn serve(
     node: Replica<InMemory<Strings>>,
     network: Arc<dyn Network>,
     listener: Box<dyn Listener>,
+    password: Option<PasswordCheck>,
 ) -> Infallible {
     // The node needs files too.
     let limit = CONNECTIONS_MAX.min(network.open_file_limit().unwrap_or(usize::MAX) / 4);
@@ -58,6 +65,7 @@ pub(super) async fn serve(
             prober: Arc::clone(&prober),
             writer,
             requests: Requests::new(reader),
+            session: Session::new(password.clone()),
             output: Vec::new(),
             is_resp3: false,
             used: BTreeSet::new(),
@@ -72,6 +80,7 @@ struct Connection {
     prober: Arc<Prober>,
     writer: WriteHalf<BoxStream>,
     requests: Requests,
+    session: Session,
     output: Vec<u8>,
     is_resp3: bool,
     /// The partitions of the commands since the last `WAIT`.
@@ -87,68 +96,110 @@ struct Round {
     groups: BTreeMap<PartitionId, Group>,
 }
 
+impl Round {
+    fn add(&mut self, route: Route, commands: impl IntoIterator<Item = Command>, bytes: u64) {
+        let group = self.groups.entry(route.partition).or_default();
+        group.commands.extend(commands);
+        group.bytes += bytes;
+    }
+}
+
 /// A request that waits for its turn to be answered.
 enum Pending {
-    Keyed(PartitionId, u16),
+    Keyed(Route),
+    /// The replies of the partition fill the gaps.
+    Transaction(Route, Vec<Option<Reply>>),
     Keyless(&'static Spec, Vec<Bytes>),
-    Failed(Reply),
+    Keyspace(&'static Spec, Vec<Bytes>),
+    Ready(Reply),
+}
+
+/// The reason why a round takes no more requests.
+enum RoundEnd {
+    NoInput,
+    Full,
+    /// The connection closes after this reply.
+    Close(Reply),
 }
 
 impl Connection {
     async fn run(mut self) -> io::Result<()> {
-        let error = loop {
+        let last_reply = loop {
             let mut round = Round::default();
-            let is_full = self.fill(&mut round);
+            let end = self.fill(&mut round);
             let left = self.requests.buffered();
             self.run_round(round).await?;
-            let has_input = match is_full {
-                Ok(is_full) => is_full || self.requests.buffered() > left,
-                Err(error) => break Reply::error(format!("Protocol error: {error}")),
+            let has_input = match end {
+                RoundEnd::NoInput => self.requests.buffered() > left,
+                RoundEnd::Full => true,
+                RoundEnd::Close(reply) => break reply,
             };
             if !has_input && !self.requests.read().await {
                 return Ok(());
             }
         };
-        self.send(error).await?;
+        self.send(last_reply).await?;
         self.flush().await?;
         self.writer.shutdown().await?;
-        // Closing with unread input would reset the connection before the client has read the error.
+        // Closing with unread input would reset the connection before the client has read that reply.
         let mut sink = tokio::io::sink();
         let draining = tokio::io::copy(&mut self.requests.reader, &mut sink);
         timeout(REPLY_TIMEOUT, draining).await?.map(drop)
     }
 
-    /// Adds the next requests to `round`. Returns whether it is full.
-    fn fill(&mut self, round: &mut Round) -> Result<bool, String> {
+    /// Adds the next requests to `round`.
+    fn fill(&mut self, round: &mut Round) -> RoundEnd {
         let end = self.requests.consumed + REQUEST_MAX_BYTES as u64;
         while self.requests.consumed < end {
             let start = self.requests.consumed;
-            let Some(words) = self.requests.take()? else {
-                return Ok(false);
+            let max_bytes = if self.session.is_authenticated() {
+                REQUEST_MAX_BYTES
+            } else {
+                UNAUTHENTICATED_MAX_BYTES
             };
-            let routed = self.route(words, start, round);
-            round.pending.push(routed.unwrap_or_else(Pending::Failed));
+            let words = match self.requests.take(max_bytes) {
+                Ok(Some(words)) if words.is_empty() => continue,
+                Ok(Some(words)) => words,
+                Ok(None) => return RoundEnd::NoInput,
+                Err(error) => {
+                    return RoundEnd::Close(Reply::error(format!("Protocol error: {error}")));
+                }
+            };
+            let bytes = self.requests.consumed - start;
+            let pending = match self.session.accept(&self.store, words, bytes) {
+                Action::Reply(reply) => Pending::Ready(reply),
+                Action::Keyed(route, command) => self.refusal(route, start).unwrap_or_else(|| {
+                    round.add(route, [command], bytes);
+                    Pending::Keyed(route)
+                }),
+                Action::Commit(Transaction {
+                    route,
+                    group,
+                    replies,
+                }) => match route {
+                    Some(route) => self.refusal(route, start).unwrap_or_else(|| {
+                        round.add(route, group.commands, group.bytes);
+                        Pending::Transaction(route, replies)
+                    }),
+                    None => Pending::Ready(Reply::Array(replies.into_iter().flatten().collect())),
+                },
+                Action::Keyless(spec, words) => Pending::Keyless(spec, words),
+                Action::Keyspace(spec, words) => {
+                    // It runs after the groups, so they must not have later commands.
+                    round.pending.push(Pending::Keyspace(spec, words));
+                    break;
+                }
+                Action::Quit => return RoundEnd::Close(Reply::OK),
+            };
+            round.pending.push(pending);
         }
-        Ok(true)
+        RoundEnd::Full
     }
 
-    /// Adds the request that began at the offset `start` to the group of its partition, if it has one.
-    fn route(&self, words: Vec<Bytes>, start: u64, round: &mut Round) -> Result<Pending, Reply> {
-        let spec = Spec::find(&words)?;
-        let Some(slot) = spec.slot(&words[1..])? else {
-            return Ok(Pending::Keyless(spec, words));
-        };
-        let command = spec.parse(&words[1..])?;
-        let partition = self.store.cluster().partition(&words[1]);
-        if let Some((failure, until)) = self.refused.get(&partition)
-            && start < *until
-        {
-            return Err(failure.reply(slot));
-        }
-        let group = round.groups.entry(partition).or_default();
-        group.commands.push(command);
-        group.bytes += self.requests.consumed - start;
-        Ok(Pending::Keyed(partition, slot))
+    /// Returns the earlier refusal that applies to the request at the offset `start`.
+    fn refusal(&self, route: Route, start: u64) -> Option<Pending> {
+        let (failure, until) = self.refused.get(&route.partition)?;
+        (start < *until).then(|| Pending::Ready(failure.reply(route.slot)))
     }
 
     async fn run_round(&mut self, round: Round) -> io::Result<()> {
@@ -166,19 +217,28 @@ impl Connection {
             }
         }
         for request in round.pending {
-            let reply = match request {
-                Pending::Keyed(partition, slot) => {
-                    self.used.insert(partition);
-                    let index = outcomes.partition_point(|(other, _)| *other < partition);
-                    match &mut outcomes[index].1 {
-                        Ok(replies) => replies.next().expect("invariant: each command has a reply"),
-                        Err(failure) => failure.reply(slot),
-                    }
+            let mut next_reply = |Route { slot, partition }| {
+                self.used.insert(partition);
+                let index = outcomes.partition_point(|(other, _)| *other < partition);
+                match &mut outcomes[index].1 {
+                    Ok(replies) => Ok(replies.next().expect("invariant: each command has a reply")),
+                    Err(failure) => Err(failure.reply(slot)),
                 }
-                Pending::Keyless(spec, words) => self.keyless(spec, &words[1..]).await,
-                Pending::Failed(reply) => reply,
             };
-            self.send(reply).await?;
+            let reply = match request {
+                Pending::Keyed(route) => next_reply(route),
+                Pending::Transaction(route, replies) => replies
+                    .into_iter()
+                    .map(|reply| reply.map_or_else(|| next_reply(route), Ok))
+                    .collect::<Result<_, _>>()
+                    .map(Reply::Array),
+                Pending::Keyless(spec, words) => Ok(self.keyless(spec, &words[1..]).await),
+                Pending::Keyspace(spec, words) => {
+                    Box::pin(keyspace::execute(&self.store, spec, &words[1..])).await
+                }
+                Pending::Ready(reply) => Ok(reply),
+            };
+            self.send(reply.unwrap_or_else(|error| error)).await?;
         }
         self.flush().await
     }
@@ -197,14 +257,6 @@ impl Connection {
                     .map(|partition| topology.in_sync(partition).skip(1).count());
                 let invalid = integer(replicas).and_then(|_| integer(timeout)).err();
                 invalid.unwrap_or_else(|| Reply::count(followers.min().unwrap_or(0)))
-            }
-            ("ping", []) => Reply::Status("PONG"),
-            ("ping", [message]) => Reply::Bulk(message.clone()),
-            ("hello", [version, ..]) if version != "2" && version != "3" => {
-                Reply::Error("NOPROTO unsupported protocol version".into())
-            }
-            ("hello", [_, option, ..]) if arguments.len() != 3 || !is(option, "setname") => {
-                spec.unsupported(option)
             }
             ("hello", _) => {
                 if let Some(version) = arguments.first() {
@@ -250,7 +302,7 @@ impl Connection {
         tokio::select! {
             biased;
             written = self.writer.write_all(&self.output) => written?,
-            never = self.requests.read_ahead() => match never {},
+            never = self.requests.read_ahead(), if self.session.is_authenticated() => match never {},
         }
         self.output.clear();
         self.output.shrink_to(2 * IO_BYTES);

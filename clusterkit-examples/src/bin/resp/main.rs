@@ -1,23 +1,35 @@
 //! A replicated store for unchanged Valkey and Redis cluster clients: `docs/guides/replica/resp.md`.
 //!
-//! It shows a service that is not HTTP, with a custom hash. `protocol` reads a request, `command` parses it, and
-//! `connection` sorts a pipeline by partition. `store` commits the commands of a partition together, and `state` applies
-//! them. `slots` tells clients where their keys are.
+//! It shows a service that is not HTTP, with a custom hash. `protocol` reads a request, `session` decides what it
+//! means, and `connection` sorts a pipeline by partition. `store` commits the commands of a partition together, and `state`
+//! applies them. `slots` tells clients where their keys are.
 
+mod arguments;
 mod command;
 mod connection;
+mod expiry;
+mod glob;
+mod inline;
+mod keyspace;
 mod protocol;
+mod session;
 mod slots;
 mod state;
 mod store;
+mod transaction;
+
+use std::sync::Arc;
 
 use anyhow::{Context as _, bail, ensure};
 use clusterkit::input;
 use clusterkit_replica::{InMemory, Options, Replica};
+use subtle::ConstantTimeEq as _;
 use tracing_subscriber::EnvFilter;
 
 /// With few partitions, more commands share an operation. Balancing by load needs 10 for each node.
 const PARTITIONS: u32 = 32;
+
+const EXPOSED: &str = "`resp` accepts clients from other machines without a password: set PASSWORD";
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -26,7 +38,9 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> anyhow::Result<()> {
     if let Some(argument) = std::env::args_os().nth(1) {
-        bail!("`resp` takes no {argument:?}: set NODE_ID, HTTP_ADDR, PORT, BIND and STORE");
+        bail!(
+            "`resp` takes no {argument:?}: set NODE_ID, HTTP_ADDR, PORT, BIND, PASSWORD and STORE"
+        );
     }
     clusterkit::net::raise_open_file_limit();
     let filter = EnvFilter::new(variable("RUST_LOG", "info,openraft=warn"));
@@ -40,9 +54,10 @@ async fn main() -> anyhow::Result<()> {
     let has_wal = wal
         .with_context(|| format!("cannot read {:?}", settings.directory().path()))?
         .is_some();
+    let password = password_check();
     ensure!(
-        !settings.is_secured(),
-        "the cluster is secured, but `resp` would serve its data without authentication"
+        password.is_some() || !settings.is_secured(),
+        "the cluster is secured, but `resp` would serve its data without authentication: set PASSWORD"
     );
 
     let (host, port) = (variable("BIND", "127.0.0.1"), variable("PORT", "6379"));
@@ -62,11 +77,25 @@ async fn main() -> anyhow::Result<()> {
         other => bail!("STORE is {other:?}, must be memory or disk"),
     };
     tracing::info!(address = %listener.local_addr()?, "serving RESP");
+    if password.is_none() && !listener.local_addr()?.ip().to_canonical().is_loopback() {
+        tracing::warn!("{EXPOSED}");
+        node.cluster().set_warning(EXPOSED, true);
+    }
     // During a graceful shutdown, clients are redirected to the new primaries.
     tokio::select! {
         stopped = node.run_until_signal() => Ok(stopped?),
-        never = connection::serve(node.clone(), settings.network(), listener) => match never {},
+        never = connection::serve(node.clone(), settings.network(), listener, password) => match never {},
     }
+}
+
+fn password_check() -> Option<session::PasswordCheck> {
+    let password = variable("PASSWORD", "");
+    if password.is_empty() {
+        return None;
+    }
+    Some(Arc::new(move |given| {
+        given.ct_eq(password.as_bytes()).into()
+    }))
 }
 
 fn variable(name: &str, default: &str) -> String {

@@ -9,6 +9,8 @@ use resp_rs::ParseError;
 use resp_rs::resp2::{Frame, parse_frame};
 use tokio::io::{AsyncReadExt as _, ReadHalf};
 
+use super::inline;
+
 /// The largest request. Two of them must fit into one operation, which may have 8 MiB.
 pub(super) const REQUEST_MAX_BYTES: usize = 1 << 20;
 
@@ -57,33 +59,48 @@ impl Requests {
         std::future::pending().await
     }
 
-    /// Returns the words of the next request, if it is complete. After an error, the connection is out of step.
-    pub(super) fn take(&mut self) -> Result<Option<Vec<Bytes>>, String> {
-        let length = self.unparsed.len().min(REQUEST_MAX_BYTES);
-        let malformed = || format!("'{}' is no array of bulk strings", shown(&self.unparsed));
-        match parse_frame(self.unparsed.slice(..length)) {
-            Ok((frame, rest)) => {
-                let words = words(frame).ok_or_else(malformed)?;
-                self.consumed += (length - rest.len()) as u64;
-                self.unparsed.advance(length - rest.len());
-                Ok(Some(words))
-            }
-            Err(ParseError::Incomplete) if length == REQUEST_MAX_BYTES => Err(format!(
-                "'{}' has more than {length} bytes",
-                shown(&self.unparsed)
-            )),
-            Err(ParseError::Incomplete) => {
-                // This also frees the requests that were taken.
-                self.unparsed = [&self.unparsed[..], &self.arrived].concat().into();
-                if self.arrived.is_empty() {
-                    return Ok(None);
-                }
-                self.arrived.clear();
-                self.arrived.shrink_to(IO_BYTES);
-                self.take()
-            }
-            Err(error) => Err(format!("{}: {error}", malformed())),
+    /// Returns the words of the next request, if it is complete. An empty line has no words. After an error, the
+    /// connection is out of step.
+    pub(super) fn take(&mut self, max_bytes: usize) -> Result<Option<Vec<Bytes>>, String> {
+        let input = self.unparsed.slice(..self.unparsed.len().min(max_bytes));
+        if let Some((words, length)) = parse(&input)? {
+            self.consumed += length as u64;
+            self.unparsed.advance(length);
+            return Ok(Some(words));
         }
+        if input.len() == max_bytes {
+            return Err(format!(
+                "'{}' has more than {max_bytes} bytes",
+                shown(&input)
+            ));
+        }
+        // This also frees the requests that were taken.
+        self.unparsed = [&self.unparsed[..], &self.arrived].concat().into();
+        if self.arrived.is_empty() {
+            return Ok(None);
+        }
+        self.arrived.clear();
+        self.arrived.shrink_to(IO_BYTES);
+        self.take(max_bytes)
+    }
+}
+
+/// Returns the words and the length of the first request in `input`, if it is complete.
+fn parse(input: &Bytes) -> Result<Option<(Vec<Bytes>, usize)>, String> {
+    if !input.starts_with(b"*") {
+        let Some(end) = input.iter().position(|byte| *byte == b'\n') else {
+            return Ok(None);
+        };
+        return Ok(Some((inline::split(&input[..end])?, end + 1)));
+    }
+    let malformed = || format!("'{}' is no array of bulk strings", shown(input));
+    match parse_frame(input.clone()) {
+        Ok((frame, rest)) => {
+            let words = words(frame).ok_or_else(malformed)?;
+            Ok(Some((words, input.len() - rest.len())))
+        }
+        Err(ParseError::Incomplete) => Ok(None),
+        Err(error) => Err(format!("{}: {error}", malformed())),
     }
 }
 

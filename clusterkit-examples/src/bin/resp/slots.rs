@@ -41,6 +41,21 @@ impl KeyHasher for SlotHasher {
     }
 }
 
+/// The slot of a command's keys, and the partition that has it.
+#[derive(Clone, Copy)]
+pub(super) struct Route {
+    pub(super) slot: u16,
+    pub(super) partition: PartitionId,
+}
+
+/// Returns the partitions for which `CLUSTER SLOTS` names this node.
+pub(super) fn served_here(topology: &Topology) -> Vec<PartitionId> {
+    let is_served = |partition: &PartitionId| {
+        topology.is_primary(*partition) || topology.primary(*partition).is_none()
+    };
+    topology.partitions().filter(is_served).collect()
+}
+
 /// Returns the host and the port on which `node` serves clients.
 fn address(node: &Node) -> Option<(&str, u16)> {
     let (host, port) = node.service(SERVICE)?.rsplit_once(':')?;

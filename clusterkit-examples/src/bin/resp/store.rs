@@ -82,6 +82,32 @@ impl Store {
         self.node.cluster()
     }
 
+    /// Refuses a command that some node cannot apply. `Replica::write` would refuse the whole batch, with the commands of other clients.
+    pub(super) fn check_version(&self, command: &Command) -> Result<(), Reply> {
+        let needed = command.version();
+        if needed > 0 && needed > self.cluster().application_version() {
+            return Err(Reply::error(format!(
+                "the command needs version {needed} of `resp`: upgrade all nodes, without CLUSTERKIT_HOLD_VERSION"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Reads `partition` for a command without a key, which clients cannot redirect.
+    pub(super) async fn read<T>(
+        &self,
+        partition: PartitionId,
+        read: impl FnOnce(&Strings) -> T,
+    ) -> Result<T, Reply> {
+        let reading = self.node.read(partition, Fresh::Latest, read);
+        let reason = match timeout(REPLY_TIMEOUT, reading).await {
+            Ok(Ok(found)) => return Ok(found),
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => format!("no primary serves partition {partition}"),
+        };
+        Err(Reply::Error(format!("CLUSTERDOWN {reason}")))
+    }
+
     /// Returns one reply for each command of `group`.
     pub(super) async fn execute(&self, partition: PartitionId, group: Group) -> Outcome {
         let is_query = |command| matches!(command, &Command::Query(_));

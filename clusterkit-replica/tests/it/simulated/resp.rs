@@ -1,10 +1,11 @@
 //! The example `resp`: pipelines keep their order, an acknowledged increment stays, and a refused one has no effect.
+//! A transaction takes effect as a whole or not at all.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
 use async_trait::async_trait;
-use clusterkit::net::{Destination, Expect};
+use clusterkit::net::{BoxStream, Destination, Expect};
 use clusterkit_replica::{InMemory, Position, Replica, State, UnixMillis, Write};
 use clusterkit_sim::{Process, Program, ProgramError, SimClient, Simulation, Violation};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
@@ -12,22 +13,57 @@ use tokio::time::timeout;
 
 use super::{RECOVERY, check, pace};
 
+#[path = "../../../../clusterkit-examples/src/bin/resp/arguments.rs"]
+mod arguments;
 #[path = "../../../../clusterkit-examples/src/bin/resp/command.rs"]
 mod command;
 #[path = "../../../../clusterkit-examples/src/bin/resp/connection.rs"]
 mod connection;
+#[path = "../../../../clusterkit-examples/src/bin/resp/expiry.rs"]
+mod expiry;
+#[path = "../../../../clusterkit-examples/src/bin/resp/glob.rs"]
+mod glob;
+#[path = "../../../../clusterkit-examples/src/bin/resp/inline.rs"]
+mod inline;
+#[path = "../../../../clusterkit-examples/src/bin/resp/keyspace.rs"]
+mod keyspace;
 #[path = "../../../../clusterkit-examples/src/bin/resp/protocol.rs"]
 mod protocol;
+#[path = "../../../../clusterkit-examples/src/bin/resp/session.rs"]
+mod session;
 #[path = "../../../../clusterkit-examples/src/bin/resp/slots.rs"]
 mod slots;
 #[path = "../../../../clusterkit-examples/src/bin/resp/state.rs"]
 mod state;
 #[path = "../../../../clusterkit-examples/src/bin/resp/store.rs"]
 mod store;
+#[path = "../../../../clusterkit-examples/src/bin/resp/transaction.rs"]
+mod transaction;
 
 const PORT: u16 = 6_379;
 const PARTITIONS: u32 = 2;
 const PIPELINE: u64 = 4;
+
+/// An increment as a transaction, with the commands of version 1. `KEY-tally` has one byte for each such increment, so the first
+/// two replies are equal. The others are [`TRANSACTION_REPLIES`], unless a part of an earlier transaction has taken effect.
+const TRANSACTION: [&str; 10] = [
+    "DECRBY KEY -1",
+    "APPEND KEY-tally x",
+    "SETNX KEY-scratch a",
+    "SET KEY-scratch b GET EX 9",
+    "PERSIST KEY-scratch",
+    "GETEX KEY-scratch PX 500",
+    "PTTL KEY-scratch",
+    "STRLEN KEY-scratch",
+    "GETDEL KEY-scratch",
+    "TYPE KEY-scratch",
+];
+const TRANSACTION_REPLIES: &str = ":1 a :1 b :500 :1 b +none";
+
+/// Transactions that must write nothing.
+const FAILING: [&str; 7] = [
+    "MULTI", "INCR KEY", "DISCARD", "MULTI", "INCR KEY", "UNKNOWN", "EXEC",
+];
 
 /// What the only writer of a counter knows about its value.
 #[derive(Clone, Copy, Debug, Default)]
@@ -53,6 +89,13 @@ impl Counters {
             .copied()
             .unwrap_or_default();
         let (before, mut replies) = (bounds, Vec::new());
+        let is_transaction = key.contains("multi");
+        let requests = if is_transaction {
+            let lines = [&FAILING[..], &["MULTI"], &TRANSACTION, &["EXEC"]].concat();
+            Vec::from_iter(lines.iter().map(|line| line.replace("KEY", key) + "\r\n"))
+        } else {
+            vec![format!("*2\r\n$4\r\nINCR\r\n${}\r\n{key}\r\n", key.len())]
+        };
         let exchange = async {
             let destination = Destination {
                 host,
@@ -63,21 +106,40 @@ impl Counters {
             for _ in 0..PIPELINE {
                 bounds.most += 1;
                 self.bounds.lock().unwrap().insert(key.to_owned(), bounds);
-                let request = format!("*2\r\n$4\r\nINCR\r\n${}\r\n{key}\r\n", key.len());
-                stream.write_all(request.as_bytes()).await.ok()?;
+                // A fault can end the connection between the halves.
+                let request = requests.concat();
+                for half in request.as_bytes().chunks(request.len().div_ceil(2)) {
+                    stream.write_all(half).await.ok()?;
+                }
             }
             let mut stream = BufReader::new(stream);
             for _ in 0..PIPELINE {
-                let mut line = String::new();
-                stream.read_line(&mut line).await.ok()?;
-                replies.push(line.strip_suffix("\r\n")?.to_owned());
+                for _ in 1..requests.len() {
+                    read_value(&mut stream).await?;
+                }
+                let mut reply = read_value(&mut stream).await?;
+                if let Some(count) = reply.strip_prefix('*') {
+                    let mut values = Vec::new();
+                    for _ in 0..count.parse().unwrap() {
+                        values.push(read_value(&mut stream).await?);
+                    }
+                    if values[0] != values[1] || values[2..].join(" ") != TRANSACTION_REPLIES {
+                        let detail = format!("{key} got {values:?}");
+                        let violation =
+                            Violation::new("transactions-are-atomic", detail, client.true_time());
+                        self.violation.lock().unwrap().get_or_insert(violation);
+                    }
+                    reply = values.swap_remove(0);
+                }
+                replies.push(reply);
             }
             Some(())
         };
         let _ = timeout(slots::REPLY_TIMEOUT * 2, exchange).await;
         let mut possible = before.most;
         for reply in &replies {
-            if reply.starts_with("-MOVED") || reply.starts_with("-CLUSTERDOWN") {
+            let refusals = ["-MOVED", "-CLUSTERDOWN", "-EXECABORT"];
+            if refusals.iter().any(|code| reply.starts_with(code)) {
                 bounds.most -= 1;
                 continue;
             }
@@ -95,6 +157,17 @@ impl Counters {
         self.bounds.lock().unwrap().insert(key.to_owned(), bounds);
         bounds.least != before.least
     }
+}
+
+/// Reads one line of a reply, or the content of a bulk string.
+async fn read_value(stream: &mut BufReader<BoxStream>) -> Option<String> {
+    let mut line = String::new();
+    stream.read_line(&mut line).await.ok()?;
+    if line.starts_with('$') && line != "$-1\r\n" {
+        line.clear();
+        stream.read_line(&mut line).await.ok()?;
+    }
+    line.strip_suffix("\r\n").map(str::to_owned)
 }
 
 fn any_host(client: &mut SimClient) -> String {
@@ -128,7 +201,7 @@ impl Program for Counters {
         };
         tokio::select! {
             () = stopping => Ok(()),
-            never = connection::serve(node.clone(), process.network(), listener) => match never {},
+            never = connection::serve(node.clone(), process.network(), listener, None) => match never {},
         }
     }
 
@@ -138,8 +211,8 @@ impl Program for Counters {
         while !client.is_closing() {
             pace.tick().await;
             // Two connections with keys of one slot can share an operation. Unknown outcomes widen the bounds, so keys change.
-            let keys =
-                ["a", "b"].map(|name| format!("{{{}}}{name}{}", client.number(), failures / 16));
+            let keys = ["plain", "multi"]
+                .map(|name| format!("{{{}}}{name}{}", client.number(), failures / 16));
             let [first, second] = keys
                 .each_ref()
                 .map(|key| self.increment(&client, &host, key));
@@ -175,7 +248,7 @@ impl Program for Counters {
 }
 
 #[test]
-fn pipelined_increments_are_exact_under_faults() {
+fn pipelined_increments_and_transactions_are_exact_under_faults() {
     check(Simulation::new(|_| Counters::default()), 2);
 }
 
@@ -185,7 +258,7 @@ fn a_read_does_not_decide_alone_that_a_key_has_expired() {
         let words = Vec::from_iter(line.split(' ').map(bytes::Bytes::from));
         vec![
             command::Spec::find(&words)
-                .and_then(|spec| spec.parse(&words[1..]))
+                .and_then(|spec| arguments::parse(spec, &words[1..]))
                 .ok()
                 .unwrap(),
         ]
