@@ -40,7 +40,7 @@ use tracing::{Instrument as _, Span};
 use crate::node::ClusterKit;
 use crate::rt::tasks::Task;
 pub use key::OwnedKey;
-use key::Streams;
+use key::{Overdue, Streams};
 
 const STREAMS_OUTLIVE: &str = "responses of unknown length do not end with the ownership, because this build has `panic = \"abort\"`: use axum's body, or watch `OwnedKey::lost`";
 const PORT_IS_OPEN: &str = "the port of `OwnerLayer::service` is not secured: a client can forge the forwarding headers there";
@@ -56,12 +56,25 @@ static FORWARDED_NAME: HeaderName = HeaderName::from_static(FORWARDED);
 static RELAY_NAME: HeaderName = HeaderName::from_static(RELAY);
 static GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
+/// The value of [`UNSEEN`] for a read whose handler was dropped for a handover.
+const INTERRUPTED: &str = "interrupted";
+
+/// Where a request is on its way.
+#[derive(Clone, Copy)]
+struct Hop {
+    /// This node makes one attempt: the node that the client has reached does the retries.
+    is_relay: bool,
+    /// A handover has interrupted the request. The next owner gets the time for which the handover could have waited.
+    is_repeated: bool,
+}
+
 type KeyOf = dyn Fn(&Parts) -> Option<Vec<u8>> + Send + Sync;
 
 /// Sends each request to the node that owns its key.
 ///
 /// - On the owner, the request runs under [`ClusterKit::guard`]: a planned change of the owner waits for it, but for a
-///   `GET` or `HEAD`, which may be a long poll, only up to 1 s. When the ownership has ended, the handler is dropped, and
+///   `GET` or `HEAD`, which may be a long poll, only up to 1 s. The next owner then gets that request again, and must respond
+///   within `handover_deadline`. When the ownership has ended, the handler is dropped, and
 ///   the client gets status 504. The handler finds the ownership as
 ///   [`OwnedKey`] in the extensions of the request.
 /// - A response of unknown length or an upgraded connection ends with the ownership: see [`OwnedKey::releasing`].
@@ -453,13 +466,17 @@ where
             }
             let is_bounded = length.upper().is_some_and(|it| it <= BODY_MAX_BYTES as u64);
             let mut waiting = Some((head, body));
+            // The head of a read whose handler was dropped for a handover.
+            let mut interrupted = None;
             let handle = async |token| {
                 // No limit can be put on a body of the caller's type, so the owner forwards it to itself.
                 let (mut head, body) = waiting.take_if(|_| is_bounded || !is_limited)?;
                 node.meter.add_key(partition, &key);
-                record_client(&mut head);
                 let is_connect = head.method == Method::CONNECT;
                 let only_reads = matches!(head.method, Method::GET | Method::HEAD);
+                let can_repeat = only_reads && body.is_end_stream() && !proxy::can_upgrade(&head);
+                let repetition = can_repeat.then(|| head.clone());
+                record_client(&mut head);
                 head.extensions.insert(layer.streams.key(token));
                 let tunnel = match proxy::can_upgrade(&head) {
                     true => Box::pin(proxy::intercept_upgrade(&mut head)).await,
@@ -469,7 +486,10 @@ where
                 let response = tokio::select! {
                     biased;
                     response = handling => response,
-                    () = key::overdue(&node.ownership, token, only_reads) => return None,
+                    cause = key::overdue(&node.ownership, token, only_reads) => {
+                        interrupted = repetition.filter(|_| cause == Overdue::Handover);
+                        return None;
+                    }
                     // The request is a stream, which must not outlive the lease either.
                     () = async { Box::pin(key::superseded(&node.ownership, token)).await }, if !is_bounded => return None,
                 };
@@ -500,7 +520,19 @@ where
                     None => false,
                 });
             let guarded = guarded.await;
-            let response = match (guarded, waiting) {
+            let hop = Hop {
+                is_relay,
+                is_repeated: interrupted.is_some(),
+            };
+            let waiting = waiting.map(|(head, body)| {
+                if is_limited && !is_bounded {
+                    (head, proxy::streamed(Limited::new(body, BODY_MAX_BYTES)))
+                } else {
+                    (head, proxy::streamed(body))
+                }
+            });
+            let repeated = interrupted.map(|head| (head, proxy::streamed(WholeBody::default())));
+            let response = match (guarded, waiting.or(repeated)) {
                 (Ok(Some(handled)), _) => {
                     let (response, tunnel, stream) = handled?;
                     let response = proxy::mark_own(response);
@@ -529,16 +561,18 @@ where
                 (_, Some(_))
                     if (is_forwarded && !is_relay) || (layer.service.is_some() && is_grpc) =>
                 {
-                    layer.misdirected(partition, is_grpc).map(Either::Right)
+                    let mut refusal = layer.misdirected(partition, is_grpc);
+                    if hop.is_repeated {
+                        refusal
+                            .headers_mut()
+                            .insert(UNSEEN, HeaderValue::from_static(INTERRUPTED));
+                    }
+                    refusal.map(Either::Right)
                 }
                 (_, Some((mut head, body))) => {
                     let waited = layer.node.now().saturating_since(arrived_at);
                     proxy::deduct_timeout(&mut head, waited);
-                    let body = match is_limited && !is_bounded {
-                        true => proxy::streamed(Limited::new(body, BODY_MAX_BYTES)),
-                        false => proxy::streamed(body),
-                    };
-                    let forwarding = layer.forward(partition, head, body, is_relay);
+                    let forwarding = layer.forward(partition, head, body, hop);
                     let response = Box::pin(forwarding).await;
                     match can_abort {
                         true => response,

@@ -68,6 +68,8 @@ struct Probe {
     lost: AtomicUsize,
     /// How many long polls have begun.
     polls: AtomicUsize,
+    /// How many have returned, or were dropped.
+    ended_polls: AtomicUsize,
     concurrent: Barrier,
 }
 
@@ -120,6 +122,7 @@ impl Pair {
             produced: AtomicUsize::new(0),
             lost: AtomicUsize::new(0),
             polls: AtomicUsize::new(0),
+            ended_polls: AtomicUsize::new(0),
             concurrent: Barrier::new(CONCURRENT),
         });
         let (mut own_ports, mut servers) = (Vec::new(), JoinSet::new());
@@ -265,6 +268,13 @@ async fn port(State(probe): State<Arc<Probe>>, Extension(caller): Extension<Call
 
 /// Waits for a permit, like an upload.
 async fn poll(State(probe): State<Arc<Probe>>) {
+    struct Running<'a>(&'a Probe);
+    impl Drop for Running<'_> {
+        fn drop(&mut self) {
+            self.0.ended_polls.fetch_add(1, Ordering::SeqCst);
+        }
+    }
+    let _running = Running(&probe);
     probe.polls.fetch_add(1, Ordering::SeqCst);
     probe.may_read.acquire().await.unwrap().forget();
 }

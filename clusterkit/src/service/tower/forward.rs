@@ -20,7 +20,10 @@ use http::request::Parts;
 use http_body_util::Either;
 use tokio::time::{sleep, timeout};
 
-use super::{OwnerLayer, RELAY_NAME, RETRY_PAUSE, client_address, original_uri, restore_prefix};
+use super::{
+    Hop, INTERRUPTED, OwnerLayer, RELAY_NAME, RETRY_PAUSE, client_address, original_uri,
+    restore_prefix,
+};
 use crate::node::requests::Attempt;
 
 /// How long a forwarded stream may go on after its owner has changed, or this node has stopped. The owner's last bytes
@@ -37,6 +40,10 @@ const RETRY_PAUSE_MIN: Duration = Duration::from_millis(5);
 const CUT_OFF_LEASES: u32 = 3;
 
 impl OwnerLayer {
+    fn handover_deadline(&self) -> Duration {
+        Duration::from_millis(self.node.inner.view().state.config().handover_deadline_ms)
+    }
+
     /// Returns the process that owns `partition`.
     fn owning_process(&self, partition: PartitionId) -> Option<(RaftId, Incarnation)> {
         self.node.primary(partition).as_deref().map(process_of)
@@ -61,8 +68,12 @@ impl OwnerLayer {
                 .node
                 .now()
                 .saturating_since(inner.ownership.last_contact().max(begun));
-            let is_cut_off =
-                view.state.config().strict_lease && since_contact > wait * CUT_OFF_LEASES;
+            // A node that has stopped has no contact either, but its requests may still finish.
+            let mut silence_max = wait * CUT_OFF_LEASES;
+            if inner.local.stopping.is_cancelled() {
+                silence_max = silence_max.max(self.handover_deadline());
+            }
+            let is_cut_off = view.state.config().strict_lease && since_contact > silence_max;
             if is_cut_off || self.owning_process(partition) != process {
                 return;
             }
@@ -88,14 +99,16 @@ impl OwnerLayer {
         reason
     }
 
-    /// Forwards a request to the owner of `partition`. Looks for another owner while no handler has seen it. If this node
-    /// `is_relay`, it makes one attempt: the node that the client has reached does the retries.
+    /// Forwards a request to the owner of `partition`. Looks for another owner while no handler has seen it.
     pub(super) async fn forward(
         self: &Arc<Self>,
         partition: PartitionId,
         mut head: Parts,
         body: StreamedBody,
-        is_relay: bool,
+        Hop {
+            is_relay,
+            mut is_repeated,
+        }: Hop,
     ) -> Response<Either<StreamedBody, WholeBody>> {
         let is_grpc = is_grpc(&head.headers);
         let refuse = |code, message: &dyn fmt::Display| {
@@ -120,13 +133,22 @@ impl OwnerLayer {
         };
         let mut deadline = pin!(sleep(OWNER_TIMEOUT));
         let mut backoff = RETRY_PAUSE_MIN;
-        let mut attempt = Attempt::begin(&self.node, self.node.now());
+        let begun = self.node.now();
+        let mut attempt = Attempt::begin(&self.node, begun);
         while request.can_retry() {
             let owner = self.node.primary(partition);
             let process = owner.as_deref().map(process_of);
             if let Some(owner) = &owner {
                 let id = &owner.id;
-                match self.send(partition, owner, &mut request, is_relay).await {
+                let sent = tokio::select! {
+                    biased;
+                    sent = self.send(partition, owner, &mut request, is_relay) => sent,
+                    () = async { sleep(self.handover_deadline()).await }, if is_repeated => {
+                        attempt.end();
+                        return refuse(ProblemCode::OutcomeUnknown, &"a handover has ended this long poll");
+                    }
+                };
+                match sent {
                     Some(Ok(response)) if !response.headers().contains_key(UNSEEN) => {
                         attempt.end();
                         return response.map(|reply| self.relay(reply, partition, process));
@@ -140,11 +162,17 @@ impl OwnerLayer {
                         return refuse(ProblemCode::OutcomeUnknown, &error);
                     }
                     Some(Err(error)) => attempt.awaits(format!("cannot forward to {id}: {error}")),
+                    Some(Ok(response)) if response.headers()[UNSEEN] == INTERRUPTED => {
+                        is_repeated = true;
+                        deadline.set(sleep(OWNER_TIMEOUT));
+                    }
                     Some(Ok(_)) | None => {
                         attempt.awaits(format!("{id} does not serve partition {partition}"))
                     }
                 }
-                if self.owning_process(partition) != process {
+                let awaits_handover = self.node.inner.view().state.handover(partition).is_some()
+                    && self.node.now() < begun + self.handover_deadline();
+                if awaits_handover || self.owning_process(partition) != process {
                     // The time was spent on the previous owner.
                     deadline.set(sleep(OWNER_TIMEOUT));
                 }

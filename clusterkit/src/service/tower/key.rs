@@ -175,21 +175,35 @@ pub(super) fn hold(
     holding
 }
 
+/// The reason why a handler is dropped.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Overdue {
+    /// It only reads, and a planned change waits for it.
+    Handover,
+    Lost,
+}
+
 /// Waits until a handler that began with `token`, and has not responded, only keeps others waiting.
 ///
 /// After the end of its ownership, it would hold the fence back for the whole cluster. One that `only_reads` may be a long
 /// poll, so a handover waits for it no longer than for a stream.
-pub(super) async fn overdue(ownership: &OwnershipManager, token: OwnershipToken, only_reads: bool) {
+pub(super) async fn overdue(
+    ownership: &OwnershipManager,
+    token: OwnershipToken,
+    only_reads: bool,
+) -> Overdue {
     // Most responses come sooner, and then cost no subscription to the topology.
     sleep(GOODBYE_TIMEOUT).await;
     let (control, partition) = (ownership.raft.control(), token.partition());
     let mut view = control.view();
     while view.topology.partition_epoch(partition) == token.epoch() {
         if only_reads && view.state.handover(partition).is_some() {
-            return sleep(GOODBYE_TIMEOUT).await;
+            sleep(GOODBYE_TIMEOUT).await;
+            return Overdue::Handover;
         }
         view = control.changed_for(view.version, None).await;
     }
+    Overdue::Lost
 }
 
 /// Waits until a handler that began with `token` cannot succeed any more. Unlike a response, it may wait for a lease.

@@ -246,28 +246,29 @@ async fn a_revoked_token_loses_its_streams_sockets_and_polls_on_every_node() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_handover_ends_long_polls_but_waits_for_a_write() {
+async fn a_handover_waits_for_a_write_and_repeats_slow_reads_on_the_next_owner() {
     let pair = Pair::start(false).await;
     let [owner, other] = pair.cluster_ports();
     let mut write = pair.poll(other, "POST").await;
     let polls = [pair.poll(owner, "GET").await, pair.poll(other, "GET").await];
-    let browser = "accept: text/event-stream\r\ncache-control: no-cache\r\n";
-    let mut event_source = pair.open(other, "GET poll", browser).await;
-    wait_until("it waits too", || {
-        pair.probe.polls.load(Ordering::SeqCst) == 4
-    })
-    .await;
     let clients = async {
-        for mut poll in polls {
-            assert!(poll.head().await.starts_with("HTTP/1.1 504"));
-        }
-        let head = event_source.head().await;
-        assert!(
-            head.starts_with("HTTP/1.1 200") && head.contains("text/event-stream"),
-            "{head}"
-        );
-        pair.probe.may_read.add_permits(1);
+        let Probe {
+            polls: begun,
+            ended_polls,
+            may_read,
+            ..
+        } = &*pair.probe;
+        wait_until("the reads are dropped", || {
+            ended_polls.load(Ordering::SeqCst) == 2
+        })
+        .await;
+        may_read.add_permits(1);
         assert!(write.head().await.starts_with("HTTP/1.1 200"));
+        may_read.add_permits(2);
+        for mut poll in polls {
+            assert!(poll.head().await.starts_with("HTTP/1.1 200"));
+        }
+        assert_eq!(begun.load(Ordering::SeqCst), 5);
     };
     let node = &pair.cluster.nodes[0];
     tokio::join!(node.admin().handover(node.node_id(), false), clients)
@@ -279,11 +280,23 @@ async fn a_handover_ends_long_polls_but_waits_for_a_write() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_handler_does_not_outlive_its_ownership() {
     let pair = Pair::start(false).await;
-    let mut write = pair.poll(pair.cluster_ports()[0], "POST").await;
+    let [owner, other] = pair.cluster_ports();
+    let mut write = pair.poll(owner, "POST").await;
+    let browser = "accept: text/event-stream\r\ncache-control: no-cache\r\n";
+    let mut event_source = pair.open(other, "GET poll", browser).await;
+    wait_until("it waits too", || {
+        pair.probe.polls.load(Ordering::SeqCst) == 2
+    })
+    .await;
     let node = &pair.cluster.nodes[0];
     node.report_lost(&[node.partition(pair.key.as_bytes())])
         .await
         .unwrap();
     assert!(write.head().await.starts_with("HTTP/1.1 504"));
+    let head = event_source.head().await;
+    assert!(
+        head.starts_with("HTTP/1.1 200") && head.contains("text/event-stream"),
+        "{head}"
+    );
     pair.cluster.stop().await;
 }
