@@ -22,6 +22,7 @@ use clusterkit_http::api::backup::{
     FORMAT, ManifestDocument, PartitionContentDocument, RESTORE_KEY, RestoreMarker, SPLIT_PREFIX,
     UploadDocument, decode_custom_data,
 };
+use clusterkit_http::api::objects::ALARMS_PAUSED_KEY;
 use clusterkit_http::client::{HttpError, HttpRequest, HttpResponse};
 use clusterkit_http::query::escape;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -53,6 +54,8 @@ pub(super) async fn restore(
     let (cluster, _) = nodes.manifest().await?;
     check_compatible(&backup.manifest, &cluster)?;
     let (mut existing, _) = nodes.custom_data().await?;
+    // The pause is meant for the restored alarms, so it is no obstacle, and outlasts an overwrite.
+    existing.remove(ALARMS_PAUSED_KEY);
     let (id, marker) = (backup.files.id(), existing.remove(RESTORE_KEY));
     let parsed = marker
         .as_deref()

@@ -9,6 +9,9 @@ pub mod compat;
 pub(crate) mod delta;
 mod events;
 pub mod load;
+/// Unstable: only for the crates of ClusterKit.
+#[doc(hidden)]
+pub mod objects;
 mod operations;
 mod placement;
 mod problem;

@@ -45,6 +45,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 use tracing::{Instrument as _, Span};
 
+use crate::api::objects::OPERATOR_PATH;
 use crate::api::{LeaderHint, Problem, ProblemCode};
 use crate::backend::Backend;
 use crate::clock;
@@ -534,6 +535,11 @@ impl Handler for ClusterApi {
             return Err(Box::new(to_response(&problem)));
         }
         let admitted = match &application {
+            // Objects need the same role as the backup that contains them.
+            Some(_) if head.path().starts_with(OPERATOR_PATH) => self
+                .check_origin(head)
+                .and_then(|()| self.check_access(head, Some(&Endpoint::Manifest)))
+                .map(|()| 0),
             Some(_) => self.check_access(head, None).map(|()| 0),
             None => self.admit(head),
         };

@@ -21,10 +21,12 @@ use crate::{input, link};
 pub const HEAD_MAX_BYTES: usize = 63 << 10;
 
 /// The headers of a request that only the agent on its owner may set for the application, or that concern only nodes.
-const SET_BY_NODES: [&str; 4] = [
+const SET_BY_NODES: [&str; 6] = [
     "x-clusterkit-partition",
     "x-clusterkit-fencing-token",
     "x-clusterkit-hook",
+    "x-clusterkit-key",
+    "x-clusterkit-probe",
     FORWARDED,
 ];
 
