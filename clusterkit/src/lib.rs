@@ -117,6 +117,7 @@ pub mod metrics {
 #[doc(hidden)]
 #[cfg(feature = "tower")]
 pub mod proxy {
+    pub use clusterkit_http::input::switch;
     pub use clusterkit_http::limit::ProcessLimit;
     pub use clusterkit_http::tower::{is_grpc, rules};
 }
@@ -132,7 +133,8 @@ pub mod platform {
 pub mod replica {
     pub use crate::node::replica_handle::ReplicaHandle;
     pub use crate::node::requests::{Attempt, WaitPermit};
-    pub use clusterkit_core::notice::Notice;
+    pub use clusterkit_core::notice::{Notice, Severity};
+    pub use clusterkit_http::api::objects::{ALARMS_PAUSED_KEY, OPERATOR_PATH};
     pub use clusterkit_http::api::v1::StatusDocument;
 }
 

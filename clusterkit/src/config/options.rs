@@ -24,7 +24,7 @@ use clusterkit_raft::storage::Storage;
 
 use crate::config::environment::Environment;
 use crate::config::handlers::{Answerer, Answerers, Program};
-use crate::config::profile::{Profile, STOP_LIMIT};
+use crate::config::profile::Profile;
 use crate::config::program_store::ProgramStore;
 use crate::hooks::{HookSettings, Hooks, Subscriber};
 
@@ -100,7 +100,7 @@ pub struct Options {
     pub(crate) hook_grace: Option<Duration>,
     catch_signals: bool,
     delegates_ownership: bool,
-    stop_limit: Duration,
+    stop_limit: Option<Duration>,
     blocked_limit: Duration,
     scrub_interval: Duration,
     store_memory: usize,
@@ -174,7 +174,7 @@ impl Options {
             hook_grace: None,
             catch_signals: false,
             delegates_ownership: false,
-            stop_limit: STOP_LIMIT,
+            stop_limit: None,
             blocked_limit: Duration::from_secs(10),
             scrub_interval: Duration::from_hours(1),
             store_memory: Self::DEFAULT_STORE_MEMORY,
@@ -509,12 +509,21 @@ impl Options {
     }
 
     /// Sets how long [`ClusterKit::shutdown`](crate::ClusterKit::shutdown) may take, including
-    /// hooks and requests in progress. Default [`STOP_LIMIT`], 2 s; 100 ms to 10 minutes. Choose
+    /// hooks and requests in progress. Default [`STOP_LIMIT`](crate::STOP_LIMIT), 2 s; 100 ms to 10 minutes. Choose
     /// less than the time after which a supervisor kills the process. A short timeout interrupts
     /// copies and requests that would have finished; with a long one, a hook that hangs delays a
     /// restart.
     pub fn stop_limit(mut self, limit: Duration) -> Self {
-        self.stop_limit = limit;
+        self.stop_limit = Some(limit);
+        self
+    }
+
+    /// Sets [`Self::stop_limit`] unless the user has.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    pub fn default_stop_limit(mut self, limit: Duration) -> Self {
+        self.stop_limit.get_or_insert(limit);
         self
     }
 

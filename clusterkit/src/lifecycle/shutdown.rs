@@ -91,6 +91,18 @@ impl ClusterKit {
     /// Dropping the future leaves the node as it is: running, or stopping in the background. The
     /// process still catches the signals; call this function again to act on them.
     pub async fn run_until_signal(&self) -> std::io::Result<StopCause> {
+        self.finish_at_signal(async {}).await
+    }
+
+    /// As [`Self::run_until_signal`], but after the signal the node first keeps serving until `finish` completes, for at
+    /// most its stop limit.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    pub async fn finish_at_signal(
+        &self,
+        finish: impl Future<Output = ()> + Send + 'static,
+    ) -> std::io::Result<StopCause> {
         let node = self.clone();
         // Before anything else: a signal may arrive at once.
         let mut signals = {
@@ -112,8 +124,14 @@ impl ClusterKit {
                 }
                 signals.next().await
             };
+            let stopping = async {
+                if cause == StopCause::Signal {
+                    let _ = tokio::time::timeout(node.inner.settings.stop_limit, finish).await;
+                }
+                node.shutdown().await;
+            };
             tokio::select! {
-                () = node.shutdown() => cause,
+                () = stopping => cause,
                 signal = second_signal => {
                     tracing::warn!(
                         signal,

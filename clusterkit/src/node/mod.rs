@@ -552,7 +552,15 @@ impl ClusterKit {
     #[doc(hidden)]
     pub fn set_warning(&self, text: &'static str, is_shown: bool) -> bool {
         let notice = is_shown.then(|| Notice::new("application", text));
-        self.inner.notices.set(text, notice)
+        self.set_notice(text, notice)
+    }
+
+    /// Replaces the notice of `source` in the status. Returns whether that changes the status.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    pub fn set_notice(&self, source: &'static str, notice: Option<Notice>) -> bool {
+        self.inner.notices.set(source, notice)
     }
 
     /// Waits until this node has applied the Raft log up to `index`.

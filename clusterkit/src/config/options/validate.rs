@@ -15,7 +15,9 @@ use clusterkit_raft::disk::OsDirectory;
 use super::load::LOAD_INTERVALS;
 use super::{Options, Protection, Settings};
 use crate::config::address::HostPort;
-use crate::config::profile::{BLOCKED_LIMITS, STOP_LIMITS, UP_TO_A_YEAR, check_time, grace};
+use crate::config::profile::{
+    BLOCKED_LIMITS, STOP_LIMIT, STOP_LIMITS, UP_TO_A_YEAR, check_time, grace,
+};
 use crate::hooks::HookSettings;
 
 /// The most hooks that may run at once.
@@ -109,7 +111,8 @@ impl Options {
             let limit = format_args!("at least {STORE_MEMORY_MIN} bytes");
             return Err(ConfigError::new("store_memory", self.store_memory, limit));
         }
-        check_time("stop_limit", self.stop_limit, STOP_LIMITS)?;
+        let stop_limit = self.stop_limit.unwrap_or(STOP_LIMIT);
+        check_time("stop_limit", stop_limit, STOP_LIMITS)?;
         check_time("blocked_limit", self.blocked_limit, BLOCKED_LIMITS)?;
         check_time("lock_grace", self.lock_grace, UP_TO_A_YEAR)?;
         check_time("forget_delay", self.forget_delay, UP_TO_A_YEAR)?;
@@ -172,7 +175,7 @@ impl Options {
             hook_grace: self.hook_grace,
             catch_signals: self.catch_signals,
             delegates_ownership: self.delegates_ownership,
-            stop_limit: self.stop_limit,
+            stop_limit,
             blocked_limit: self.blocked_limit,
             scrub_interval: self.scrub_interval,
             store_memory: self.store_memory,
@@ -183,7 +186,7 @@ impl Options {
             legacy_addresses: self.legacy_addresses,
             hooks: Arc::clone(&self.hooks),
             hook_settings: HookSettings {
-                grace: self.hook_grace.unwrap_or_else(|| grace(self.stop_limit)),
+                grace: self.hook_grace.unwrap_or_else(|| grace(stop_limit)),
                 ..self.hook_settings.clone()
             },
             strategy: Arc::clone(&self.strategy),

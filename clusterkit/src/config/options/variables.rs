@@ -50,12 +50,13 @@ const RIVALS: [(&str, &str); 2] = [("HTTP_PORT", "HTTP_ADDR"), ("TOKEN", "TOKEN_
 pub(super) const SWITCH: &str = "true|false";
 
 /// The variables of the commands `clusterkit` and `clusterkit-agent`, without the prefix. They may be set where a node starts.
-const OF_COMMANDS: [&str; 7] = [
+const OF_COMMANDS: [&str; 8] = [
     "CONNECT",
     "WORKLOAD",
     "OPERATOR",
     "CLI_TOKEN_FILE",
     "AGENT_API",
+    "AGENT_HOOK_TOKEN",
     "AGENT_STATE",
     "AGENT_TOKEN",
 ];
