@@ -1,83 +1,193 @@
-//! The hook `alarm`. `clusterkit-objects` decides when it is called, and repeats it.
+//! The hook `alarm`, and what the metrics and the status say about alarms. `clusterkit-objects` decides when the hook is
+//! called, and repeats it.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
-use clusterkit::ClusterKit;
-use clusterkit_objects::{DueAlarm, Objects};
+use anyhow::anyhow;
+use async_trait::async_trait;
+use clusterkit::metrics::{Gauges, Metric};
+use clusterkit::replica::ALARMS_PAUSED_KEY;
+use clusterkit::{ClusterKit, Epoch, PartitionId};
+use clusterkit_objects::{AlarmClock, AlarmHook, DueAlarm, HookEnd, Objects};
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use crate::hooks::Outcome;
+use crate::application::Run;
+use crate::args::Args;
+use crate::health;
+use crate::hooks::{HookError, Outcome};
 use crate::partitions::Partitions;
 
 /// How long the hook may take without `--response-timeout`.
 const HOOK_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The shortest time between two log lines. All alarms may fail for one reason.
-const LOG_INTERVAL: Duration = Duration::from_secs(1);
+/// How many hooks run at once without `--alarms-at-once`, unless the application has fewer workers.
+const AT_ONCE: u32 = 32;
 
-/// The status warns until no alarm has failed for so long. It is more than the longest backoff and a timeout.
-const WARNING_LASTS: Duration = Duration::from_secs(100);
-const FAILING: &str =
-    "the hook `alarm` has failed recently, and is repeated: the agent's log names the objects";
+/// How often a hook is offered to an application that cannot take it yet.
+const OFFER_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Calls the hook for every alarm that is due on this node, until the node stops.
-pub(crate) async fn deliver(
+/// How often the metrics and the status are updated, and a failure is logged. All alarms may fail for one reason.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+
+// The status names no key, because everyone with the role `read` sees it.
+const FAILING: &str = "the hook `alarm` has failed, and is repeated: `clusterkit objects list --failing` names the objects";
+const PARKED: &str = "alarms are parked for an hour or more, because the application has died or hung during their hook: \
+    `clusterkit objects list --failing` names the objects, and `clusterkit objects retry` or `cancel` ends the wait";
+const LATE: &str =
+    "alarms are late: they wait for the application, or for earlier hooks beyond --alarms-at-once";
+const PAUSED: &str = "the alarms of objects are paused: `clusterkit resume alarms` lets them ring";
+
+struct Hook {
+    partitions: Arc<Partitions>,
+    timeout: Duration,
+    at_once: Option<u32>,
+    last_failure: watch::Sender<String>,
+}
+
+/// Returns the delivery of this node's alarms, and the task that runs it.
+pub(crate) fn start(
     objects: Objects,
     partitions: Arc<Partitions>,
-    limit: Option<Duration>,
-) {
-    let (failed, failures) = watch::channel(String::new());
-    let (node, limit) = (partitions.node.clone(), limit.unwrap_or(HOOK_TIMEOUT));
-    let hook = move |ring: DueAlarm| {
-        let (partitions, failed) = (Arc::clone(&partitions), failed.clone());
-        async move {
-            let result = call(&partitions, &ring, limit).await;
-            if let Err(error) = &result {
-                let (key, name) = (ring.object.key(), ring.object.name());
-                failed.send_replace(format!(
-                    "the alarm of the key {key:?} and the name {name:?} is repeated: {error:#}"
-                ));
-            }
-            result.is_ok()
-        }
+    args: &Args,
+) -> (AlarmClock, impl Future<Output = ()> + use<>) {
+    let (node, (last_failure, failures)) = (partitions.node.clone(), watch::channel(String::new()));
+    let hook = Hook {
+        partitions,
+        timeout: args.response_timeout.unwrap_or(HOOK_TIMEOUT),
+        at_once: args.alarms_at_once,
+        last_failure,
     };
-    tokio::join!(objects.deliver_alarms(hook), report(&node, failures));
+    let clock = AlarmClock::new(objects, hook);
+    (clock.clone(), async move {
+        tokio::join!(clock.run(), report(&node, &clock, failures));
+    })
 }
 
-async fn call(partitions: &Partitions, ring: &DueAlarm, limit: Duration) -> anyhow::Result<()> {
-    let run = timeout(limit, partitions.acquired(ring.partition, ring.token)).await;
-    let run = run.context("the application has not acquired its partition")?;
-    let body = json!({
-        "key": ring.object.key(),
-        "name": ring.object.name(),
-        "alarm": ring.alarm.at,
-        "failures": ring.alarm.failures,
-        "partition": ring.partition,
-        "token": ring.token,
-    });
-    let called = timeout(limit, partitions.hooks.call(&run, "alarm", &body)).await;
-    let outcome = called.with_context(|| format!("no response within {limit:?}"))??;
-    ensure!(
-        outcome == Outcome::Done,
-        "the application has no hook `alarm` below --hooks"
-    );
-    Ok(())
-}
-
-/// Shows the `failures` in the log and in the status.
-async fn report(node: &ClusterKit, mut failures: watch::Receiver<String>) {
-    loop {
-        let failed = timeout(WARNING_LASTS, failures.changed()).await;
-        node.set_warning(FAILING, matches!(failed, Ok(Ok(()))));
-        match failed {
-            Ok(Ok(())) => tracing::warn!("{}", *failures.borrow_and_update()),
-            Ok(Err(_)) => return,
-            Err(_) => {}
+#[async_trait]
+impl AlarmHook for Hook {
+    async fn ready(&self, partition: PartitionId, token: Epoch) -> u32 {
+        // An alarm must get no strike from an application that is down already.
+        while health::has_failed(&self.partitions.node)
+            || self.partitions.application.current().is_err()
+        {
+            sleep(OFFER_INTERVAL).await;
         }
-        sleep(LOG_INTERVAL).await;
+        let run = self.partitions.acquired(partition, token).await;
+        let for_hooks = |workers: &u32| (workers - workers.div_ceil(4)).clamp(1, AT_ONCE);
+        self.at_once
+            .or_else(|| run.workers.get().map(for_hooks))
+            .unwrap_or(AT_ONCE)
+    }
+
+    async fn call(&self, ring: &DueAlarm) -> HookEnd {
+        let Err((end, error)) = self.attempt(ring).await else {
+            return HookEnd::Succeeded;
+        };
+        let (key, name) = (ring.object.key(), ring.object.name());
+        let alarm = format!("the alarm of the key {key:?} and the name {name:?}");
+        if end == HookEnd::Crashed {
+            tracing::error!("the application has died or hung during {alarm}: {error:#}");
+        } else {
+            self.last_failure
+                .send_replace(format!("{alarm} is repeated: {error:#}"));
+        }
+        end
+    }
+}
+
+impl Hook {
+    async fn attempt(&self, ring: &DueAlarm) -> Result<(), (HookEnd, anyhow::Error)> {
+        let Partitions {
+            node, application, ..
+        } = &*self.partitions;
+        let run = application
+            .current()
+            .map_err(|down| (HookEnd::Failed, anyhow!(down.message)))?;
+        let (has_crashed, error) = match timeout(self.timeout, self.offer(&run, ring)).await {
+            Ok(Ok(Outcome::Done)) => return Ok(()),
+            Ok(Ok(Outcome::Missing)) => (
+                false,
+                anyhow!("the application has no hook `alarm` below --hooks"),
+            ),
+            Ok(Err(error)) if error.downcast_ref() == Some(&HookError::Broken) => {
+                // This ends the run of a dead process before the next hook gets the slot.
+                let _ = timeout(application.check.timeout, application.probe(&run)).await;
+                (true, error)
+            }
+            Ok(Err(error)) => (false, error),
+            Err(_) => {
+                // This also keeps the alarm from the next node until the application here is restarted.
+                let hangs = health::has_failed(node);
+                let probed = timeout(application.check.hung_after, application.probe(&run)).await;
+                (
+                    hangs || !matches!(probed, Ok(Ok(_))),
+                    anyhow!("no response within {:?}", self.timeout),
+                )
+            }
+        };
+        Err((
+            if has_crashed {
+                HookEnd::Crashed
+            } else {
+                HookEnd::Failed
+            },
+            error,
+        ))
+    }
+
+    /// Calls the hook until a worker takes it.
+    async fn offer(&self, run: &Run, ring: &DueAlarm) -> anyhow::Result<Outcome> {
+        let body = json!({
+            "key": ring.object.key(),
+            "name": ring.object.name(),
+            "alarm": ring.alarm.at,
+            "failures": ring.alarm.failures,
+            "partition": ring.partition,
+            "token": ring.token,
+            "hung_after_ms": self.partitions.application.check.hung_after.as_millis(),
+        });
+        loop {
+            match self.partitions.hooks.call(run, "alarm", &body).await {
+                Err(error) if error.downcast_ref() == Some(&HookError::Busy) => {
+                    sleep(OFFER_INTERVAL).await
+                }
+                result => return result,
+            }
+        }
+    }
+}
+
+/// Keeps the metrics and the status current, and logs the `failures`.
+async fn report(node: &ClusterKit, clock: &AlarmClock, mut failures: watch::Receiver<String>) {
+    let objects = Gauges::new(
+        "objects",
+        "Durable objects in the partitions that this node owns",
+    );
+    let alarms = Gauges::new(
+        "object_alarms",
+        "Alarms of these objects that are late, failing or parked",
+    );
+    node.register_metrics([objects.clone(), alarms.clone()].map(Metric::Gauges));
+    loop {
+        let (census, is_paused) = (clock.census(), node.get_data(ALARMS_PAUSED_KEY).is_some());
+        objects.set(&[], census.objects.cast_signed());
+        for (state, count) in [
+            ("late", census.late),
+            ("failing", census.failing),
+            ("parked", census.parked),
+        ] {
+            alarms.set(&[("state", state)], count.cast_signed());
+        }
+        node.set_warning(PAUSED, is_paused);
+        node.set_warning(LATE, census.late > 0 && !is_paused);
+        node.set_warning(FAILING, census.failing > 0);
+        node.set_warning(PARKED, census.parked > 0);
+        if failures.has_changed().unwrap_or(false) {
+            tracing::warn!("{}", *failures.borrow_and_update());
+        }
+        sleep(REPORT_INTERVAL).await;
     }
 }

@@ -6,10 +6,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use axum::http::HeaderValue;
 use axum::http::uri::{Authority, PathAndQuery};
 use clap::Parser;
-use clap::builder::BoolishValueParser;
 use clusterkit::{Grant, NodeArgs, Token, input};
+use clusterkit_objects::HOOKS_MAX;
 use tokio::net::{TcpListener, lookup_host};
 
 use crate::application::HealthCheck;
@@ -19,9 +20,13 @@ use crate::sticky::Sticky;
 
 pub(crate) const API_VARIABLE: &str = "CLUSTERKIT_AGENT_API";
 pub(crate) const TOKEN_VARIABLE: &str = "CLUSTERKIT_AGENT_TOKEN";
+pub(crate) const HOOK_TOKEN_VARIABLE: &str = "CLUSTERKIT_AGENT_HOOK_TOKEN";
 pub(crate) const STATE_VARIABLE: &str = "CLUSTERKIT_AGENT_STATE";
 
 const TOKEN_MIN_BYTES: usize = 16;
+
+/// An application hangs if it is silent for so many health timeouts. By default that is the timeout of the hook `alarm`.
+const HUNG_TIMEOUTS: u32 = 6;
 
 /// Shards an HTTP application: passes each request to the instance that owns its key.
 #[derive(Debug, Parser)]
@@ -62,8 +67,11 @@ pub(crate) struct Args {
     #[arg(long, value_name = "DIR", value_parser = input::path)]
     pub(crate) store: Option<PathBuf>,
     /// Keep durable objects with alarms for the application, which reaches them at /v1/state of the local API
-    #[arg(long, env = STATE_VARIABLE, value_parser = BoolishValueParser::new())]
+    #[arg(long, env = STATE_VARIABLE, value_parser = switch)]
     pub(crate) state: bool,
+    /// How many alarm hooks this node runs at once. Default: 32, or three quarters of the application's workers
+    #[arg(long, value_name = "COUNT", value_parser = hook_count)]
+    pub(crate) alarms_at_once: Option<u32>,
     /// Loopback address of the local API. Its token is in CLUSTERKIT_AGENT_TOKEN. Default, with a command: a free port and a
     /// random token
     #[arg(long, env = API_VARIABLE, value_name = "HOST:PORT", value_parser = address)]
@@ -117,10 +125,28 @@ impl Args {
         Ok(Some((address, token)))
     }
 
+    /// Returns the secret by which the application recognises the hooks of its agent. A sidecar must be given one.
+    pub(crate) fn hook_token(&self) -> anyhow::Result<Option<HeaderValue>> {
+        let given = std::env::var(HOOK_TOKEN_VARIABLE).unwrap_or_default();
+        let token = match given.trim() {
+            "" if self.command.is_empty() => return Ok(None),
+            "" => uuid::Uuid::new_v4().simple().to_string(),
+            given => given.to_owned(),
+        };
+        let length = token.len();
+        ensure!(
+            length >= TOKEN_MIN_BYTES && token.bytes().all(|byte| matches!(byte, b' '..=b'~')),
+            "{HOOK_TOKEN_VARIABLE} has {length} bytes, must have at least {TOKEN_MIN_BYTES} of printable ASCII"
+        );
+        Ok(Some(token.try_into()?))
+    }
+
     pub(crate) fn health_check(&self) -> HealthCheck {
         HealthCheck {
             path: self.health.clone(),
             timeout: self.health_timeout,
+            hung_after: (self.health_timeout * HUNG_TIMEOUTS)
+                .max(self.response_timeout.unwrap_or_default()),
         }
     }
 
@@ -210,6 +236,21 @@ fn prefix(text: &str) -> Result<String, &'static str> {
         true => Ok(prefix.to_owned()),
         false => Err("must be a path of letters, digits and `-_./`, other than `/`"),
     }
+}
+
+fn switch(text: &str) -> Result<bool, &'static str> {
+    if input::clean(text).is_empty() {
+        return Ok(false);
+    }
+    clusterkit::proxy::switch(text).map_err(|_| "must be true or false")
+}
+
+fn hook_count(text: &str) -> Result<u32, String> {
+    let count = input::clean(text)
+        .parse()
+        .ok()
+        .filter(|count| (1..=HOOKS_MAX).contains(count));
+    count.ok_or_else(|| format!("must be a whole number from 1 to {HOOKS_MAX}"))
 }
 
 fn timeout(text: &str) -> Result<Duration, &'static str> {

@@ -156,6 +156,11 @@ impl Child {
         Ok(ExitCode::from(u8::try_from(code).unwrap_or(u8::MAX)))
     }
 
+    /// Kills all processes of the application. [`exit`] then returns.
+    pub(crate) fn kill(&self) {
+        self.signal_group(Signal::SIGKILL);
+    }
+
     fn signal_group(&self, signal: Signal) {
         let _ = killpg(self.group, signal);
     }

@@ -14,6 +14,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay before a failed check or report is repeated.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
+const EXPOSED: &str = "the application listens on all addresses, so others can bypass its agent and forge its headers: \
+    bind it to 127.0.0.1";
+
 /// Where the replicas of this node are, which decides what a failure of the application costs.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Storage {
@@ -30,6 +33,9 @@ pub(crate) async fn watch(node: ClusterKit, application: Arc<Application>, stora
     let partitions = Vec::from_iter(node.topology().partitions());
     loop {
         if let Ok(run) = application.current() {
+            if node.set_warning(EXPOSED, run.is_exposed()) && run.is_exposed() {
+                tracing::warn!("{EXPOSED}");
+            }
             tokio::select! {
                 () = run.ended() => {}
                 () = check(&node, &application, &run, storage) => {}
@@ -51,8 +57,11 @@ pub(crate) async fn watch(node: ClusterKit, application: Arc<Application>, stora
 
 /// Reports the health of `run` again and again.
 async fn check(node: &ClusterKit, application: &Application, run: &Run, storage: Storage) {
-    let check = &application.check;
+    // The sum of the timeouts in a row. Unlike the time, it does not grow while this process is paused too.
+    let (check, mut silence) = (&application.check, Duration::ZERO);
+    let interval = CHECK_INTERVAL.min(check.timeout / 2);
     loop {
+        let earlier_silence = std::mem::take(&mut silence);
         run.close_expired();
         // A response to any request shows that the application is alive, if only slow.
         let is_alive = run.take_responded() && check.path.is_none();
@@ -72,6 +81,10 @@ async fn check(node: &ClusterKit, application: &Application, run: &Run, storage:
         match (probed, &check.path) {
             (Err(_), _) if !run.take_responded() => {
                 report_failure(node, storage, "the application does not respond");
+                silence = earlier_silence + check.timeout + interval;
+                if silence >= check.hung_after {
+                    application.hung.notify_waiters();
+                }
             }
             (Err(_), Some(_)) => {}
             (Ok(status), Some(_)) if !status.is_success() => {
@@ -84,7 +97,7 @@ async fn check(node: &ClusterKit, application: &Application, run: &Run, storage:
             _ => report(node, described(Health::Healthy, "")),
         }
         run.take_responded();
-        sleep(CHECK_INTERVAL.min(check.timeout / 2)).await;
+        sleep(interval).await;
     }
 }
 

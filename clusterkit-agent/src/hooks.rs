@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use anyhow::{anyhow, bail};
+use anyhow::{anyhow, bail, ensure};
 use axum::body::{Body, to_bytes};
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{Request, StatusCode};
+use clusterkit::replica::{Notice, Severity};
 use clusterkit::{ClusterKit, Node};
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
@@ -19,6 +20,12 @@ use crate::health;
 
 /// The first and the longest delay before a retry, as for the hooks of a node.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
+
+/// The status shows a hook that has failed so often that this is its backoff.
+const SHOWN_FROM_BACKOFF: Duration = Duration::from_secs(1);
+
+/// In this header of a hook's response, an application can say how many requests it serves at once.
+const WORKERS: &str = "x-clusterkit-workers";
 
 /// How long a hook without a deadline of the cluster may take.
 const HOOK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -41,6 +48,8 @@ pub(crate) struct HttpHooks {
     running: Semaphore,
     /// The last status of each hook that has succeeded or is missing.
     statuses: Mutex<BTreeMap<&'static str, StatusCode>>,
+    /// For each hook, the number of partitions in which it keeps failing.
+    failing: Mutex<BTreeMap<&'static str, usize>>,
 }
 
 /// How the application has responded to a hook.
@@ -59,13 +68,23 @@ pub(crate) enum GiveUp<'a> {
     WhenAlive(&'a ClusterKit),
 }
 
-/// The context of an error of the hook itself, as opposed to one of the connection.
-#[derive(Debug)]
-struct Failed;
+/// The context of the error of a hook that has reached the application.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum HookError {
+    Failed,
+    /// The process that has got the call keeps its last workers for requests.
+    Busy,
+    /// The connection has ended before the response.
+    Broken,
+}
 
-impl std::fmt::Display for Failed {
+impl std::fmt::Display for HookError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("the hook has failed")
+        f.write_str(match self {
+            Self::Failed => "the hook has failed",
+            Self::Busy => "the application has no worker for the hook",
+            Self::Broken => "the hook was cut off",
+        })
     }
 }
 
@@ -77,6 +96,7 @@ impl HttpHooks {
             moves_data: !args.state,
             running: Semaphore::new(at_once),
             statuses: Mutex::default(),
+            failing: Mutex::default(),
         }
     }
 
@@ -96,8 +116,23 @@ impl HttpHooks {
             .body(Body::from(body.to_string()))?;
         let (head, text) = match run.send(request).await {
             Ok(response) => response.into_parts(),
+            Err(problem) if problem.is_unknown() => {
+                return Err(anyhow!(problem.message).context(HookError::Broken));
+            }
             Err(problem) => bail!(problem.message),
         };
+        if let Some(workers) = head
+            .headers
+            .get(WORKERS)
+            .and_then(|value| value.to_str().ok()?.parse().ok())
+        {
+            let _ = run.workers.set(workers);
+            // With its body unread, the connection closes. The next one may reach another process.
+            ensure!(
+                head.status != StatusCode::TOO_MANY_REQUESTS,
+                HookError::Busy
+            );
+        }
         let text = to_bytes(text, 1 << 20).await;
         match head.status {
             status if status.is_success() => {
@@ -112,7 +147,7 @@ impl HttpHooks {
                 let text = text.unwrap_or_default();
                 let text =
                     String::from_iter(String::from_utf8_lossy(&text).chars().take(LOGGED_MAX));
-                Err(anyhow!("POST {prefix}/{name}: {status}: {text:?}").context(Failed))
+                Err(anyhow!("POST {prefix}/{name}: {status}: {text:?}").context(HookError::Failed))
             }
         }
     }
@@ -149,7 +184,7 @@ impl HttpHooks {
         body: &Value,
         give_up: GiveUp<'_>,
     ) -> Option<Outcome> {
-        let mut backoff = BACKOFF.0;
+        let (mut backoff, mut failing) = (BACKOFF.0, None);
         loop {
             let permit = self.running.acquire().await;
             let error = tokio::select! {
@@ -157,17 +192,63 @@ impl HttpHooks {
                     Ok(outcome) => return Some(outcome),
                     Err(error) => error,
                 },
-                () = give_up.overdue() => anyhow!("no response within {HOOK_TIMEOUT:?}").context(Failed),
+                () = give_up.overdue() => anyhow!("no response within {HOOK_TIMEOUT:?}").context(HookError::Failed),
             };
             drop(permit);
             if !run.has_ended() {
                 tracing::warn!(hook = name, partition = %body["partition"], "{error:#}");
             }
-            if matches!(give_up, GiveUp::WhenAlive(_)) && error.is::<Failed>() {
-                return None;
+            if error.downcast_ref() == Some(&HookError::Failed) {
+                if matches!(give_up, GiveUp::WhenAlive(_)) {
+                    return None;
+                }
+                if backoff >= SHOWN_FROM_BACKOFF {
+                    failing.get_or_insert_with(|| Failing::begin(self, name, &error));
+                }
             }
             sleep(backoff.mul_f64(1.0 + fastrand::f64() / 2.0)).await;
             backoff = (backoff * 2).min(BACKOFF.1);
+        }
+    }
+}
+
+/// While any exists, the status shows that its hook keeps failing.
+struct Failing<'a> {
+    hooks: &'a HttpHooks,
+    name: &'static str,
+}
+
+impl<'a> Failing<'a> {
+    fn begin(hooks: &'a HttpHooks, name: &'static str, error: &anyhow::Error) -> Self {
+        let mut failing = hooks.failing.lock().unwrap_or_else(PoisonError::into_inner);
+        let count = failing.entry(name).or_default();
+        *count += 1;
+        if *count == 1 {
+            let notice = Notice::new(
+                "hook",
+                format!("partitions take no requests, because the hook `{name}` keeps failing"),
+            )
+            .with_severity(Severity::Degraded)
+            .since(hooks.node.wall())
+            .with_error(&error.root_cause())
+            .with_next("repair the hook, and let the path in --hooks pass any login check");
+            hooks.node.set_notice(name, Some(notice));
+        }
+        Self { hooks, name }
+    }
+}
+
+impl Drop for Failing<'_> {
+    fn drop(&mut self) {
+        let mut failing = self
+            .hooks
+            .failing
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let count = failing.entry(self.name).or_default();
+        *count -= 1;
+        if *count == 0 {
+            self.hooks.node.set_notice(self.name, None);
         }
     }
 }

@@ -20,7 +20,7 @@
 //! | `proxy`, `key`, `sticky`, `agreement` | takes requests, and passes each to the application on the owner of its key |
 //! | `server`, `workers` | accepts connections, and serves each on one thread |
 //! | `partitions`, `hooks`, `alarms` | tells the application what it owns, what to copy and delete, and which alarm is due |
-//! | `api`, `peers` | the application's requests to its agent, and through it to other instances |
+//! | `api`, `peers` | the application's requests to its agent, and through it to other instances; an operator's requests for objects |
 //! | `application`, `health`, `child` | calls the application, and notices when it dies, hangs or restarts |
 
 mod agreement;
@@ -50,7 +50,7 @@ use std::time::Duration;
 use anyhow::Context;
 use clap::Parser;
 use clusterkit::{ChangeStage, ClusterKit, Health, Hooks, Options, Settings, StopCause, Volatile};
-use clusterkit_objects::Objects;
+use clusterkit_objects::{AlarmClock, Objects};
 use futures_util::FutureExt;
 use tokio::runtime::Handle;
 use tokio::signal::unix::{SignalKind, signal};
@@ -76,6 +76,9 @@ const LOG_FILTER: &str = "info,openraft=warn,clusterkit::service::tower=warn";
 const RESTART_BACKOFF_MIN: Duration = Duration::from_millis(100);
 const RESTART_BACKOFF_MAX: Duration = Duration::from_secs(10);
 
+/// The work of a node gets 60 % of this, which outlasts the default `handover_deadline`.
+const STOP_LIMIT: Duration = Duration::from_secs(20);
+
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -98,7 +101,7 @@ fn main() -> ExitCode {
 }
 
 async fn run(args: Args) -> anyhow::Result<ExitCode> {
-    let options = args.node.options()?;
+    let options = args.node.options()?.default_stop_limit(STOP_LIMIT);
     let settings = options.validate()?;
     let options = match &args.store {
         Some(_) if args.state => anyhow::bail!(
@@ -133,8 +136,14 @@ async fn run(args: Args) -> anyhow::Result<ExitCode> {
             flags.show_differences(&node).await;
             anyhow::Ok(())
         };
+        let alarms = agent.alarms.clone();
+        let finishing = async move {
+            if let Some(alarms) = alarms {
+                alarms.finish().await;
+            }
+        };
         stopped = tokio::select! {
-            stopped = node.run_until_signal() => stopped.context("the node has failed"),
+            stopped = node.finish_at_signal(finishing) => stopped.context("the node has failed"),
             Err(error) = agreeing => {
                 agent.refused.cancel();
                 agreement::leave_if_empty(&node).await;
@@ -186,6 +195,7 @@ struct Agent {
     refused: CancellationToken,
     /// With `--state`, once the node has started.
     objects: Option<Objects>,
+    alarms: Option<AlarmClock>,
     tasks: JoinSet<()>,
 }
 
@@ -210,7 +220,11 @@ impl Agent {
         };
         let upstream = args.upstream(proxy.address()).await?;
         Ok(Self {
-            application: Arc::new(Application::new(upstream, args.health_check())),
+            application: Arc::new(Application::new(
+                upstream,
+                args.health_check(),
+                args.hook_token()?,
+            )),
             args,
             settings,
             proxy,
@@ -218,6 +232,7 @@ impl Agent {
             agreed: CancellationToken::new(),
             refused: CancellationToken::new(),
             objects: None,
+            alarms: None,
             tasks: JoinSet::new(),
         })
     }
@@ -235,6 +250,9 @@ impl Agent {
             .env("PORT", upstream.rsplit(':').next().unwrap_or_default())
             .env(args::API_VARIABLE, api.address().to_string())
             .env(args::TOKEN_VARIABLE, token);
+        if let Some(token) = &self.application.hook_token {
+            command.env(args::HOOK_TOKEN_VARIABLE, token.to_str()?);
+        }
         if self.args.state {
             command.env(args::STATE_VARIABLE, "true");
         }
@@ -245,11 +263,21 @@ impl Agent {
         Ok(Some(Child::spawn(command, &*directory, upstream).await?))
     }
 
-    /// Waits until the application exits. With `--state` it is restarted instead, because this node has replicas to serve.
+    /// Waits until the application exits. With `--state` it is restarted instead, also if it hangs, because
+    /// this node has replicas to serve.
     async fn supervise(&self, child: &mut Option<Child>) -> io::Result<ExitStatus> {
         let mut backoff = RESTART_BACKOFF_MIN;
         loop {
-            let (started, status) = (clock::now(), child::exit(child).await?);
+            let (started, may_kill) = (clock::now(), self.args.state && child.is_some());
+            let status = tokio::select! {
+                status = child::exit(child) => status?,
+                () = self.application.hung.notified(), if may_kill => {
+                    let silence = self.application.check.hung_after;
+                    tracing::warn!("the application has not responded for {silence:?}: killing it. A longer --health-timeout gives it more time");
+                    child.iter().for_each(Child::kill);
+                    child::exit(child).await?
+                }
+            };
             if !self.args.state {
                 return Ok(status);
             }
@@ -320,13 +348,17 @@ impl Agent {
         let agreed = || self.agreed.clone().cancelled_owned();
         self.tasks.spawn(agreed().then(|()| following));
         if let Some(objects) = self.objects.clone() {
-            let delivering =
-                alarms::deliver(objects, Arc::clone(&partitions), args.response_timeout);
+            let (alarms, delivering) = alarms::start(objects, Arc::clone(&partitions), args);
+            self.alarms = Some(alarms);
             self.tasks.spawn(agreed().then(|()| delivering));
         }
         let watching = health::watch(node.clone(), Arc::clone(application), args.storage());
         self.tasks.spawn(watching);
-        self.proxy.serve(proxy::start(&partitions, args));
+        self.proxy.serve(proxy::start(
+            &partitions,
+            args,
+            api::operator::router(Arc::clone(&partitions)),
+        ));
         if let Some((api, token)) = self.api.clone() {
             let router = api::router(partitions, &token);
             let open = move || {

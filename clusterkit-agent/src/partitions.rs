@@ -135,7 +135,10 @@ impl Partitions {
             },
             false => None,
         };
-        drop(loan);
+        // The callers in a process that has ended would only keep others waiting.
+        if let Some(loan) = loan.filter(|_| !run.has_ended()) {
+            loan.hand_over().await;
+        }
         let released = async {
             match outcome {
                 Some(outcome) => outcome == Outcome::Done,

@@ -52,6 +52,10 @@ impl Problem {
         Self::new(StatusCode::GATEWAY_TIMEOUT, "outcome_unknown", message)
     }
 
+    pub(crate) fn is_unknown(&self) -> bool {
+        self.status == StatusCode::GATEWAY_TIMEOUT
+    }
+
     /// Returns what a service does for a request with `headers`.
     pub(crate) fn refuse(
         self,

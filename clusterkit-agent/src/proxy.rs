@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::Router;
 use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::{ConnectInfo, Request};
 use axum::http::header::{COOKIE, HOST, UPGRADE};
@@ -13,6 +14,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, Version};
 use axum::response::Response;
 use clusterkit::net::Caller;
 use clusterkit::proxy::{is_grpc, rules};
+use clusterkit::replica::OPERATOR_PATH;
 use clusterkit::{OwnedKey, OwnerLayer, StreamedBody};
 use futures_util::{FutureExt, TryFutureExt};
 use http_body_util::{BodyExt, Either};
@@ -22,8 +24,10 @@ use tokio::io::copy_bidirectional;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 use tokio_util::task::TaskTracker;
-use tower::{Layer, Service as _, service_fn};
+use tower::{Layer, Service as _, ServiceExt as _, service_fn};
 
+use crate::api::receipts::{RESPONSE_KEY, response_key};
+use crate::api::state::IDEMPOTENCY_KEY;
 use crate::application::{FENCING_TOKEN, PARTITION, Run};
 use crate::args::Args;
 use crate::key::Routes;
@@ -64,10 +68,11 @@ struct Proxy {
     tunnels: TaskTracker,
 }
 
-/// Serves forwarded requests on the cluster port, and returns what makes the handlers for `--listen`.
+/// Serves forwarded requests and the `operator` on the cluster port, and returns what makes the handlers for `--listen`.
 pub(crate) fn start(
     partitions: &Arc<Partitions>,
     args: &Args,
+    operator: Router,
 ) -> impl Fn(SocketAddr) -> Handler + use<> {
     let key = |head: &Parts| head.extensions.get::<Routed>()?.key.clone();
     // It lives as long as the process, and a request then copies only a reference.
@@ -104,7 +109,12 @@ pub(crate) fn start(
         })
     };
     let from_node = Arc::new(make_handler(None));
-    let from_node = move |request: Request<StreamedBody>| from_node(request.map(Body::new));
+    let from_node = move |request: Request<StreamedBody>| {
+        if request.uri().path().starts_with(OPERATOR_PATH) {
+            return operator.clone().oneshot(request.map(Body::new)).boxed();
+        }
+        from_node(request.map(Body::new))
+    };
     partitions.node.serve_streaming(service_fn(from_node));
     move |address| make_handler(Some(Client::new(address)))
 }
@@ -136,11 +146,13 @@ impl Proxy {
         {
             head.headers.entry(HOST).or_insert(host);
         }
+        if let Some(sticky) = &self.sticky {
+            sticky.keep_first(head);
+        }
         let (cookie, key) = match (self.routes.key(head), &self.sticky) {
-            (Err(_), Some(sticky)) if self.routes.lacks_key(head) => (
-                Some(sticky.assign(&mut head.headers)),
-                self.routes.key(head)?,
-            ),
+            (Err(_), Some(sticky)) if self.routes.lacks_key(head) => {
+                (Some(sticky.assign(head)), self.routes.key(head)?)
+            }
             (key, _) => (None, key?),
         };
         let target = head.uri.path_and_query();
@@ -159,12 +171,20 @@ impl Proxy {
     async fn deliver(&self, request: Request) -> Result<Response, Problem> {
         let (mut head, body) = request.into_parts();
         let routed = head.extensions.remove::<Routed>();
-        head.uri = routed.expect("invariant: `prepare` has seen it").target;
+        let routed = routed.expect("invariant: `prepare` has seen it");
+        head.uri = routed.target;
         let client = head.extensions.remove::<OnUpgrade>();
         let client = client.filter(|_| head.headers.contains_key(UPGRADE));
         let is_chunked = rules::is_chunked(&head.headers, &body) && !is_grpc(&head.headers);
         rules::prepare_hop(&mut head.headers, client.is_some(), is_chunked);
         rules::clean_foreign_request(&mut head.headers);
+        if let Some(objects) = &self.partitions.objects
+            && head.headers.contains_key(IDEMPOTENCY_KEY)
+            && objects.is_upgraded()
+        {
+            head.headers
+                .insert(RESPONSE_KEY, response_key(routed.key.as_deref()));
+        }
         let key = head.extensions.get::<OwnedKey>().copied();
         let run = match key {
             Some(key) => {
@@ -214,7 +234,7 @@ impl Proxy {
                 () = sleep(ACQUIRE_TIMEOUT) => {}
             }
             Err(Problem::unavailable(format!(
-                "the application has not acquired partition {partition}"
+                "the application has not acquired partition {partition}: its hook `acquired` has not succeeded yet"
             )))
         };
         tokio::select! {

@@ -29,8 +29,8 @@ use tokio_util::task::TaskTracker;
 use crate::problem::Problem;
 use crate::workers::batch_writes;
 
-/// How long requests may go on after the node has stopped.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long requests may go on after the node has stopped: as long as a handover waits by default.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a connection may be without a request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(75);

@@ -166,7 +166,7 @@ def test_python_acknowledges_exactly_what_it_has_stored(cluster):
 
 def test_alarms_that_fail_or_hang_delay_no_other_and_are_repeated(cluster):
     cluster.variables["CLUSTERKIT_PARTITIONS"] = "1"
-    cluster.flags += ["--response-timeout", "1h"]
+    cluster.flags += ["--response-timeout", "1h", "--alarms-at-once", "64"]
     (node,) = nodes = start(cluster, ASGI)
     for key in ["fails", *map("hangs{}".format, range(40)), "works"]:
         count(nodes, f"{key}?alarm=0", "x")

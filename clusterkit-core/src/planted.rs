@@ -248,6 +248,10 @@ bugs! {
         AlarmRingsEarly = "alarm-rings-early",
         /// A delivered alarm clears the one that has replaced it.
         AlarmClearsNewer = "alarm-clears-newer",
+        /// An alarm whose hook brings the application down gets no strike, so it is never parked.
+        AlarmWithoutStrikes = "alarm-without-strikes",
+        /// The next owner of a partition does not inherit the locks of its objects.
+        HandoverDropsLocks = "handover-drops-locks",
         /// The operation of a timer is appended behind entries that its state has not seen.
         TimerIgnoresLog = "timer-ignores-log",
         /// The fencing token of a lock is the epoch of its partition.

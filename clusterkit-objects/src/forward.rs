@@ -52,13 +52,11 @@ impl Forwarder {
     ) -> Result<Response, ObjectError> {
         let (id, mut is_sent) = (&primary.id, false);
         let admitting = async {
-            let turn = match request {
-                Request::Read {
-                    object,
-                    lock: Some(lock),
-                    ..
-                } => Some(self.waiters.acquire(object, lock, || self.node.now()).await),
-                _ => None,
+            let turn = match request.awaited_lock() {
+                Some((object, lock)) => {
+                    Some(self.waiters.acquire(object, lock, || self.node.now()).await)
+                }
+                None => None,
             };
             (
                 self.permits(primary.raft_id, turn.is_some())

@@ -9,8 +9,8 @@
 //! | `model` | objects and their changes, as they are stored and sent |
 //! | `records`, `state` | the layout of a partition, and its state machine |
 //! | `primary`, `locks` | serves the requests for a partition, and gives its callers their turns |
-//! | `alarms`, `throttle` | the job that delivers the alarms of a partition |
 //! | `objects`, `forward` | [`Objects`]: starts the node, and routes each request to its primary |
+//! | `alarms` | [`AlarmClock`]: delivers the alarms, and counts them |
 #![allow(clippy::exhaustive_enums, reason = "this crate has no stable API")]
 
 mod alarms;
@@ -21,8 +21,6 @@ mod objects;
 mod primary;
 mod records;
 mod state;
-mod throttle;
 
-pub use alarms::DueAlarm;
-pub use objects::Objects;
-pub use primary::Loan;
+pub use alarms::{AlarmClock, AlarmHook, Census, DueAlarm, HOOKS_MAX, HookEnd};
+pub use objects::{Loan, Objects};

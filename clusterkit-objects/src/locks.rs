@@ -1,6 +1,6 @@
 //! [`Locks`]: the callers that wait for the objects of one partition, in the memory of its primary.
 //!
-//! The locks are advisory, and end with the ownership. They only avoid conflicts: the version in a change is what refuses a
+//! The locks are advisory, and a failover ends them. They only avoid conflicts: the version in a change is what refuses a
 //! stale writer. So they cost no commit, unlike those of `clusterkit-replica`.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -60,15 +60,11 @@ impl Locks {
     }
 
     /// Returns the place that the caller `id` may have from an earlier request.
-    pub(crate) const fn resume<'a>(
-        &'a self,
-        object: &'a ObjectId,
-        id: Option<&'a str>,
-    ) -> Turn<'a> {
+    pub(crate) const fn resume<'a>(&'a self, object: &'a ObjectId, id: &'a str) -> Turn<'a> {
         Turn {
             locks: self,
             object,
-            id,
+            id: Some(id),
         }
     }
 
@@ -79,10 +75,7 @@ impl Locks {
         id: &'a str,
         now: impl Fn() -> Instant,
     ) -> Option<Turn<'a>> {
-        let (me, turn) = (
-            self.enqueue(object, id, now()),
-            self.resume(object, Some(id)),
-        );
+        let (me, turn) = (self.enqueue(object, id, now()), self.resume(object, id));
         loop {
             let woken = me.wake.notified();
             let left = {
@@ -111,10 +104,7 @@ impl Locks {
         }
         let queue = queues.entry(object.clone()).or_default();
         let position = queue.position(id).unwrap_or_else(|| {
-            queue.callers.push_back(Arc::new(Caller {
-                id: id.to_owned(),
-                wake: Notify::new(),
-            }));
+            queue.callers.push_back(Caller::new(id));
             queue.callers.len() - 1
         });
         Arc::clone(&queue.callers[position])
@@ -133,12 +123,41 @@ impl Locks {
         }
     }
 
-    /// Removes all holders and waiters.
-    pub(crate) fn clear(&self) {
+    /// Extends the lock of `id`, or gives it one that is free. A holder gets its lock back that way after a failover.
+    pub(crate) fn renew(&self, object: &ObjectId, id: &str, now: Instant) {
+        let mut queues = self.queues();
+        let queue = queues.entry(object.clone()).or_default();
+        if queue.position(id) != Some(0) && queue.has_expired(now) {
+            queue.remove(0);
+        }
+        if queue.callers.is_empty() {
+            queue.callers.push_back(Caller::new(id));
+        }
+        if queue.position(id) == Some(0) {
+            queue.expires = Some(now + LOCK_TTL);
+        }
+    }
+
+    /// Removes all holders and waiters, and returns the holders.
+    pub(crate) fn clear(&self, now: Instant) -> Vec<(ObjectId, String)> {
         let queues = std::mem::take(&mut *self.queues());
         for caller in queues.values().flat_map(|queue| &queue.callers) {
             caller.wake.notify_waiters();
         }
+        let held = queues
+            .into_iter()
+            .filter(|(_, queue)| queue.expires > Some(now));
+        held.filter_map(|(object, queue)| Some((object, queue.callers.front()?.id.clone())))
+            .collect()
+    }
+}
+
+impl Caller {
+    fn new(id: &str) -> Arc<Self> {
+        Arc::new(Self {
+            id: id.to_owned(),
+            wake: Notify::new(),
+        })
     }
 }
 
@@ -205,7 +224,17 @@ mod tests {
         tokio::time::advance(2 * LOCK_TTL).await;
         assert_eq!([3, 2].map(&mut poll), [None, Some(true)]);
 
-        locks.clear();
+        time.update(|time| time + LOCK_TTL / 2);
+        locks.renew(&object, "dead", time.get());
+        locks.renew(&object, "next", time.get());
+        time.update(|time| time + LOCK_TTL / 2);
+        tokio::time::advance(LOCK_TTL).await;
+        assert_eq!(poll(3), None);
+
+        assert_eq!(
+            locks.clear(time.get()),
+            [(object.clone(), String::from("next"))]
+        );
         assert_eq!(poll(3), Some(false));
         assert!(locks.queues().is_empty());
     }

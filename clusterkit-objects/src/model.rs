@@ -70,6 +70,51 @@ pub struct ObjectAlarm {
     pub failures: u32,
     /// The time of the next attempt.
     pub due: UnixMillis,
+    /// The evidence that its hook brings the application down. An attempt adds one before it begins, and another if the
+    /// application dies or hangs meanwhile. Any other end of the hook clears them.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub strikes: u32,
+}
+
+impl ObjectAlarm {
+    /// From so many strikes on, the hook runs beside no other suspect.
+    pub(crate) const SUSPECT: u32 = 2;
+    /// Two applications, or four whole nodes, have gone down during the hook.
+    pub(crate) const PARKED: u32 = 4;
+
+    /// Returns whether an attempt has failed. A single strike may be that of the attempt in progress.
+    pub const fn is_failing(&self) -> bool {
+        self.failures > 0 || self.strikes >= Self::SUSPECT
+    }
+
+    /// Returns whether the next attempt is put off for long, because the hook keeps bringing the application down.
+    pub const fn is_parked(&self) -> bool {
+        self.strikes >= Self::PARKED
+    }
+}
+
+const fn is_zero(number: &u32) -> bool {
+    *number == 0
+}
+
+/// What an operator does with an alarm. Neither changes the version of the object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AlarmRepair {
+    /// Ends its backoff, or unparks it. It still does not ring before its time.
+    Retry,
+    /// Removes it.
+    Cancel,
+}
+
+/// What a request with an id has stored.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Remembered {
+    /// The id is unknown, or an older build has recorded it.
+    Unknown,
+    /// It has deleted the object.
+    Deletion,
+    /// It has written this value, or given this response.
+    Value(Bytes),
 }
 
 /// Writes or deletes an object, together with its alarm and the request id.
@@ -174,6 +219,11 @@ pub enum ObjectError {
     /// Only reads and deletes are served.
     #[error("{0}")]
     DiskFull(String),
+    /// The request id is known, but the values that belong to it have made room for later ones.
+    #[error(
+        "an earlier attempt of this request was applied, but later changes have displaced what it found and wrote"
+    )]
+    Displaced,
     /// The change may have been written.
     #[error("{0}")]
     Unknown(String),

@@ -1,28 +1,37 @@
 //! [`Objects`]: the objects of the whole cluster, from any node. A request goes to its `primary`, if need be by `forward`.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use std::{fmt, io};
 
+use bytes::Bytes;
 use clusterkit::delegation::Delegation;
 use clusterkit::{ClusterKit, Options, PartitionId};
+use clusterkit_core::planted;
 use clusterkit_replica::{Error, OnDisk, Replica};
-use futures_util::FutureExt;
+use futures_util::future::join_all;
 use tokio::time::timeout;
 
-use crate::alarms::{self, DueAlarm};
 use crate::forward::{Forwarder, PROTOCOL, Receiver, unexpected};
-use crate::model::{ObjectChange, ObjectError, ObjectId, ObjectPage, ObjectRead, ObjectWritten};
-use crate::primary::{Loan, Primary, Request, Response};
+use crate::model::{
+    AlarmRepair, ObjectAlarm, ObjectChange, ObjectError, ObjectId, ObjectPage, ObjectRead,
+    ObjectWritten, Remembered,
+};
+use crate::primary::{Primary, Request, Response};
+use crate::state::Op;
 
 /// For how long a request looks for its primary, as a forwarded request does, and at which interval.
 const ROUTE_TIMEOUT: Duration = Duration::from_secs(5);
 const ROUTE_BACKOFF: Duration = Duration::from_millis(50);
 
+/// How long the renewal or the handover of locks may take. Neither is needed for safety.
+const LOCKS_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// A node with durable objects. Clones share it.
 #[derive(Clone)]
 pub struct Objects {
-    primary: Arc<Primary>,
+    pub(crate) primary: Arc<Primary>,
     forwarder: Arc<Forwarder>,
 }
 
@@ -62,16 +71,29 @@ impl Objects {
 
     /// Serves the partition of `delegation` under it, also while a handover waits.
     pub fn lend(&self, delegation: &Arc<Delegation>) -> Loan<'_> {
-        self.primary.lend(delegation)
+        self.primary.begin_loan(delegation);
+        Loan {
+            objects: self,
+            partition: delegation.partition(),
+        }
     }
 
-    /// Calls `hook` for each due alarm of this node's partitions, again and again until it returns true. Returns when the
-    /// node has stopped.
-    pub async fn deliver_alarms<F>(self, hook: impl Fn(DueAlarm) -> F + Send + Sync + 'static)
-    where
-        F: Future<Output = bool> + Send + 'static,
-    {
-        alarms::run(self.primary, Arc::new(move |ring| hook(ring).boxed())).await;
+    /// Returns whether the cluster has feature level 10, which responses, renewals, repairs and strikes need.
+    pub fn is_upgraded(&self) -> bool {
+        self.primary.is_upgraded()
+    }
+
+    /// Checks [`Self::is_upgraded`].
+    ///
+    /// # Errors
+    /// An older node would not know the request.
+    pub fn check_upgraded(&self) -> Result<(), ObjectError> {
+        let refusal = || {
+            ObjectError::Unavailable(String::from(
+                "this needs feature level 10: finish the upgrade of all agents",
+            ))
+        };
+        self.is_upgraded().then_some(()).ok_or_else(refusal)
     }
 
     /// Reads `object`. With a `lock`, it first waits until the caller with this id has its turn.
@@ -129,6 +151,148 @@ impl Objects {
         self.send(self.partition(&object), Request::Unlock { object, lock })
             .await
             .map(drop)
+    }
+
+    /// Extends the locks of these holders, as far as their primaries respond in time.
+    pub async fn renew(&self, holders: Vec<(ObjectId, String)>) {
+        if !self.is_upgraded() {
+            return;
+        }
+        let mut by_partition = BTreeMap::<_, Vec<_>>::new();
+        for holder in holders {
+            by_partition
+                .entry(self.partition(&holder.0))
+                .or_default()
+                .push(holder);
+        }
+        let renewals = by_partition
+            .into_iter()
+            .map(|(partition, holders)| self.send(partition, Request::Renew(holders)));
+        let _ = timeout(LOCKS_TIMEOUT, join_all(renewals)).await;
+    }
+
+    /// Returns what the change of `object` with this id has written.
+    ///
+    /// # Errors
+    /// The primary has not served the request.
+    pub async fn recall(
+        &self,
+        object: ObjectId,
+        request_id: String,
+    ) -> Result<Remembered, ObjectError> {
+        self.remembered(
+            self.partition(&object),
+            Request::Recall { object, request_id },
+        )
+        .await
+    }
+
+    /// Returns the response to the request whose id is the name in `request`. The `lock` is that of the object `request`.
+    ///
+    /// # Errors
+    /// The primary has not served the request.
+    pub async fn response(
+        &self,
+        request: ObjectId,
+        lock: Option<String>,
+    ) -> Result<Remembered, ObjectError> {
+        self.remembered(
+            self.partition(&request),
+            Request::ReadResponse { request, lock },
+        )
+        .await
+    }
+
+    async fn remembered(
+        &self,
+        partition: PartitionId,
+        request: Request,
+    ) -> Result<Remembered, ObjectError> {
+        if !self.is_upgraded() {
+            return Ok(Remembered::Unknown);
+        }
+        match self.send(partition, request).await? {
+            Response::Remembered(found) => Ok(found),
+            _ => Err(unexpected()),
+        }
+    }
+
+    /// Keeps the `response` to `request` for as long as a request id, and releases the `lock`.
+    ///
+    /// # Errors
+    /// The response may or may not be kept.
+    pub async fn keep_response(
+        &self,
+        request: ObjectId,
+        response: Bytes,
+        lock: Option<String>,
+    ) -> Result<(), ObjectError> {
+        self.check_upgraded()?;
+        let (partition, unlock) = (
+            self.partition(&request),
+            lock.map(|lock| (request.clone(), lock)),
+        );
+        let op = Op::Respond { request, response };
+        self.send(partition, Request::Apply { op, unlock })
+            .await
+            .map(drop)
+    }
+
+    /// Retries or cancels the alarm of `object`. Returns false if it has none.
+    ///
+    /// # Errors
+    /// The repair may or may not be applied.
+    pub async fn repair_alarm(
+        &self,
+        object: ObjectId,
+        repair: AlarmRepair,
+    ) -> Result<bool, ObjectError> {
+        self.check_upgraded()?;
+        let found = self.read(object.clone(), None, None).await?.object;
+        let Some(alarm) = found.and_then(|found| found.alarm) else {
+            return Ok(false);
+        };
+        let (partition, due) = (self.partition(&object), alarm.at.max(self.cluster().wall()));
+        let op = match repair {
+            AlarmRepair::Retry => Op::Reschedule {
+                object,
+                alarm: ObjectAlarm {
+                    due,
+                    strikes: 0,
+                    ..alarm
+                },
+            },
+            AlarmRepair::Cancel => Op::Rang {
+                object,
+                set_by: alarm.set_by,
+                retry_at: None,
+            },
+        };
+        self.apply(partition, op).await.map(|()| true)
+    }
+
+    /// Has the primary apply `op`.
+    pub(crate) async fn apply(&self, partition: PartitionId, op: Op) -> Result<(), ObjectError> {
+        if !self.is_upgraded() {
+            return self.apply_here(partition, op).await;
+        }
+        self.send(partition, Request::Apply { op, unlock: None })
+            .await
+            .map(drop)
+    }
+
+    /// Applies `op` if this node is the primary.
+    pub(crate) async fn apply_here(
+        &self,
+        partition: PartitionId,
+        op: Op,
+    ) -> Result<(), ObjectError> {
+        Box::pin(
+            self.primary
+                .serve(partition, Request::Apply { op, unlock: None }),
+        )
+        .await
+        .map(drop)
     }
 
     /// Returns up to `limit` objects that follow `after`, and whose keys begin with `prefix`.
@@ -190,5 +354,50 @@ impl Objects {
             }
             let _ = timeout(ROUTE_BACKOFF, node.changed(epoch)).await;
         }
+    }
+}
+
+/// While it exists, the requests for a partition run under the application's ownership. A handover waits for the
+/// application's handlers and for its hook `release`, so these must still reach their objects.
+#[derive(Debug)]
+#[must_use = "dropping it ends the loan, and the locks of the partition"]
+pub struct Loan<'a> {
+    objects: &'a Objects,
+    partition: PartitionId,
+}
+
+impl Loan<'_> {
+    /// Ends the loan, and gives the locks to the next owner, so that their holders can finish. Returns whether all have arrived.
+    pub async fn hand_over(self) -> bool {
+        let (Objects { primary, forwarder }, partition) = (self.objects, self.partition);
+        let handing_over = async {
+            let holders = primary.finish_loan(partition).await;
+            planted!(HandoverDropsLocks => return Some(()));
+            if holders.is_empty() {
+                return Some(());
+            }
+            let view = self.objects.cluster().log_view();
+            let planned = view
+                .state
+                .handover(partition)
+                .and_then(|open| view.state.node(open.successor));
+            let successor = planned
+                .cloned()
+                .or_else(|| self.objects.cluster().primary(partition))?;
+            if !primary.is_upgraded() || successor.id == *self.objects.cluster().node_id() {
+                return None;
+            }
+            Box::pin(forwarder.send(&successor, partition, &Request::Inherit(holders)))
+                .await
+                .ok()
+                .map(drop)
+        };
+        timeout(LOCKS_TIMEOUT, handing_over).await == Ok(Some(()))
+    }
+}
+
+impl Drop for Loan<'_> {
+    fn drop(&mut self) {
+        self.objects.primary.end_loan(self.partition);
     }
 }

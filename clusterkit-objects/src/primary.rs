@@ -1,21 +1,22 @@
 //! [`Primary`]: serves the requests for the partitions that this node owns. `objects` sends them here.
 
-use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use clusterkit::PartitionId;
 use clusterkit::delegation::Delegation;
+use clusterkit_core::level::LIVENESS;
 use clusterkit_replica::{DiskView, Error, Fresh, OnDisk, Replica};
 use serde::{Deserialize, Serialize};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, RwLock};
 use tokio::time::timeout;
 
 use crate::locks::{LOCK_TTL, Locks, Turn};
 use crate::model::{
     AlarmChange, ObjectChange, ObjectError, ObjectId, ObjectPage, ObjectRead, ObjectWritten,
+    Remembered,
 };
-use crate::state::{self, ObjectState, Op};
+use crate::state::{self, ObjectState, Op, receipts};
 
 /// How long a read waits for its lock. It outlasts one holder that has died.
 pub(crate) const LOCK_TIMEOUT: Duration = LOCK_TTL.saturating_mul(2);
@@ -43,6 +44,38 @@ pub(crate) enum Request {
         after: Option<ObjectId>,
         limit: usize,
     },
+    /// Reads what a request has written. This request and those below need feature level 10.
+    Recall {
+        object: ObjectId,
+        request_id: String,
+    },
+    /// Reads the response to the request whose id is the name in `request`.
+    ReadResponse {
+        request: ObjectId,
+        lock: Option<String>,
+    },
+    /// Applies an operation that may be repeated, and then releases a lock.
+    Apply {
+        op: Op,
+        unlock: Option<(ObjectId, String)>,
+    },
+    Renew(Vec<(ObjectId, String)>),
+    /// Gives the locks of a partition to the node that is about to own it.
+    Inherit(Vec<(ObjectId, String)>),
+}
+
+impl Request {
+    /// Returns the lock for which it waits.
+    pub(crate) fn awaited_lock(&self) -> Option<(&ObjectId, &str)> {
+        match self {
+            Self::Read { object, lock, .. }
+            | Self::ReadResponse {
+                request: object,
+                lock,
+            } => Some((object, lock.as_deref()?)),
+            _ => None,
+        }
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -51,6 +84,8 @@ pub(crate) enum Response {
     Written(Option<ObjectWritten>),
     Unlocked,
     Page(ObjectPage),
+    Remembered(Remembered),
+    Renewed,
 }
 
 pub(crate) struct Primary {
@@ -62,6 +97,8 @@ pub(crate) struct Primary {
 struct Slot {
     delegation: Mutex<Option<Arc<Delegation>>>,
     locks: Locks,
+    /// Shared by the requests that release a lock. The next owner must not inherit a lock whose release is under way here.
+    releasing: RwLock<()>,
     alarms_changed: Notify,
 }
 
@@ -70,25 +107,6 @@ impl Slot {
         self.delegation
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// While it exists, the requests for a partition run under the application's ownership. A handover waits for the
-/// application's handlers and for its hook `release`, so these must still reach their objects.
-#[must_use = "dropping it ends the loan"]
-pub struct Loan<'a>(&'a Slot);
-
-impl Drop for Loan<'_> {
-    fn drop(&mut self) {
-        self.0.delegation().take();
-        // The holders will send their changes to the next owner.
-        self.0.locks.clear();
-    }
-}
-
-impl fmt::Debug for Loan<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Loan").finish_non_exhaustive()
     }
 }
 
@@ -103,10 +121,40 @@ impl Primary {
         Self { replica, slots }
     }
 
-    pub(crate) fn lend(&self, delegation: &Arc<Delegation>) -> Loan<'_> {
-        let slot = &self.slots[delegation.partition().index()];
-        *slot.delegation() = Some(Arc::clone(delegation));
-        Loan(slot)
+    /// Returns whether all members know the operations and requests of feature level 10.
+    pub(crate) fn is_upgraded(&self) -> bool {
+        self.replica.cluster().log_view().state.feature_level() >= LIVENESS
+    }
+
+    pub(crate) fn begin_loan(&self, delegation: &Arc<Delegation>) {
+        *self.slots[delegation.partition().index()].delegation() = Some(Arc::clone(delegation));
+    }
+
+    /// Ends the loan and the locks of `partition`, and returns their holders.
+    pub(crate) fn end_loan(&self, partition: PartitionId) -> Vec<(ObjectId, String)> {
+        let slot = &self.slots[partition.index()];
+        slot.delegation().take();
+        slot.locks.clear(self.replica.cluster().now())
+    }
+
+    /// As [`Self::end_loan`], after the writes in progress.
+    pub(crate) async fn finish_loan(&self, partition: PartitionId) -> Vec<(ObjectId, String)> {
+        let _exclusive = self.slots[partition.index()].releasing.write().await;
+        self.end_loan(partition)
+    }
+
+    /// Fails if the locks of `partition` are on another node, or on their way there.
+    fn check_serving(&self, partition: PartitionId) -> Result<(), ObjectError> {
+        let is_owner = || {
+            let view = self.replica.cluster().log_view();
+            view.topology.is_primary(partition) && view.state.handover(partition).is_none()
+        };
+        if self.slots[partition.index()].delegation().is_some() || is_owner() {
+            return Ok(());
+        }
+        Err(ObjectError::NoPrimary(format!(
+            "partition {partition} is changing its owner"
+        )))
     }
 
     /// Wakes the job that delivers the alarms of `partition`.
@@ -120,33 +168,34 @@ impl Primary {
         request: Request,
     ) -> Result<Response, ObjectError> {
         let locks = &self.slots[partition.index()].locks;
+        if !matches!(request, Request::Inherit(_)) {
+            self.check_serving(partition)?;
+        }
         match request {
             Request::Read {
                 object,
                 request_id,
                 lock,
             } => {
-                let turn = match &lock {
-                    Some(lock) => self.lock(locks, &object, lock).await?,
-                    None => locks.resume(&object, None),
-                };
-                let object = object.clone();
-                let found = self
-                    .read(partition, move |data| {
-                        state::read(data, &object, request_id.as_deref())
-                    })
-                    .await?;
-                turn.keep();
-                Ok(Response::Read(found))
+                let id = object.clone();
+                let reading = self.read(partition, move |data| {
+                    state::read(data, &id, request_id.as_deref())
+                });
+                self.after_locking(partition, &object, lock, reading)
+                    .await
+                    .map(Response::Read)
             }
-            Request::Write { change, lock } => {
-                let object = change.object.clone();
-                let _turn = locks.resume(&object, lock.as_deref());
-                self.write(partition, change).await.map(Response::Written)
+            Request::ReadResponse { request, lock } => {
+                let (object, id) = receipts::of_response(&request);
+                let reading =
+                    self.read(partition, move |data| receipts::written(data, &object, &id));
+                self.after_locking(partition, &request, lock, reading)
+                    .await
+                    .map(Response::Remembered)
             }
-            Request::Unlock { object, lock } => {
-                locks.release(&object, &lock);
-                Ok(Response::Unlocked)
+            Request::Recall { object, request_id } => {
+                let recall = move |data: &DiskView| receipts::written(data, &object, &request_id);
+                self.read(partition, recall).await.map(Response::Remembered)
             }
             Request::List {
                 prefix,
@@ -156,7 +205,74 @@ impl Primary {
                 let list = move |data: &DiskView| state::list(data, &prefix, after.as_ref(), limit);
                 self.read(partition, list).await.map(Response::Page)
             }
+            Request::Write { change, lock } => {
+                let unlock = lock.map(|lock| (change.object.clone(), lock));
+                let op = if change.request_id.is_some() && self.is_upgraded() {
+                    Op::PackedChange(change)
+                } else {
+                    Op::Change(change)
+                };
+                self.then_unlock(partition, unlock, self.write(partition, op))
+                    .await
+            }
+            Request::Apply { op, unlock } => {
+                self.then_unlock(partition, unlock, self.write(partition, op))
+                    .await
+            }
+            Request::Unlock { object, lock } => {
+                self.then_unlock(partition, Some((object, lock)), async {
+                    Ok(Response::Unlocked)
+                })
+                .await
+            }
+            Request::Renew(holders) | Request::Inherit(holders) => {
+                for (object, lock) in &holders {
+                    locks.renew(object, lock, self.replica.cluster().now());
+                }
+                Ok(Response::Renewed)
+            }
         }
+    }
+
+    /// Runs `reading` once the caller with the id `lock` has its turn, and leaves the lock with it.
+    async fn after_locking<T>(
+        &self,
+        partition: PartitionId,
+        object: &ObjectId,
+        lock: Option<String>,
+        reading: impl Future<Output = Result<T, ObjectError>>,
+    ) -> Result<T, ObjectError> {
+        let Some(lock) = lock else {
+            return reading.await;
+        };
+        let turn = self
+            .lock(&self.slots[partition.index()].locks, object, &lock)
+            .await?;
+        self.check_serving(partition)?;
+        let found = reading.await?;
+        turn.keep();
+        Ok(found)
+    }
+
+    /// Runs `writing`, and releases a lock unless the request will be sent again.
+    async fn then_unlock(
+        &self,
+        partition: PartitionId,
+        unlock: Option<(ObjectId, String)>,
+        writing: impl Future<Output = Result<Response, ObjectError>>,
+    ) -> Result<Response, ObjectError> {
+        let Some((object, lock)) = unlock else {
+            return writing.await;
+        };
+        let slot = &self.slots[partition.index()];
+        let _shared = slot.releasing.read().await;
+        self.check_serving(partition)?;
+        let turn = slot.locks.resume(&object, &lock);
+        let result = writing.await;
+        if matches!(result, Err(ObjectError::NoPrimary(_))) {
+            turn.keep();
+        }
+        result
     }
 
     async fn lock<'a>(
@@ -181,31 +297,31 @@ impl Primary {
     async fn read<T: Send + 'static>(
         &self,
         partition: PartitionId,
-        read: impl FnOnce(&DiskView) -> Result<T, Error> + Send + 'static,
+        read: impl FnOnce(&DiskView) -> Result<T, ObjectError> + Send + 'static,
     ) -> Result<T, ObjectError> {
         let reading = Box::pin(self.replica.read_blocking(partition, Fresh::Latest, read));
-        Ok(self.as_owner(partition, reading).await??)
+        self.as_owner(partition, reading).await?
     }
 
-    async fn write(
-        &self,
-        partition: PartitionId,
-        change: ObjectChange,
-    ) -> Result<Option<ObjectWritten>, ObjectError> {
-        let alarm_in = match change.alarm {
+    async fn write(&self, partition: PartitionId, op: Op) -> Result<Response, ObjectError> {
+        let alarm = match &op {
+            Op::Change(change) | Op::PackedChange(change) => change.alarm,
+            _ => AlarmChange::Keep,
+        };
+        let alarm_in = match alarm {
             AlarmChange::Keep | AlarmChange::Cancel => Duration::MAX,
             AlarmChange::At(at) => at.saturating_since(self.replica.cluster().wall()),
             AlarmChange::After(millis) => Duration::from_millis(millis),
         };
-        let writing = Box::pin(self.replica.write(partition, Op::Change(change)));
+        let writing = Box::pin(self.replica.write(partition, op));
         let written = self.as_owner(partition, writing).await?;
         if alarm_in <= ALARM_SCAN_INTERVAL {
             self.alarms_changed(partition).notify_one();
         }
-        Ok(written.answer)
+        Ok(Response::Written(written.answer))
     }
 
-    /// Runs `call` under the [`Loan`] of `partition`, if there is one.
+    /// Runs `call` under the loan of `partition`, if there is one.
     async fn as_owner<T>(
         &self,
         partition: PartitionId,

@@ -3,6 +3,7 @@
 //! A record's key is its kind, a big-endian time if the kind is an index, and then the object's key, name and any request
 //! id, separated by NUL.
 
+use bytes::Bytes;
 use clusterkit::UnixMillis;
 use clusterkit_raft::codec;
 use serde::de::DeserializeOwned;
@@ -18,14 +19,63 @@ pub(crate) const RECEIPT: u8 = b'r';
 pub(crate) const RECEIPT_TIME: u8 = b't';
 /// The index of the alarms that have not failed.
 pub(crate) const ALARM: u8 = b'a';
-/// The index of the other alarms. It is separate, so that a backlog of retries delays no first attempt.
+/// The index of the alarms that have. It is separate, so that a backlog of retries delays no first attempt.
 pub(crate) const FAILED_ALARM: u8 = b'f';
+/// The indexes of the alarms with strikes.
+pub(crate) const SUSPECT_ALARM: u8 = b's';
+pub(crate) const PARKED_ALARM: u8 = b'p';
+/// The bytes of a [`Base`], and the list of an object's bases, oldest first.
+pub(crate) const BASE: u8 = b'b';
+pub(crate) const BASES: u8 = b'h';
+/// The whole key of the [`Count`].
+pub(crate) const COUNT: &[u8] = b"c";
 
 /// What a change with a request id has found and written.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Receipt {
     pub(crate) found: Option<Object>,
     pub(crate) version: Position,
+    /// From feature level 10 on. The value in `found` is then empty.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) values: Option<ReceiptValues>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ReceiptValues {
+    pub(crate) found: Packed,
+    pub(crate) written: Option<Packed>,
+}
+
+/// A value in a receipt.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Packed {
+    Whole(Bytes),
+    Delta { base: String, pieces: Vec<Piece> },
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Piece {
+    /// The start and the end of a range of the base.
+    Copy(usize, usize),
+    Insert(Bytes),
+}
+
+/// An earlier value of an object, from which its receipts store only their differences.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Base {
+    pub(crate) id: String,
+    pub(crate) bytes: usize,
+    /// The size of all deltas that refer to it, and the time of the last one.
+    pub(crate) delta_bytes: usize,
+    pub(crate) used_at: UnixMillis,
+}
+
+/// The number of objects in the partition. It is missing until they are counted, and while there are none.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Count {
+    pub(crate) objects: u64,
+    /// The first object that is not counted yet.
+    pub(crate) next: Option<ObjectId>,
 }
 
 /// The parts of a record's key.
@@ -34,7 +84,7 @@ pub(crate) struct RecordKey<'a> {
     /// Zero outside the indexes.
     pub(crate) time: UnixMillis,
     pub(crate) object: ObjectId,
-    /// Empty except for receipts.
+    /// Empty except for receipts. A base has its own id here.
     pub(crate) request_id: &'a str,
 }
 
@@ -43,8 +93,10 @@ impl<'a> RecordKey<'a> {
     pub(crate) fn parse(bytes: &'a [u8]) -> Option<Self> {
         let (&kind, rest) = bytes.split_first()?;
         let (time, rest) = match kind {
-            OBJECT | RECEIPT => (&[0; 8], rest),
-            ALARM | FAILED_ALARM | RECEIPT_TIME => rest.split_first_chunk()?,
+            OBJECT | RECEIPT | BASE | BASES => (&[0; 8], rest),
+            ALARM | FAILED_ALARM | SUSPECT_ALARM | PARKED_ALARM | RECEIPT_TIME => {
+                rest.split_first_chunk()?
+            }
             _ => return None,
         };
         let mut parts = str::from_utf8(rest).ok()?.splitn(3, '\0');
@@ -72,10 +124,11 @@ pub(crate) fn object_key(object: &ObjectId) -> Vec<u8> {
 }
 
 pub(crate) fn alarm_key(object: &ObjectId, alarm: ObjectAlarm) -> Vec<u8> {
-    let kind = if alarm.failures == 0 {
-        ALARM
-    } else {
-        FAILED_ALARM
+    let kind = match (alarm.strikes, alarm.failures) {
+        (ObjectAlarm::PARKED.., _) => PARKED_ALARM,
+        (ObjectAlarm::SUSPECT.., _) => SUSPECT_ALARM,
+        (_, 1..) => FAILED_ALARM,
+        _ => ALARM,
     };
     key(kind, &alarm.due.0.to_be_bytes(), object, "")
 }
@@ -88,10 +141,23 @@ pub(crate) fn receipt_time_key(object: &ObjectId, request_id: &str, time: UnixMi
     key(RECEIPT_TIME, &time.0.to_be_bytes(), object, request_id)
 }
 
+pub(crate) fn base_key(object: &ObjectId, id: &str) -> Vec<u8> {
+    key(BASE, &[], object, id)
+}
+
+pub(crate) fn bases_key(object: &ObjectId) -> Vec<u8> {
+    key(BASES, &[], object, "")
+}
+
 pub(crate) fn is_valid(key: &[u8], value: &[u8]) -> bool {
+    if key == COUNT {
+        return codec::decode::<Count>("count", value).is_ok();
+    }
     RecordKey::parse(key).is_some_and(|key| match key.kind {
         OBJECT => codec::decode::<Object>("object", value).is_ok(),
         RECEIPT => codec::decode::<Receipt>("receipt", value).is_ok(),
+        BASE => codec::decode::<Bytes>("base", value).is_ok(),
+        BASES => codec::decode::<Vec<Base>>("bases", value).is_ok(),
         _ => value.is_empty(),
     })
 }

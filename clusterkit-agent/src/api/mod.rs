@@ -1,7 +1,9 @@
 //! The local API: what the application asks of its agent. `docs/guides/agent/agent-api.md` describes it.
 
 mod data;
-mod state;
+pub(crate) mod operator;
+pub(crate) mod receipts;
+pub(crate) mod state;
 
 use std::convert::Infallible;
 use std::sync::{Arc, Once};
@@ -81,6 +83,12 @@ pub(crate) fn router(partitions: Arc<Partitions>, token: &str) -> Router {
             get(state::get).put(state::put).delete(state::delete),
         )
         .route("/v1/unlock/{*object}", post(state::unlock))
+        .route("/v1/renew", post(state::renew))
+        .route("/v1/receipts/{*object}", get(receipts::written))
+        .route(
+            "/v1/responses/{*request}",
+            get(receipts::response).put(receipts::keep_response),
+        )
         .fallback(unknown)
         .layer(DefaultBodyLimit::max(peers::BODY_MAX_BYTES))
         .layer(from_fn(authenticate))

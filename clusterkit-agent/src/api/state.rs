@@ -23,9 +23,9 @@ use crate::peers::BODY_MAX_BYTES;
 use crate::problem::Problem;
 
 const ALARM: HeaderName = HeaderName::from_static("x-clusterkit-alarm");
-const LOCK: HeaderName = HeaderName::from_static("x-clusterkit-lock");
+pub(super) const LOCK: HeaderName = HeaderName::from_static("x-clusterkit-lock");
 const REPLAY: HeaderName = HeaderName::from_static("x-clusterkit-replay");
-const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
+pub(crate) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
 const ID_MAX_BYTES: usize = 255;
 const PAGE_MAX: usize = 1_000;
@@ -47,12 +47,7 @@ pub(super) async fn get(State(agent): Agent, head: Parts) -> Result<Response, Pr
     let found = reading.await?;
     let replay = found.is_replay.then_some([(REPLAY, "1")]);
     let Some(object) = found.object else {
-        let missing = Problem::new(
-            StatusCode::NOT_FOUND,
-            "unknown_key",
-            "the object does not exist",
-        );
-        return Ok((replay, missing).into_response());
+        return Ok((replay, missing("the object does not exist")).into_response());
     };
     if if_match.is_some_and(|versions| !versions.contains(Some(&object))) {
         return Err(mismatch());
@@ -66,6 +61,10 @@ pub(super) async fn get(State(agent): Agent, head: Parts) -> Result<Response, Pr
 }
 
 pub(super) async fn put(State(agent): Agent, head: Parts, body: Body) -> Result<Response, Problem> {
+    write(&agent, &head, Some(read_value(&head, body).await?)).await
+}
+
+pub(super) async fn read_value(head: &Parts, body: Body) -> Result<Bytes, Problem> {
     let too_large = |bytes: usize| {
         let message = format!("the value has {bytes} bytes, must have at most {VALUE_MAX_BYTES}");
         Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "too_large", message)
@@ -88,7 +87,7 @@ pub(super) async fn put(State(agent): Agent, head: Parts, body: Body) -> Result<
     if value.len() > VALUE_MAX_BYTES {
         return Err(too_large(value.len()));
     }
-    write(&agent, &head, Some(value)).await
+    Ok(value)
 }
 
 pub(super) async fn delete(State(agent): Agent, head: Parts) -> Result<Response, Problem> {
@@ -141,6 +140,29 @@ pub(super) async fn unlock(State(agent): Agent, head: Parts) -> Result<StatusCod
     Ok(StatusCode::NO_CONTENT)
 }
 
+#[derive(Deserialize)]
+struct Holder {
+    key: String,
+    #[serde(default)]
+    name: String,
+    lock: String,
+}
+
+pub(super) async fn renew(State(agent): Agent, body: Bytes) -> Result<StatusCode, Problem> {
+    let holders: Vec<Holder> = serde_json::from_slice(&body).map_err(|error| {
+        Problem::invalid(format!(
+            "the body must be a JSON list with `key`, `name` and `lock`: {error}"
+        ))
+    })?;
+    let parse = |holder: &Holder| {
+        let object = ObjectId::new(&holder.key, &holder.name).map_err(Problem::invalid)?;
+        Ok::<_, Problem>((object, parse_id("lock", &holder.lock)?))
+    };
+    let holders = holders.iter().map(parse).collect::<Result<_, _>>()?;
+    objects(&agent)?.renew(holders).await;
+    Ok(StatusCode::NO_CONTENT)
+}
+
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct Listing {
@@ -185,6 +207,9 @@ pub(super) async fn list(
             "bytes": object.bytes,
             "alarm": object.alarm.map(|alarm| alarm.at),
             "failures": object.alarm.map_or(0, |alarm| alarm.failures),
+            "next_attempt": object.alarm.map(|alarm| alarm.due),
+            "failing": object.alarm.is_some_and(|alarm| alarm.is_failing()),
+            "parked": object.alarm.is_some_and(|alarm| alarm.is_parked()),
         })
     });
     Ok(Json(
@@ -198,7 +223,7 @@ fn parse_cursor(text: &str) -> Option<ObjectId> {
     ObjectId::new(key, name).ok()
 }
 
-fn objects(agent: &Partitions) -> Result<&Objects, Problem> {
+pub(super) fn objects(agent: &Partitions) -> Result<&Objects, Problem> {
     // A 404 would look like a missing object.
     agent
         .objects
@@ -207,7 +232,7 @@ fn objects(agent: &Partitions) -> Result<&Objects, Problem> {
 }
 
 /// Reads `/v1/ROUTE/KEY` or `/v1/ROUTE/KEY/NAME`. It splits before it decodes, so that a key can have a slash.
-fn object_id(head: &Parts) -> Result<ObjectId, Problem> {
+pub(super) fn object_id(head: &Parts) -> Result<ObjectId, Problem> {
     let mut parts = head.uri.path().splitn(5, '/').skip(3);
     let [key, name] = ["the key", "the name"].map(|field| {
         let escaped = parts.next().unwrap_or_default();
@@ -228,21 +253,24 @@ fn header(head: &Parts, name: &HeaderName) -> Option<String> {
     lines.reduce(|list, line| list + ", " + &line)
 }
 
-fn id(head: &Parts, name: &HeaderName) -> Result<Option<String>, Problem> {
-    let Some(given) = header(head, name) else {
-        return Ok(None);
-    };
+pub(super) fn id(head: &Parts, name: &HeaderName) -> Result<Option<String>, Problem> {
+    header(head, name)
+        .map(|given| parse_id(name.as_str(), &given))
+        .transpose()
+}
+
+fn parse_id(field: &str, given: &str) -> Result<String, Problem> {
     let id = given.trim().trim_matches('"');
     if !(1..=ID_MAX_BYTES).contains(&id.len())
         || !id.bytes().all(|byte| matches!(byte, b' '..=b'~'))
     {
         return Err(invalid(
-            name.as_str(),
-            &given,
+            field,
+            given,
             &format!("1 to {ID_MAX_BYTES} printable ASCII characters"),
         ));
     }
-    Ok(Some(id.to_owned()))
+    Ok(id.to_owned())
 }
 
 fn versions(head: &Parts, name: &HeaderName) -> Result<Option<VersionSet>, Problem> {
@@ -297,6 +325,10 @@ fn invalid(field: &str, value: &str, limit: &str) -> Problem {
     Problem::invalid(ConfigError::new(field, value, limit))
 }
 
+pub(super) fn missing(message: &str) -> Problem {
+    Problem::new(StatusCode::NOT_FOUND, "unknown_key", message)
+}
+
 fn mismatch() -> Problem {
     Problem::new(
         StatusCode::PRECONDITION_FAILED,
@@ -314,6 +346,7 @@ impl From<ObjectError> for Problem {
                 "disk_full",
                 format_args!("{error}. Only a DELETE without Idempotency-Key works meanwhile"),
             ),
+            ObjectError::Displaced => Self::new(StatusCode::CONFLICT, "already_applied", error),
             ObjectError::Unknown(_) => Self::unknown(error),
         }
     }

@@ -12,8 +12,17 @@ const LISTEN: &str = "0A";
 /// About one line. Listeners come first, and the kernel walks all connections to fill a larger buffer.
 const READ_BYTES: usize = 128;
 
-/// Returns the inode of a socket that listens at `address`: `preferred`, if that still does.
-pub(super) fn find(address: SocketAddr, preferred: Option<u64>) -> io::Result<Option<u64>> {
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Listener {
+    inode: u64,
+    pub(super) has_all_addresses: bool,
+}
+
+/// Returns a socket that listens at `address`: `preferred`, if that still does.
+pub(super) fn find(
+    address: SocketAddr,
+    preferred: Option<Listener>,
+) -> io::Result<Option<Listener>> {
     if !address.ip().is_loopback() {
         return Ok(None);
     }
@@ -45,8 +54,11 @@ pub(super) fn find(address: SocketAddr, preferred: Option<u64>) -> io::Result<Op
             let [_, local, _, LISTEN, _, _, _, _, _, inode, ..] = fields[..] else {
                 break;
             };
-            if local.strip_suffix(&port).is_some_and(is_ours) {
-                found = inode.parse().ok();
+            if let Some(host) = local.strip_suffix(&port).filter(|host| is_ours(host)) {
+                found = inode.parse().ok().map(|inode| Listener {
+                    inode,
+                    has_all_addresses: !host.ends_with(&ip),
+                });
                 if found == preferred {
                     return Ok(found);
                 }
@@ -67,7 +79,7 @@ mod tests {
         let first = TcpListener::bind("127.0.0.2:0").unwrap();
         let address = first.local_addr().unwrap();
         let socket = find(address, None).unwrap();
-        assert!(socket.is_some());
+        assert!(!socket.unwrap().has_all_addresses);
         let _neighbour = TcpListener::bind(("127.0.0.3", address.port())).unwrap();
         assert_eq!(find(address, socket).unwrap(), socket);
         drop(first);

@@ -12,8 +12,8 @@ use anyhow::bail;
 use axum::body::{Body, to_bytes};
 use axum::http::header::CONTENT_TYPE;
 use axum::http::uri::Authority;
-use axum::http::{Request, StatusCode};
-use tokio::sync::watch;
+use axum::http::{HeaderValue, Request, StatusCode};
+use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
@@ -22,6 +22,9 @@ pub(crate) use run::{FENCING_TOKEN, HOOK, PARTITION, Run};
 
 /// The path of the check if none is given. A 404 shows that the application is alive, too.
 const PROBE_PATH: &str = "/clusterkit-health";
+
+/// Marks that check, so that a middleware can respond before the framework logs an error.
+const PROBE: &str = "x-clusterkit-probe";
 
 /// The delay between attempts to reach an application that is starting.
 const START_INTERVAL: Duration = Duration::from_millis(50);
@@ -33,11 +36,16 @@ pub(crate) struct HealthCheck {
     /// A path that must respond with 2xx.
     pub(crate) path: Option<String>,
     pub(crate) timeout: Duration,
+    /// After so long a silence, the application is not expected to recover.
+    pub(crate) hung_after: Duration,
 }
 
 pub(crate) struct Application {
     address: Authority,
     pub(crate) check: HealthCheck,
+    pub(crate) hook_token: Option<HeaderValue>,
+    /// Notified again and again after a silence of [`HealthCheck::hung_after`].
+    pub(crate) hung: Notify,
     /// The latest run that the cluster may rely on.
     run: watch::Sender<Option<Arc<Run>>>,
     exited: CancellationToken,
@@ -46,10 +54,16 @@ pub(crate) struct Application {
 }
 
 impl Application {
-    pub(crate) fn new(address: Authority, check: HealthCheck) -> Self {
+    pub(crate) fn new(
+        address: Authority,
+        check: HealthCheck,
+        hook_token: Option<HeaderValue>,
+    ) -> Self {
         Self {
             address,
             check,
+            hook_token,
+            hung: Notify::new(),
             run: watch::Sender::new(None),
             exited: CancellationToken::new(),
             is_grpc_only: AtomicBool::new(false),
@@ -102,7 +116,11 @@ impl Application {
         let (address, mut cause) = (&self.address, String::from("it does not respond"));
         let starting = async {
             loop {
-                let run = Run::new(address.clone(), self.exited.child_token());
+                let run = Run::new(
+                    address.clone(),
+                    self.hook_token.clone(),
+                    self.exited.child_token(),
+                );
                 self.is_grpc_only.store(false, Ordering::Relaxed);
                 match self.probe(&run).await {
                     Ok(_) => return run,
@@ -133,6 +151,7 @@ impl Application {
         let path = self.check.path.as_deref().unwrap_or(PROBE_PATH);
         let request = match self.is_grpc_only.load(Ordering::Relaxed) {
             true => Request::post(path).header(CONTENT_TYPE, "application/grpc"),
+            false if self.check.path.is_none() => Request::get(path).header(PROBE, "1"),
             false => Request::get(path),
         };
         let request = request.body(Body::empty());

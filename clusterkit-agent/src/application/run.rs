@@ -21,7 +21,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 
-use super::listener;
+use super::listener::{self, Listener};
 use super::pool::{Checkout, IDLE_TIMEOUT, Pools};
 use crate::problem::Problem;
 
@@ -29,6 +29,8 @@ pub(crate) const PARTITION: HeaderName = HeaderName::from_static("x-clusterkit-p
 pub(crate) const FENCING_TOKEN: HeaderName = HeaderName::from_static("x-clusterkit-fencing-token");
 /// Marks a request of the agent itself.
 pub(crate) const HOOK: HeaderName = HeaderName::from_static("x-clusterkit-hook");
+/// Proves that to an application which others can reach too.
+const HOOK_TOKEN: HeaderName = HeaderName::from_static("x-clusterkit-hook-token");
 /// An application may name its process in this header of its responses.
 const INSTANCE: HeaderName = HeaderName::from_static("x-clusterkit-instance");
 
@@ -46,6 +48,9 @@ pub(crate) struct Run {
     http2: Mutex<Vec<Arc<Client<Process, Body>>>>,
     instance: OnceLock<HeaderValue>,
     has_responded: AtomicBool,
+    hook_token: Option<HeaderValue>,
+    /// How many requests the application serves at once, if it has said so.
+    pub(crate) workers: OnceLock<u32>,
 }
 
 /// Connects to one process.
@@ -53,12 +58,16 @@ pub(crate) struct Run {
 struct Process {
     address: Authority,
     /// The listening socket, where the kernel shows it.
-    socket: Arc<OnceLock<u64>>,
+    socket: Arc<OnceLock<Listener>>,
     ended: CancellationToken,
 }
 
 impl Run {
-    pub(super) fn new(address: Authority, ended: CancellationToken) -> Self {
+    pub(super) fn new(
+        address: Authority,
+        hook_token: Option<HeaderValue>,
+        ended: CancellationToken,
+    ) -> Self {
         let process = Process {
             address,
             socket: Arc::default(),
@@ -70,7 +79,17 @@ impl Run {
             process,
             instance: OnceLock::new(),
             has_responded: AtomicBool::new(false),
+            hook_token,
+            workers: OnceLock::new(),
         }
+    }
+
+    /// Returns whether the application is known to listen beyond loopback.
+    pub(crate) fn is_exposed(&self) -> bool {
+        self.process
+            .socket
+            .get()
+            .is_some_and(|socket| socket.has_all_addresses)
     }
 
     pub(crate) fn has_ended(&self) -> bool {
@@ -100,6 +119,11 @@ impl Run {
         let address = &self.process.address;
         if self.has_ended() {
             return Err(self.unreachable("it has stopped"));
+        }
+        if let Some(token) = &self.hook_token
+            && request.headers().contains_key(HOOK)
+        {
+            request.headers_mut().insert(HOOK_TOKEN, token.clone());
         }
         let mut response = match is_grpc(request.headers()) {
             true => Box::pin(self.send_grpc(request)).await?,

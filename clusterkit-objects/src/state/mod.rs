@@ -3,23 +3,28 @@
 //! `write_once` cannot deduplicate these writes: a repeated handler computes its value anew, and must first read what its
 //! first run has read. So a change with a request id leaves a receipt in its transaction, which a timer deletes.
 
+pub(crate) mod count;
+mod delta;
+pub(crate) mod receipts;
 #[cfg(test)]
 mod tests;
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use clusterkit::UnixMillis;
 use clusterkit_core::planted;
 use clusterkit_replica::{DiskState, DiskView, Error, Transaction, Write};
 use serde::{Deserialize, Serialize};
 
+use self::receipts::Recorder;
 use crate::model::{
-    AlarmChange, Object, ObjectAlarm, ObjectChange, ObjectId, ObjectPage, ObjectRead,
+    AlarmChange, Object, ObjectAlarm, ObjectChange, ObjectError, ObjectId, ObjectPage, ObjectRead,
     ObjectSummary, ObjectWritten, Position,
 };
 use crate::records::{
-    self, OBJECT, RECEIPT_TIME, Receipt, RecordKey, alarm_key, decode, encode, object_key,
-    receipt_key, receipt_time_key,
+    self, COUNT, OBJECT, RECEIPT_TIME, Receipt, RecordKey, alarm_key, decode, encode, object_key,
+    receipt_key,
 };
 
 /// How long a request id is remembered: as long as by `write_once`.
@@ -48,6 +53,20 @@ pub(crate) enum Op {
         before: UnixMillis,
         limit: usize,
     },
+    /// A change whose receipt has deltas. This operation and those below need feature level 10.
+    PackedChange(ObjectChange),
+    /// Keeps the response to the request whose id is the name in `request`.
+    Respond {
+        request: ObjectId,
+        response: Bytes,
+    },
+    /// Sets the strikes and the next attempt of an alarm, unless it has been replaced or attempted again since.
+    Reschedule {
+        object: ObjectId,
+        alarm: ObjectAlarm,
+    },
+    /// Counts a page of objects.
+    Count,
 }
 
 impl DiskState for ObjectState {
@@ -59,36 +78,43 @@ impl DiskState for ObjectState {
     const VERSION: u32 = 1;
 
     fn apply(data: &mut Transaction<'_>, write: Write<Op>) -> Self::Answer {
+        let (version, time) = (write.position, write.time);
         match write.op {
-            Op::Change(change) => return apply_change(data, change, write.position, write.time),
+            Op::Change(change) => return apply_change(data, change, version, time, false),
+            Op::PackedChange(change) => return apply_change(data, change, version, time, true),
             Op::Rang {
                 object,
                 set_by,
                 retry_at,
-            } => {
-                let mut stored: Object = decode(data.get(object_key(&object))?);
-                let alarm = stored.alarm?;
-                planted!(AlarmClearsNewer => let set_by = alarm.set_by);
-                if alarm.set_by == set_by {
-                    let failures = alarm.failures.saturating_add(1);
-                    stored.alarm = retry_at.map(|due| ObjectAlarm {
-                        failures,
-                        due,
-                        ..alarm
-                    });
-                    replace(data, &object, Some(alarm), Some(&stored));
-                }
+            } => update_alarm(data, &object, set_by, |alarm| {
+                let failures = alarm.failures.saturating_add(1);
+                retry_at.map(|due| ObjectAlarm {
+                    failures,
+                    due,
+                    strikes: 0,
+                    ..alarm
+                })
+            }),
+            Op::Reschedule { object, alarm } => {
+                update_alarm(data, &object, alarm.set_by, |stored| {
+                    // Only an operator's retry has no strike.
+                    let is_outdated = alarm.failures < stored.failures
+                        || (1..stored.strikes).contains(&alarm.strikes);
+                    Some(if is_outdated { stored } else { alarm })
+                })
             }
-            Op::Forget { before, limit } => {
-                let keys = data.scan([RECEIPT_TIME]).map(|(key, _)| key).take(limit);
-                for key in
-                    Vec::from_iter(keys.take_while(|key| RecordKey::of_stored(key).time < before))
-                {
-                    let indexed = RecordKey::of_stored(&key);
-                    data.delete(receipt_key(&indexed.object, indexed.request_id));
-                    data.delete(key);
+            Op::Respond { request, response } => {
+                let (object, request_id) = &receipts::of_response(&request);
+                Recorder {
+                    object,
+                    request_id,
+                    version,
+                    time,
                 }
+                .record(data, None, Some(response));
             }
+            Op::Forget { before, limit } => receipts::forget(data, before, limit),
+            Op::Count => count::advance(data),
         }
         None
     }
@@ -107,12 +133,12 @@ impl DiskState for ObjectState {
         }))
     }
 
-    /// A full disk takes only operations that write no record. A receipt would be a copy of the deleted value.
+    /// A full disk takes only operations that add no record. A receipt would be a copy of the deleted value.
     fn is_delete(op: &Op) -> bool {
         match op {
             Op::Change(change) => change.value.is_none() && change.request_id.is_none(),
-            Op::Rang { .. } => false,
             Op::Forget { .. } => true,
+            _ => false,
         }
     }
 
@@ -121,7 +147,7 @@ impl DiskState for ObjectState {
     }
 
     fn retain_keys(key: &[u8], _: &[u8], belongs: &dyn Fn(&[u8]) -> bool) -> Option<bool> {
-        Some(belongs(RecordKey::parse(key)?.object.key.as_bytes()))
+        Some(key != COUNT && belongs(RecordKey::parse(key)?.object.key.as_bytes()))
     }
 }
 
@@ -130,10 +156,11 @@ fn apply_change(
     change: ObjectChange,
     version: Position,
     time: UnixMillis,
+    is_packed: bool,
 ) -> Option<ObjectWritten> {
     let (object, request_id) = (&change.object, change.request_id.as_deref());
     if let Some(receipt) = request_id.and_then(|id| data.get(receipt_key(object, id))) {
-        let Receipt { found, version } = decode(receipt);
+        let Receipt { found, version, .. } = decode(receipt);
         // A concurrent attempt that has read another version would give its client another response.
         return allows(&change, found.as_ref()).then_some(ObjectWritten {
             version,
@@ -151,6 +178,7 @@ fn apply_change(
             set_by: version,
             failures: 0,
             due: at,
+            strikes: 0,
         })
     };
     let alarm = match change.alarm {
@@ -165,10 +193,24 @@ fn apply_change(
         alarm,
     });
     replace(data, object, old_alarm, stored.as_ref());
+    count::adjust(
+        data,
+        object,
+        i64::from(stored.is_some()) - i64::from(found.is_some()),
+    );
     planted!(ObjectForgetsId => let request_id = None);
-    if let Some(id) = request_id {
-        data.put(receipt_key(object, id), encode(&Receipt { found, version }));
-        data.put(receipt_time_key(object, id, time), []);
+    if let Some(request_id) = request_id {
+        let recorder = Recorder {
+            object,
+            request_id,
+            version,
+            time,
+        };
+        if is_packed {
+            recorder.record(data, found, stored.map(|stored| stored.value));
+        } else {
+            recorder.record_whole(data, found);
+        }
     }
     Some(ObjectWritten {
         version,
@@ -186,6 +228,24 @@ fn allows(change: &ObjectChange, found: Option<&Object>) -> bool {
             .if_none_match
             .as_ref()
             .is_none_or(|versions| !versions.contains(found))
+}
+
+/// Updates the alarm of an object, if it is still the one that the change `set_by` has set.
+fn update_alarm(
+    data: &mut Transaction<'_>,
+    id: &ObjectId,
+    set_by: Position,
+    update: impl FnOnce(ObjectAlarm) -> Option<ObjectAlarm>,
+) {
+    if let Some(mut stored) = data.get(object_key(id)).map(decode::<Object>)
+        && let Some(alarm) = stored.alarm
+    {
+        planted!(AlarmClearsNewer => let set_by = alarm.set_by);
+        if alarm.set_by == set_by {
+            stored.alarm = update(alarm);
+            replace(data, id, Some(alarm), Some(&stored));
+        }
+    }
 }
 
 /// Writes or deletes an object, and keeps the indexes of the alarms current.
@@ -214,12 +274,12 @@ pub(crate) fn read(
     data: &DiskView,
     object: &ObjectId,
     request_id: Option<&str>,
-) -> Result<ObjectRead, Error> {
+) -> Result<ObjectRead, ObjectError> {
     if let Some(id) = request_id
-        && let Some(receipt) = data.get(receipt_key(object, id))?
+        && let Some(receipt) = receipts::load(data, object, id)?
     {
         return Ok(ObjectRead {
-            object: decode::<Receipt>(receipt).found,
+            object: receipts::found(data, object, receipt)?,
             is_replay: true,
         });
     }
@@ -235,7 +295,7 @@ pub(crate) fn list(
     prefix: &str,
     after: Option<&ObjectId>,
     limit: usize,
-) -> Result<ObjectPage, Error> {
+) -> Result<ObjectPage, ObjectError> {
     let prefix = [&[OBJECT], prefix.as_bytes()].concat();
     let successor = after.map(|after| [object_key(after), vec![0]].concat());
     let (mut page, mut bytes) = (ObjectPage::default(), 0);

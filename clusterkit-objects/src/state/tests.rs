@@ -8,7 +8,7 @@ use clusterkit::{Epoch, PartitionId};
 use clusterkit_replica::{OnDisk, Store};
 
 use super::*;
-use crate::model::VersionSet;
+use crate::model::{Remembered, VersionSet};
 
 const PARTITION: PartitionId = PartitionId(0);
 
@@ -31,14 +31,25 @@ impl Partition {
         }
     }
 
-    /// Also checks that an operation which a full disk would take writes no record.
+    /// Also checks that an operation which a full disk would take writes no record but the count.
     fn apply(&mut self, op: Op) -> Option<ObjectWritten> {
         self.seq += 1;
-        let (before, is_delete) = (self.records(), ObjectState::is_delete(&op));
+        let is_delete = ObjectState::is_delete(&op);
+        let before = if is_delete {
+            self.records()
+        } else {
+            Vec::new()
+        };
         let answer = self
             .store
             .apply(PARTITION, Write::new(version(self.seq), self.time, op));
-        assert!(!is_delete || self.records().iter().all(|record| before.contains(record)));
+        assert!(
+            !is_delete
+                || self
+                    .records()
+                    .iter()
+                    .all(|record| record.0 == COUNT || before.contains(record))
+        );
         answer
     }
 
@@ -52,6 +63,23 @@ impl Partition {
         self.store.view(PARTITION, |data| {
             data.scan("").map(Result::unwrap).collect()
         })
+    }
+
+    fn bytes(&self) -> usize {
+        self.records()
+            .iter()
+            .map(|(key, value)| key.len() + value.len())
+            .sum()
+    }
+
+    fn written(&self, id: usize) -> Result<Remembered, ObjectError> {
+        self.store.view(PARTITION, |data| {
+            receipts::written(data, &room(), &id.to_string())
+        })
+    }
+
+    fn count(&self) -> (u64, bool) {
+        self.store.view(PARTITION, count::read).unwrap()
     }
 
     fn kinds(&self) -> String {
@@ -91,6 +119,37 @@ fn put_once(value: &'static str, id: &str, after: u64) -> Op {
         change.request_id = Some(id.to_owned());
         change.if_match = Some(VersionSet::Listed(vec![version(after)]));
     })
+}
+
+fn put_packed(value: &[u8], id: usize) -> Op {
+    let Op::Change(change) = put("", |_| ()) else {
+        unreachable!()
+    };
+    Op::PackedChange(ObjectChange {
+        value: Some(Bytes::copy_from_slice(value)),
+        request_id: Some(id.to_string()),
+        ..change
+    })
+}
+
+fn reschedule(set_by: u64, strikes: u32, failures: u32) -> Op {
+    let (at, due) = (UnixMillis(1_500), UnixMillis(7_000));
+    Op::Reschedule {
+        object: room(),
+        alarm: ObjectAlarm {
+            at,
+            set_by: version(set_by),
+            failures,
+            due,
+            strikes,
+        },
+    }
+}
+
+fn noise(rng: &mut fastrand::Rng, length: usize) -> Vec<u8> {
+    let mut bytes = vec![0; length];
+    rng.fill(&mut bytes);
+    bytes
 }
 
 fn rang(set_by: u64, retry_at: Option<u64>) -> Op {
@@ -169,10 +228,134 @@ fn an_alarm_ends_only_by_its_own_delivery() {
     }
 }
 
+#[test]
+fn strikes_park_an_alarm_and_no_late_claim_takes_them_back() {
+    let mut partition = Partition::new();
+    let steps = [
+        (
+            put("1", |change| change.alarm = AlarmChange::After(500)),
+            "ao",
+        ),
+        (reschedule(1, 1, 0), "ao"),
+        (reschedule(1, 2, 1), "os"),
+        (reschedule(1, 1, 0), "os"),
+        (reschedule(1, 4, 1), "op"),
+        (reschedule(1, 3, 1), "op"),
+        (reschedule(9, 0, 1), "op"),
+        (reschedule(1, 0, 1), "fo"),
+        (reschedule(1, 4, 1), "op"),
+        (rang(1, Some(3_000)), "fo"),
+        (reschedule(1, 4, 1), "fo"),
+    ];
+    for (op, kinds) in steps {
+        partition.apply(op);
+        assert_eq!(
+            partition.kinds(),
+            kinds,
+            "after operation {}",
+            partition.seq
+        );
+    }
+}
+
+#[test]
+fn a_delta_restores_any_edit() {
+    let mut rng = fastrand::Rng::with_seed(1);
+    for _ in 0..500 {
+        let (length, letters) = (rng.usize(..400), rng.u8(1..4));
+        let base = Vec::from_iter((0..length).map(|_| rng.u8(..letters)));
+        let mut value = base.clone();
+        for _ in 0..rng.usize(..4) {
+            let (start, inserted) = (rng.usize(..=value.len()), rng.usize(..9));
+            let end = value.len().min(start + rng.usize(..50));
+            value.splice(start..end, noise(&mut rng, inserted));
+        }
+        assert_eq!(delta::apply(&base, &delta::between(&base, &value)), value);
+    }
+}
+
+#[test]
+fn the_receipts_of_small_changes_to_a_large_value_are_small() {
+    let (mut partition, middle) = (
+        Partition::new(),
+        noise(&mut fastrand::Rng::with_seed(1), 200_000),
+    );
+    let value = |id: usize| [id.to_string().as_bytes(), &middle, &vec![b'x'; id]].concat();
+    for id in 0..200 {
+        partition.apply(put_packed(&value(id), id));
+    }
+    assert!(
+        partition.bytes() < 4 * middle.len(),
+        "{}",
+        partition.bytes()
+    );
+    for id in [1, 100, 199] {
+        assert!(partition.read(Some(&id.to_string())).object.unwrap().value == value(id - 1));
+        assert!(partition.written(id).unwrap() == Remembered::Value(value(id).into()));
+    }
+}
+
+#[test]
+fn rewrites_displace_old_values_but_no_request_id_and_all_of_it_expires() {
+    let (mut partition, mut rng) = (Partition::new(), fastrand::Rng::with_seed(1));
+    for id in 0..7 {
+        partition.time = partition.time + FORGET_PERIOD;
+        partition.apply(put_packed(&vec![rng.u8(..); 700_000], id));
+    }
+    assert!(
+        partition.bytes() < (4 << 20) + 700_000,
+        "{}",
+        partition.bytes()
+    );
+    assert!(matches!(partition.written(0), Err(ObjectError::Displaced)));
+    assert!(partition.apply(put_packed(b"again", 0)).unwrap().is_replay);
+    while let Some((_, op)) = partition.store.next_timer(PARTITION) {
+        assert!(partition.read(Some("6")).is_replay);
+        partition.apply(op);
+    }
+    assert_eq!(partition.kinds(), "o");
+}
+
+#[test]
+fn objects_are_counted_in_pages_while_they_change() {
+    let mut partition = Partition::new();
+    let set = |name: &str, exists: bool| {
+        put("", |change| {
+            (change.object.name, change.value) =
+                (name.to_owned(), exists.then(|| vec![0; 600_000].into()))
+        })
+    };
+    assert_eq!(partition.count(), (0, true));
+    let steps = [
+        (set("b", true), (0, false)),
+        (set("c", true), (0, false)),
+        (set("d", true), (0, false)),
+        (Op::Count, (2, false)),
+        (set("a", true), (3, false)),
+        (set("a", true), (3, false)),
+        (set("d", false), (3, false)),
+        (set("e", true), (3, false)),
+        (Op::Count, (4, true)),
+        (Op::Count, (4, true)),
+    ];
+    for (op, count) in steps {
+        partition.apply(op);
+        assert_eq!(
+            partition.count(),
+            count,
+            "after operation {}",
+            partition.seq
+        );
+    }
+    for name in ["a", "b", "c", "e"] {
+        partition.apply(set(name, false));
+    }
+    assert_eq!(partition.kinds(), "");
+}
+
 /// Stored data must open in every later build, so `golden.txt` may only grow.
 #[test]
 fn operations_and_records_keep_their_bytes_and_their_key() {
-    let mut partition = Partition::new();
     let ops = [
         put("0", |change| {
             (change.alarm, change.if_none_match) = (AlarmChange::Cancel, Some(VersionSet::Any))
@@ -188,7 +371,28 @@ fn operations_and_records_keep_their_bytes_and_their_key() {
             limit: 2,
         },
     ];
-    let mut lines = String::new();
+    let text = String::from_iter((0..380).map(|number| number.to_string()));
+    let of_level_10 = [
+        put("1", |change| change.alarm = AlarmChange::After(500)),
+        put_packed(text.as_bytes(), 1),
+        put_packed(text.replace("200", "two hundred").as_bytes(), 2),
+        reschedule(1, 2, 1),
+        Op::Respond {
+            request: room(),
+            response: Bytes::from("ok"),
+        },
+        Op::Count,
+    ];
+    let lines = transcript(ops) + &transcript(of_level_10);
+    assert!(
+        lines == include_str!("golden.txt"),
+        "the bytes are now:\n{lines}"
+    );
+}
+
+/// Returns the bytes of `ops`, and of the records that they leave.
+fn transcript(ops: impl IntoIterator<Item = Op>) -> String {
+    let (mut partition, mut lines) = (Partition::new(), String::new());
     for op in ops {
         lines += &format!("{}\n", encode(&op).escape_ascii());
         partition.apply(op);
@@ -199,15 +403,12 @@ fn operations_and_records_keep_their_bytes_and_their_key() {
         assert!(!ObjectState::is_own_record(&key, b"foreign"));
         assert_eq!(
             ObjectState::retain_keys(&key, &value, &|key| key == b"ann"),
-            Some(true)
+            Some(key != COUNT)
         );
         assert_eq!(
             ObjectState::retain_keys(&key, &value, &|key| key != b"ann"),
             Some(false)
         );
     }
-    assert!(
-        lines == include_str!("golden.txt"),
-        "the bytes are now:\n{lines}"
-    );
+    lines
 }

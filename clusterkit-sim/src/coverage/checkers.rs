@@ -167,6 +167,8 @@ checkers! {
     Timestamps = "timestamps" [0, 400, 0] "wrong-clock-stamps";
     TimersAreExact = "timers-are-exact" [0, 400, 400] "timer-fires-twice" "timer-fires-early" "alarm-rings-early";
     TimersFire = "timers-fire" [0, 250, 250] "timer-never-fires" "alarm-never-rings";
+    CrashesAreCounted = "crashes-are-counted" [0, 0, 100] "alarm-never-parks";
+    HandoversKeepLocks = "handovers-keep-locks" [0, 0, 100] "blocks-overlap";
     OneLockHolder = "one-lock-holder" [0, 400, 0] "holders-overlap" "token-does-not-rise";
     LocksSurviveLoss = "locks-survive-loss" [0, 20, 0];
     LockWaiters = "lock-waiters" [0, 400, 0] "lock-never-ends" "waiter-overtakes" "waiters-stampede";

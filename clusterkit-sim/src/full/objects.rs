@@ -5,6 +5,8 @@
 
 mod callers;
 mod checks;
+mod hook;
+mod turns;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -130,6 +132,11 @@ impl Program for Agents {
             }
         }
         self.books.open().check_rings().map_err(violation)?;
+        self.books
+            .open()
+            .check_crashes(&client)
+            .map_err(violation)?;
+        self.books.open().turns.check().map_err(violation)?;
         let mut history = self.books.open().history.clone();
         client.find_losses(&history, |history| records::check(history, &Losses::new()));
         if let Some(cause) = verdicts.excuses.cause() {

@@ -151,6 +151,8 @@ pub(super) struct Shared {
     pub(super) has_slow_node: bool,
     /// Whether the machines are distant from each other for a while.
     pub(super) has_latency: bool,
+    /// Whether a disk is full for a while.
+    pub(super) has_full_disk: bool,
     /// The platform that runs the nodes, if there is one.
     pub(super) platform: Option<Platform>,
     /// Over how many machines it spreads the pods, 0 if they do not know theirs.
@@ -598,6 +600,10 @@ impl SimClient {
 
     pub(super) fn faults_add_latency(&self) -> bool {
         self.shared.has_latency
+    }
+
+    pub(super) fn faults_fill_disks(&self) -> bool {
+        self.shared.has_full_disk
     }
 
     pub(super) fn faults_destroy_data(&self) -> bool {

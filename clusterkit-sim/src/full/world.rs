@@ -255,6 +255,7 @@ impl World {
             upgraded: Mutex::default(),
             destroys_data: DESTROY_DATA.iter().any(|&kind| faults.has(kind)),
             has_latency: faults.has(FaultKind::Latency),
+            has_full_disk: faults.has(FaultKind::FullDisk),
             has_lasting_faults: cast.serves_records && faults.has(FaultKind::Stay),
             has_slow_node: cast.serves_records
                 && super::slow_nodes::SlowFault::of(&faults).is_some(),

@@ -142,3 +142,8 @@ pub(super) const FLUSHES: &str = "\
     3s restart node=1 older=false lasts=0.2s\n\
     4s restart node=1 older=false lasts=0.2s\n\
     5s restart node=1 older=false lasts=0.2s\n";
+
+pub(super) const ROLLING_RESTART: &str = "\
+    2s restart node=1 older=false lasts=0.1s\n\
+    4s restart node=2 older=false lasts=0.1s\n\
+    6s restart node=3 older=false lasts=0.1s\n";

@@ -550,6 +550,19 @@ pub(super) const TABLE: &[Row] = &[
         10,
         "an alarm that is set during its hook is lost",
     ),
+    objects(
+        "alarm-without-strikes",
+        Checker::CrashesAreCounted,
+        10,
+        "one alarm brings the application down for ever",
+    ),
+    objects(
+        "handover-drops-locks",
+        Checker::HandoversKeepLocks,
+        10,
+        "a rollout gives an object to two callers",
+    )
+    .with_scene(3, scenes::ROLLING_RESTART),
     full(
         "feed-skips-evicted",
         Checker::FeedOrder,

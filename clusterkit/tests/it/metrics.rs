@@ -88,6 +88,8 @@ async fn the_documented_metrics_exist_and_a_failover_is_measured() {
     served.insert("clusterkit_certificate_ends_timestamp_seconds");
     // The tests of backups in `clusterkit-replica` check this one.
     served.insert("clusterkit_last_backup_timestamp_seconds");
+    // The tests of `clusterkit-agent` check these.
+    served.extend(["clusterkit_objects", "clusterkit_object_alarms"]);
     let documents = TEXTS.map(|file| std::fs::read_to_string(file).unwrap());
     for (file, document) in TEXTS.iter().zip(&documents) {
         let mut used = names(document);

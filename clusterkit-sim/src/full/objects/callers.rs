@@ -1,4 +1,4 @@
-//! [`Callers`]: the application on one node. It uses registers, counters with request ids, and alarms.
+//! [`Callers`]: the application on one node. It uses registers, counters with request ids, a lock, and alarms.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -6,21 +6,28 @@ use std::time::Duration;
 
 use clusterkit::{Epoch, PartitionId};
 use clusterkit_objects::model::{
-    AlarmChange, Object, ObjectChange, ObjectError, ObjectId, Position, VersionSet,
+    AlarmChange, Object, ObjectChange, ObjectError, ObjectId, Position, Remembered, VersionSet,
 };
-use clusterkit_objects::{DueAlarm, Objects};
+use clusterkit_objects::{AlarmClock, Objects};
 use futures_util::future::join_all;
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::checks::{Books, DISTANT, counter_key};
+use super::hook::{CRASHING, HANGING, Hook};
+use super::turns::{LOCKED, Ownership};
 use crate::Rng;
 use crate::check::{Answer, ClientCall, Ending, Precondition, Seen, Value, WriteVersion};
 use crate::full::program::Process;
 
 const REGISTERS: [&str; 4] = ["r0", "r1", "r2", "r3"];
 
-/// The key of an alarm whose hook never returns. The other alarms of its partition must still ring.
-const HANGING: &str = "hanging";
+/// A counter has so many digits that its receipts keep deltas.
+const COUNTER_DIGITS: usize = 1_100;
+
+/// How long a caller keeps the lock. One that takes the longest time with its wait may have lost it, as in a pause.
+const BLOCK_LASTS: Duration = Duration::from_millis(300);
+const BLOCK_MAX: Duration = Duration::from_secs(8);
 
 /// The longest pause between two calls, in a cluster of one node.
 const REST: Duration = Duration::from_millis(100);
@@ -28,7 +35,6 @@ const REST: Duration = Duration::from_millis(100);
 /// After this time a caller gives up, as a client of the application would.
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 
-const HOOK_LASTS: Duration = Duration::from_millis(20);
 const HOUR_MS: u64 = 3_600_000;
 
 pub(super) struct Callers<'a> {
@@ -40,19 +46,21 @@ pub(super) struct Callers<'a> {
 impl Callers<'_> {
     /// Never returns.
     pub(super) async fn run(&self, rng: &Rng) {
-        let (books, node) = (Arc::clone(self.books), self.objects.cluster().clone());
-        let partitions = Vec::from_iter(node.topology().partitions());
-        let hook = move |ring: DueAlarm| {
-            books.open().rings.push((ring.clone(), node.wall()));
-            handle_alarm(Arc::clone(&books), ring)
+        let partitions = Vec::from_iter(self.objects.cluster().topology().partitions());
+        let hook = Hook {
+            objects: self.objects.clone(),
+            books: Arc::clone(self.books),
+            is_down: watch::Sender::new(false),
         };
+        let alarms = AlarmClock::new(self.objects.clone(), hook);
         tokio::join!(
             biased;
-            self.objects.clone().deliver_alarms(hook),
+            alarms.run(),
             join_all(partitions.into_iter().map(|partition| self.own(partition, rng.split_at("owner", partition.0.into())))),
             self.use_registers(rng.split("registers")),
             self.count(rng.split("counters")),
             self.set_alarms(rng.split("alarms")),
+            self.take_turns(rng.split("turns")),
             self.finish(),
         );
     }
@@ -70,7 +78,8 @@ impl Callers<'_> {
             .into_iter()
             .find(|key| node.partition(key.as_bytes()) == partition);
         while let Some(delegation) = node.delegate(partition).await.map(Arc::new) {
-            let _loan = self.objects.lend(&delegation);
+            let loan = self.objects.lend(&delegation);
+            let recorded = self.begin_ownership(partition);
             let releasing = async {
                 delegation.releasing().await;
                 if let Some(key) = register {
@@ -82,6 +91,60 @@ impl Callers<'_> {
                 () = delegation.lost() => {}
                 () = releasing => {}
             }
+            let (ended, successor) = (
+                self.process.true_time(),
+                node.log_view()
+                    .state
+                    .handover(partition)
+                    .map(|open| open.successor),
+            );
+            let is_inherited = loan.hand_over().await;
+            // A handover that has not waited for the locks is a failover.
+            let heir = successor.filter(|_| is_inherited && delegation.valid_until().is_some());
+            if let Some(index) = recorded {
+                let ownership = &mut self.books.open().turns.ownerships[index];
+                (ownership.ended, ownership.heir) = (Some(ended), heir);
+            }
+        }
+    }
+
+    /// Records the ownership of the partition with [`LOCKED`], and returns its index.
+    fn begin_ownership(&self, partition: PartitionId) -> Option<usize> {
+        let cluster = self.objects.cluster();
+        let node = cluster
+            .primary(partition)
+            .filter(|_| cluster.partition(LOCKED.as_bytes()) == partition)?
+            .raft_id;
+        let ownerships = &mut self.books.open().turns.ownerships;
+        ownerships.push(Ownership {
+            node,
+            begun: self.process.true_time(),
+            ended: None,
+            heir: None,
+        });
+        Some(ownerships.len() - 1)
+    }
+
+    async fn take_turns(&self, mut rng: Rng) {
+        while self.rest(&mut rng).await {
+            let (lock, asked) = (rng.u64().to_string(), self.process.true_time());
+            if self
+                .objects
+                .read(id(LOCKED), None, Some(lock.clone()))
+                .await
+                .is_ok()
+            {
+                let begun = self.process.true_time();
+                self.objects.renew(vec![(id(LOCKED), lock.clone())]).await;
+                sleep(BLOCK_LASTS).await;
+                let ended = self.process.true_time();
+                self.books
+                    .open()
+                    .turns
+                    .blocks
+                    .extend((ended - asked < BLOCK_MAX).then_some(begun..ended));
+            }
+            let _ = self.objects.unlock(id(LOCKED), lock).await;
         }
     }
 
@@ -180,6 +243,17 @@ impl Callers<'_> {
     /// The handler of a request. It does not know whether it is repeated.
     async fn increment(&self, number: usize, lock: Option<String>) -> Result<(), ObjectError> {
         let (key, request_id) = (counter_key(number), Some(number.to_string()));
+        let request =
+            ObjectId::new(&key, &number.to_string()).expect("invariant: the keys are short");
+        // Whatever is kept of the first attempt must be what this one computes.
+        let earlier = if number.is_multiple_of(3) {
+            self.objects.response(request.clone(), None).await?
+        } else {
+            self.objects.recall(id(&key), number.to_string()).await?
+        };
+        if let Remembered::Value(value) = earlier {
+            self.books.open().requests[number].insert(Value::of(&value).0);
+        }
         let found = self
             .objects
             .read(id(&key), request_id.clone(), lock.clone())
@@ -192,12 +266,20 @@ impl Callers<'_> {
         let expected = found.map_or(Precondition::Absent, |object| {
             Precondition::Version(version(object.version))
         });
+        let padded = format!("{value:0COUNTER_DIGITS$}");
         let change = ObjectChange {
             request_id,
-            ..change(&key, Some(expected), Some(Value(value)))
+            value: Some(padded.clone().into()),
+            ..change(&key, Some(expected), None)
         };
         if self.objects.write(change, lock).await?.is_some() {
             self.books.open().requests[number].insert(value);
+            if number.is_multiple_of(3) {
+                let _ = self
+                    .objects
+                    .keep_response(request, padded.into(), None)
+                    .await;
+            }
         }
         Ok(())
     }
@@ -205,6 +287,12 @@ impl Callers<'_> {
     /// Sets alarms, and often sets them again while their hook runs.
     async fn set_alarms(&self, mut rng: Rng) {
         self.set_alarm(HANGING, 0).await;
+        // Each new alarm would have two more crashes, and could get an innocent one parked.
+        let crashing = ObjectChange {
+            alarm: AlarmChange::After(rng.below(2_000)),
+            ..change(CRASHING, Some(Precondition::Absent), Some(Value(0)))
+        };
+        let _ = self.objects.write(crashing, None).await;
         self.set_alarm(DISTANT, HOUR_MS).await;
         while self.rest(&mut rng).await {
             let (key, delay_ms) = (format!("alarm{}", rng.u64()), rng.below(300));
@@ -256,20 +344,6 @@ impl Callers<'_> {
         self.books.open().has_read_last = true;
         pending().await
     }
-}
-
-/// Every fifth alarm fails once.
-async fn handle_alarm(books: Arc<Books>, DueAlarm { object, alarm, .. }: DueAlarm) -> bool {
-    if object.key() == HANGING {
-        return pending().await;
-    }
-    sleep(HOOK_LASTS).await;
-    let succeeds = alarm.failures > 0 || !alarm.set_by.seq.is_multiple_of(5);
-    books
-        .open()
-        .has_rung
-        .extend(succeeds.then_some((object, alarm.set_by)));
-    succeeds
 }
 
 fn id(key: &str) -> ObjectId {

@@ -7,6 +7,7 @@ use clusterkit::UnixMillis;
 use clusterkit_objects::DueAlarm;
 use clusterkit_objects::model::{ObjectId, Position};
 
+use super::turns::Turns;
 use crate::check::History;
 use crate::coverage::Checker;
 use crate::full::losses::Verdict;
@@ -43,6 +44,9 @@ pub(super) struct Seen {
     pub(super) has_rung: BTreeSet<(ObjectId, Position)>,
     /// Every call of the hook, with the time of the cluster.
     pub(super) rings: Vec<(DueAlarm, UnixMillis)>,
+    /// The calls that have brought an application down, from feature level 10 on.
+    pub(super) crashes: Vec<DueAlarm>,
+    pub(super) turns: Turns,
     /// Whether the callers must complete all requests, and read the registers once more.
     pub(super) is_finishing: bool,
     pub(super) has_read_last: bool,
@@ -128,6 +132,27 @@ impl Seen {
                 me.partition(&counter_key(counter)),
                 verdict,
             )?;
+        }
+        Ok(())
+    }
+
+    /// Checks that each crash brings its alarm closer to being parked, and that a parked alarm rests.
+    pub(super) fn check_crashes(&self, me: &SimClient) -> Verdict {
+        // A full disk takes no strike.
+        if me.faults_fill_disks() {
+            return Ok(());
+        }
+        let mut strikes = BTreeMap::new();
+        for ring in &self.crashes {
+            if let Some(before) = strikes.insert(ring.alarm.set_by, ring.alarm.strikes)
+                && me.is_intact(Checker::CrashesAreCounted, ring.partition)
+                && (ring.alarm.strikes <= before || ring.alarm.is_parked())
+            {
+                return Err((
+                    "alarm-never-parks",
+                    format!("{ring:?} after {before} strikes"),
+                ));
+            }
         }
         Ok(())
     }

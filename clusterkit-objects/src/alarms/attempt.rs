@@ -1,0 +1,162 @@
+//! [`Attempt`]: one call of the hook for an alarm that `job` has found.
+//!
+//! The attempt first claims the alarm, as a consumer of a queue does with a visibility timeout: it stores a strike and a
+//! later due time, which it extends while the hook runs. So no other owner calls the hook meanwhile, and a hook that
+//! takes its whole node down is counted all the same.
+
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use clusterkit::UnixMillis;
+use clusterkit_core::planted;
+use tokio::time::sleep;
+
+use super::context::{Context, DueAlarm, HookEnd};
+use super::throttle::Slot;
+use crate::model::{ObjectAlarm, ObjectError};
+use crate::state::Op;
+
+/// How long a claim lasts, and when it is extended. The difference outlasts a failover.
+const CLAIM_LASTS: Duration = Duration::from_secs(6);
+const CLAIM_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The delay after the first failure, which doubles up to the longest one.
+pub(super) const BACKOFF_MIN: Duration = Duration::from_secs(1);
+const BACKOFF_MAX: Duration = Duration::from_secs(60);
+
+/// The same for a parked alarm. It is not given up, because the application may have died of something else.
+const PARKED_MIN: Duration = Duration::from_hours(1);
+const PARKED_MAX: Duration = Duration::from_hours(24);
+
+/// A hook gives its slot up after the agent's default timeout. With a longer one, a few hanging hooks would stop all alarms.
+const SLOT_MAX: Duration = Duration::from_secs(30);
+
+pub(super) struct Attempt {
+    context: Arc<Context>,
+    ring: DueAlarm,
+    slot: Option<Slot>,
+}
+
+impl Attempt {
+    /// Marks the alarm as ringing. Returns `None` if the node is about to stop.
+    pub(super) fn begin(context: &Arc<Context>, ring: DueAlarm, slot: Slot) -> Option<Self> {
+        let has_begun = context.activity.send_if_modified(|activity| {
+            !activity.is_finishing
+                && activity
+                    .ringing
+                    .insert(ring.object.clone(), ring.partition)
+                    .is_none()
+        });
+        has_begun.then(|| Self {
+            context: Arc::clone(context),
+            ring,
+            slot: Some(slot),
+        })
+    }
+
+    pub(super) async fn run(mut self) {
+        let slot = self.slot.take();
+        let (alarm, is_claimed) = (self.ring.alarm, self.context.objects.is_upgraded());
+        let claim = || self.with_strikes(1, alarm.failures);
+        // Another owner may have claimed the alarm itself.
+        let claiming = self
+            .context
+            .objects
+            .apply_here(self.ring.partition, claim());
+        // A full disk takes no claim, but the hook may be what deletes the object.
+        if is_claimed && !matches!(claiming.await, Ok(()) | Err(ObjectError::DiskFull(_))) {
+            // With the slot, so that a partition that takes no writes is not tried in a tight loop.
+            return sleep(BACKOFF_MIN).await;
+        }
+        let extending = async {
+            loop {
+                sleep(CLAIM_INTERVAL).await;
+                let _ = self.write(claim()).await;
+            }
+        };
+        let occupying = async {
+            sleep(SLOT_MAX).await;
+            drop(slot);
+            pending().await
+        };
+        let end = tokio::select! {
+            biased;
+            end = self.context.hook.call(&self.ring) => end,
+            never = extending, if is_claimed => never,
+            never = occupying => never,
+        };
+        let backoff = doubled(BACKOFF_MIN, alarm.failures).min(BACKOFF_MAX);
+        let result = match end {
+            HookEnd::Crashed if is_claimed => {
+                self.with_strikes(2, alarm.failures.saturating_add(1))
+            }
+            _ => Op::Rang {
+                object: self.ring.object.clone(),
+                set_by: alarm.set_by,
+                retry_at: (end != HookEnd::Succeeded).then(|| self.after(backoff)),
+            },
+        };
+        // Without its result, the alarm would ring again.
+        let node = self.context.objects.cluster();
+        while self.write(result.clone()).await.is_err()
+            && node.topology().is_primary(self.ring.partition)
+        {
+            sleep(BACKOFF_MIN).await;
+        }
+    }
+
+    fn with_strikes(&self, added: u32, failures: u32) -> Op {
+        planted!(AlarmWithoutStrikes => let added = 0);
+        let strikes = self.ring.alarm.strikes.saturating_add(added);
+        let delay = strikes
+            .checked_sub(ObjectAlarm::PARKED)
+            .map_or(CLAIM_LASTS, |beyond| {
+                doubled(PARKED_MIN, beyond).min(PARKED_MAX)
+            });
+        let alarm = ObjectAlarm {
+            strikes,
+            failures,
+            due: self.after(delay),
+            ..self.ring.alarm
+        };
+        Op::Reschedule {
+            object: self.ring.object.clone(),
+            alarm,
+        }
+    }
+
+    fn after(&self, delay: Duration) -> UnixMillis {
+        self.context
+            .objects
+            .cluster()
+            .wall()
+            .max(self.ring.alarm.at)
+            + delay
+    }
+
+    async fn write(&self, op: Op) -> Result<(), ObjectError> {
+        let partition = self.ring.partition;
+        let result = Box::pin(self.context.objects.apply(partition, op)).await;
+        result.inspect_err(
+            |error| tracing::debug!(%partition, %error, "could not record the attempt of an alarm"),
+        )
+    }
+}
+
+impl Drop for Attempt {
+    fn drop(&mut self) {
+        let Context {
+            objects, activity, ..
+        } = &*self.context;
+        activity.send_modify(|activity| _ = activity.ringing.remove(&self.ring.object));
+        objects
+            .primary
+            .alarms_changed(self.ring.partition)
+            .notify_one();
+    }
+}
+
+const fn doubled(delay: Duration, times: u32) -> Duration {
+    delay.saturating_mul(2_u32.saturating_pow(times))
+}
