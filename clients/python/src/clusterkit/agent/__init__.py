@@ -3,6 +3,16 @@
 from ._api import Placement
 from ._asgi import Agent, Copy, Release
 from ._jobs import Owned
-from ._object import ConflictError, ListedObject, Object
+from ._object import ConflictError, ListedObject, Object, PartialWriteError
 
-__all__ = ["Agent", "ConflictError", "Copy", "ListedObject", "Object", "Owned", "Placement", "Release"]
+__all__ = [
+    "Agent",
+    "ConflictError",
+    "Copy",
+    "ListedObject",
+    "Object",
+    "Owned",
+    "PartialWriteError",
+    "Placement",
+    "Release",
+]

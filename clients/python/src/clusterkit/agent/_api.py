@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import math
 import os
 from collections import defaultdict
 from collections.abc import Mapping
@@ -11,7 +12,7 @@ from time import monotonic
 from typing import Any, NamedTuple, TypeVar
 from urllib.parse import quote
 
-from .._async_http import AsyncHttpPool
+from .._async_http import AsyncHttpPool, within
 from .._data import AsyncData, DataRequest
 from .._errors import CallError, ClusterKitError, RefusedError, UnknownOutcomeError, UnservedError
 from .._http import HttpPool, Response, with_query
@@ -44,13 +45,14 @@ class Placement:
 
 
 class Request(NamedTuple):
-    """A request to the local API, which is sent after `delay`."""
+    """A request to the local API, which is sent after `delay`, and given up at the monotonic time `until`."""
 
     method: str
     path: str
     body: bytes | None
     headers: dict[str, str]
     delay: float = 0.0
+    until: float = math.inf
 
 
 class LocalApi(AsyncData):
@@ -125,15 +127,18 @@ class LocalApi(AsyncData):
     async def _attempt(self, request: Request) -> Response | AttemptError:
         """Returns the response with any status, or why there is none."""
         try:
-            return await self._channel().send(request.method, request.path, request.body or b"", request.headers)
+            sending = self._channel().send(request.method, request.path, request.body or b"", request.headers)
+            return await (sending if request.until == math.inf else within(request.until - monotonic(), sending))
+        except TimeoutError as error:
+            return AttemptError(str(error))
         except AttemptError as failure:
             return failure
 
     def _attempt_blocking(self, request: Request) -> Response | AttemptError:
-        (address, authorization), (method, path, body, headers, _) = self._agent, request
+        (address, authorization), (method, path, body, headers, _, until) = self._agent, request
         try:
-            http = self._blocking_http[os.getpid()]
-            return http._exchange(address, method, path, body, authorization | headers, monotonic() + TIMEOUT)
+            http, until = self._blocking_http[os.getpid()], min(until, monotonic() + TIMEOUT)
+            return http._exchange(address, method, path, body, authorization | headers, until)
         except AttemptError as failure:
             return failure
 

@@ -6,23 +6,28 @@ import os
 import secrets
 import threading
 import time
-from collections.abc import Awaitable, Callable, MutableMapping
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from .._outcome import NO_EFFECT_HEADER
+from . import _wsgi
+from ._asgi_request import App, AsgiRequest, Message, Receive, Send, respond
 from ._jobs import Owned, cancel, join_threads, log, supervise
 from ._leases import leases
-from ._object import ClientRequest, client_request
-from ._state import PARTITION_HOOKS, StateApi
-
-Message = MutableMapping[str, Any]
-Receive = Callable[[], Awaitable[Message]]
-Send = Callable[[Message], Awaitable[None]]
-App = Callable[[Message, Receive, Send], Awaitable[None]]
+from ._request import IS_WRAPPED, client_request, text_reply
+from ._state import FORGED, PARTITION_HOOKS, StateApi
+from ._wsgi import WsgiApp
 
 T = TypeVar("T")
 Hook = Callable[[T], Awaitable[None]]
+
+HOOK_HEADER, PROBE_HEADER = b"x-clusterkit-hook", b"x-clusterkit-probe"
+
+# The key in a scope of an event that is set when a hook has passed the other middlewares.
+ARRIVED = "clusterkit.arrived"
+
+HOOK_MAX_BYTES = 1 << 20
 
 RECONNECT_DELAY = 0.05
 
@@ -67,6 +72,7 @@ class Agent(StateApi):
         # The event loop for whose jobs a thread renews the leases.
         self._following: asyncio.AbstractEventLoop | None = None
         self._is_shut_down = False
+        self._shield: App | None = None
         self._nonce = secrets.token_hex(8).encode()
         self._has_state = os.environ.get("CLUSTERKIT_AGENT_STATE", "").strip().lower() in ("1", "true", "yes", "on")
 
@@ -95,30 +101,93 @@ class Agent(StateApi):
 
         async def wrapped(scope: Message, receive: Receive, send: Send) -> None:
             if scope["type"] == "lifespan":
+                self._shield_hooks(scope.get("app"), wrapped)
                 return await app(scope, lambda: self._receive_lifespan(receive), send)
             if scope["type"] not in ("http", "websocket"):
                 return await app(scope, receive, send)
             # An application that has only objects may have several workers.
             send_marked = self._marking(send) if self._hooks or not self._has_state else send
             headers = dict(scope["headers"])
-            hook, partition = headers.get(b"x-clusterkit-hook", b"").decode(), headers.get(b"x-clusterkit-partition")
-            client_request.set(None)
-            if hook == "alarm" and self._on_alarm:
-                failure = await _until_disconnect(self._ring(await _read_json(receive)), receive)
-                await _respond(send_marked, 500 if failure else 200, failure)
-            elif hook in PARTITION_HOOKS:
-                await _respond(send_marked, *await self._call(hook, await _read_json(receive)))
+            partition = headers.get(b"x-clusterkit-partition")
+            if HOOK_HEADER in headers and await self._serve_hook(scope, headers, receive, send_marked):
+                return
+            if PROBE_HEADER in headers:
+                await respond(send_marked, text_reply(200, ""))
             elif not partition or not self._hooks or int(partition) in self._owned:
-                await _serve(app, scope, receive, send_marked, headers.get(b"idempotency-key"))
+                if scope["type"] == "websocket":
+                    # Its messages are not attempts of its handshake.
+                    client_request.set(None)
+                    await app(scope, receive, send_marked)
+                elif IS_WRAPPED in scope:
+                    await app(scope, receive, send_marked)
+                elif b"idempotency-key" in headers:
+                    scope[IS_WRAPPED] = True
+                    await AsgiRequest(receive, send_marked).serve_once(self, app, scope)
+                else:
+                    await AsgiRequest(receive, send_marked).serve(app, scope)
             elif scope["type"] == "websocket":
                 # Only an accepted handshake has headers in every server.
                 await send_marked({"type": "websocket.accept"})
                 await send({"type": "websocket.close", "code": TRY_AGAIN_LATER})
             else:
                 text = f"this process has not acquired partition {int(partition)}: does the agent run with --hooks?"
-                await _respond(send_marked, 503, text, (NO_EFFECT_HEADER.encode(), b"1"))
+                await respond(send_marked, text_reply(503, text, (NO_EFFECT_HEADER, "1")))
 
         return wrapped
+
+    def wrap_wsgi(self, app: WsgiApp) -> WsgiApp:
+        """Returns `app` with alarms and request ids, for Flask and Django."""
+        return _wsgi.wrap(self, app)
+
+    def _has_hook(self, name: str) -> bool:
+        return name in PARTITION_HOOKS or (name == "alarm" and self._on_alarm is not None)
+
+    async def _serve_hook(self, scope: Message, headers: dict[bytes, bytes], receive: Receive, send: Send) -> bool:
+        """Returns false for a hook that the application serves itself."""
+        client_request.set(None)
+        if ARRIVED in scope:
+            scope[ARRIVED].set()
+        hook, (address, _) = headers[HOOK_HEADER].decode("latin-1"), scope.get("client") or (None, None)
+        if not self._is_from_agent(headers.get(b"x-clusterkit-hook-token", b""), address):
+            await respond(send, FORGED)
+        elif not self._has_hook(hook):
+            return False
+        elif hook == "alarm":
+            failure = await _until_disconnect(self._ring(json.loads(await _read_body(receive))), receive)
+            await respond(send, text_reply(500, repr(failure)) if failure else text_reply(200, ""))
+        else:
+            await respond(send, text_reply(*await self._call(hook, json.loads(await _read_body(receive)))))
+        return True
+
+    def _shield_hooks(self, starlette: Any, wrapped: App) -> None:
+        """Lets hooks reach `wrapped` even if a later middleware, such as a login check, refuses them.
+
+        They first take the usual way, because a hook may need what a middleware sets up.
+        """
+        middlewares, stack = getattr(starlette, "user_middleware", None), getattr(starlette, "middleware_stack", None)
+        if not middlewares or middlewares[0].cls == self.wrap or stack is None or stack is self._shield:
+            return
+
+        async def shield(scope: Message, receive: Receive, send: Send) -> None:
+            headers = dict(scope["headers"]) if scope["type"] == "http" else {}
+            if not self._has_hook(headers.get(HOOK_HEADER, b"").decode("latin-1")):
+                await (wrapped if PROBE_HEADER in headers else stack)(scope, receive, send)
+                return
+            body, arrived = await _read_body(receive), asyncio.Event()
+
+            async def send_unless_refused(message: Message) -> None:
+                if arrived.is_set():
+                    await send(message)
+
+            try:
+                await stack({**scope, ARRIVED: arrived}, _repeating(body, receive), send_unless_refused)
+            except Exception:
+                if arrived.is_set():
+                    raise
+            if not arrived.is_set():
+                await wrapped(scope, _repeating(body, receive), send)
+
+        starlette.middleware_stack = self._shield = shield
 
     def _marking(self, send: Send) -> Send:
         """Adds the header by whose change the agent notices a new worker behind the same socket."""
@@ -220,37 +289,12 @@ class Agent(StateApi):
             time.sleep(RECONNECT_DELAY)
 
 
-async def _serve(app: App, scope: Message, receive: Receive, send: Send, key: bytes | None) -> None:
-    """Runs `app` for a client's request with this `Idempotency-Key`."""
-    request = ClientRequest(None, ())
-    # The messages of a WebSocket are not attempts of its handshake.
-    if key and scope["type"] == "http":
-        target = (scope["method"], scope["path"], scope["query_string"].decode("latin-1"))
-        request = ClientRequest(key.decode("latin-1"), target)
-    client_request.set(request)
-    held: list[Message] = []
-
-    async def send_when_stored(message: Message) -> None:
-        # FastAPI ends a dependency with `yield` after the response, which must not be complete before its block is.
-        held.append(message)
-        while held and not (request.open_blocks and scope["type"] == "http" and not message.get("more_body")):
-            await send(held.pop(0))
-
-    try:
-        await app(scope, receive, send_when_stored)
-    finally:
-        # Tasks that the handler has started live on with its context.
-        request.key = None
-    for message in held:
-        await send(message)
-
-
-async def _until_disconnect(hook: Awaitable[str], receive: Receive) -> str:
+async def _until_disconnect(hook: Awaitable[Exception | None], receive: Receive) -> Exception | None:
     """Cancels a hook that the agent has given up, which would keep its object for as long as it hangs."""
     running, disconnect = asyncio.ensure_future(hook), asyncio.ensure_future(receive())
     try:
         await asyncio.wait([running, disconnect], return_when=asyncio.FIRST_COMPLETED)
-        return running.result() if running.done() else "cancelled"
+        return running.result() if running.done() else TimeoutError("cancelled")
     finally:
         running.cancel()
         disconnect.cancel()
@@ -260,16 +304,18 @@ async def _nothing(_: object) -> None:
     pass
 
 
-async def _read_json(receive: Receive) -> Any:
+async def _read_body(receive: Receive) -> bytes:
     body, has_more = b"", True
-    while has_more:
+    while has_more and len(body) < HOOK_MAX_BYTES:
         message = await receive()
         body, has_more = body + message.get("body", b""), message.get("more_body", False)
-    return json.loads(body)
+    return body
 
 
-async def _respond(send: Send, status: int, text: str, *extra: tuple[bytes, bytes]) -> None:
-    body = text.encode()
-    headers = [(b"content-type", b"text/plain; charset=utf-8"), (b"content-length", b"%d" % len(body)), *extra]
-    await send({"type": "http.response.start", "status": status, "headers": headers})
-    await send({"type": "http.response.body", "body": body})
+def _repeating(body: bytes, receive: Receive) -> Receive:
+    unread: list[Message] = [{"type": "http.request", "body": body}]
+
+    async def receive_again() -> Message:
+        return unread.pop() if unread else await receive()
+
+    return receive_again

@@ -1,34 +1,40 @@
-"""`ObjectBlock` and `ObjectListing`: send the requests of `_object`, on asyncio or in a thread.
+"""`ObjectBlock` and `ObjectListing`: send the requests of `_transaction`, on asyncio or in a thread.
 
 The agent's lock orders the callers of all processes. Those of one process first queue here, so that they wait without a
-connection, and do not overlap even if a block outlasts the agent's lock.
+connection, and do not overlap even if a failover ends the agent's lock.
 """
 
 import asyncio
+import inspect
 import json
 import threading
 import time
 from collections.abc import AsyncIterator, Iterator
+from contextlib import contextmanager
 from typing import TypeVar
 from weakref import WeakValueDictionary
 
 from .._async_http import within
-from .._errors import UnservedError
+from .._errors import CallError, UnservedError
 from .._http import with_query
+from . import _renewal
 from ._api import LocalApi, Request
-from ._object import ListedObject, Object, Steps, Transaction, retry
+from ._jobs import log
+from ._object import ListedObject, Object
+from ._request import AbandonedError
+from ._transaction import DEADLOCK_TIMEOUT, Steps, Turn, retry
 
 T = TypeVar("T")
 
-# Ends the deadlock of two callers that each wait for the other's object.
-QUEUE_TIMEOUT = 60.0
+# Once a caller has waited for so long, and until the queue is empty, the object skips callers whose client has gone.
+OVERLOADED_AFTER = 1.0
 
 
 class _Queue:
+    is_overloaded = False
+
     def __init__(self) -> None:
         self.tasks, self.threads = asyncio.Lock(), threading.Lock()
-        # The task or thread whose block runs.
-        self.holder: object = None
 
 
 _queues: WeakValueDictionary[tuple[object, str], _Queue] = WeakValueDictionary()
@@ -38,87 +44,139 @@ _queues_lock = threading.Lock()
 class ObjectBlock:
     """The context manager that `Agent.object` returns, for one `async with` or `with`."""
 
-    def __init__(self, api: LocalApi, transaction: Transaction) -> None:
-        self._api, self._transaction, self._has_turn = api, transaction, False
+    _is_used = _has_turn = False
+
+    def __init__(self, api: LocalApi, turn: Turn) -> None:
+        self._api, self._turn = api, turn
 
     async def __aenter__(self) -> Object:
-        self._join(asyncio.get_running_loop(), task := asyncio.current_task())
-
-        async def take_turn() -> None:
-            self._has_turn = await self._queue.tasks.acquire()
-            self._queue.holder = task
-
+        turn, is_contended = self._turn, self._join(asyncio.get_running_loop(), asyncio.current_task())
         try:
             try:
                 # `within` costs a task.
-                await (within(QUEUE_TIMEOUT, take_turn()) if self._is_contended else take_turn())
+                await (within(turn.timeout, self._take_turn()) if is_contended else self._take_turn())
             except TimeoutError:
                 raise self._timed_out() from None
-            await _run_async(self._api, self._transaction.load())
-        except BaseException:
-            await self._close_async()
+            await _run_async(self._api, turn.load())
+            if self._begin() and await turn.request.is_gone():
+                raise self._abandoned()
+        except BaseException as error:
+            await self._end_async(error)
             raise
-        return self._transaction.object
+        return turn.object
 
-    async def __aexit__(self, error: type[BaseException] | None, *_: object) -> None:
+    async def _take_turn(self) -> None:
+        self._has_turn = await self._queue.tasks.acquire()
+
+    async def __aexit__(self, _: object, error: BaseException | None, __: object) -> None:
+        ending = self._end_async(error)
+        # A cancellation must not come between the commit and its callbacks.
+        await (asyncio.shield(ending) if self._turn.object._callbacks else ending)
+
+    async def _end_async(self, error: BaseException | None) -> None:
         try:
             if error is None:
-                await _run_async(self._api, self._transaction.store())
+                await _run_async(self._api, self._turn.store())
+        except BaseException as failure:
+            error = failure
+            raise
         finally:
-            await self._close_async()
-
-    async def _close_async(self) -> None:
-        try:
-            if unlock := self._transaction.close():
-                # Starlette cancels a stream at each await once its client has gone.
-                await asyncio.shield(self._api._attempt(unlock))
-        finally:
-            if self._has_turn:
-                self._queue.holder = None
-                self._queue.tasks.release()
+            try:
+                if unlock := self._close(error):
+                    # Starlette cancels a stream at each await once its client has gone.
+                    await asyncio.shield(self._api._attempt(unlock))
+            finally:
+                if self._has_turn:
+                    self._queue.tasks.release()
+        for callback in self._turn.object._callbacks:
+            with self._logging_failure():
+                if inspect.isawaitable(result := callback()):
+                    await result
 
     def __enter__(self) -> Object:
         if asyncio._get_running_loop():
             raise RuntimeError("`with agent.object()` would block the event loop: use `async with`")
-        self._join(None, thread := threading.current_thread())
-        if not self._queue.threads.acquire(timeout=QUEUE_TIMEOUT):
-            raise self._timed_out()
-        self._queue.holder = thread
+        turn = self._turn
+        self._join(None, threading.current_thread())
         try:
-            _run(self._api, self._transaction.load())
-        except BaseException:
-            self._close()
+            self._has_turn = self._queue.threads.acquire(blocking=False)
+            if not self._has_turn:
+                with turn.request.parked_thread():
+                    self._has_turn = self._queue.threads.acquire(timeout=turn.timeout)
+            if not self._has_turn:
+                raise self._timed_out()
+            _run(self._api, turn.load())
+            if self._begin() and turn.request.is_gone_blocking():
+                raise self._abandoned()
+        except BaseException as error:
+            self.__exit__(None, error, None)
             raise
-        return self._transaction.object
+        return turn.object
 
-    def __exit__(self, error: type[BaseException] | None, *_: object) -> None:
+    def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
         try:
             if error is None:
-                _run(self._api, self._transaction.store())
+                _run(self._api, self._turn.store())
+        except BaseException as failure:
+            error = failure
+            raise
         finally:
-            self._close()
+            try:
+                if unlock := self._close(error):
+                    self._api._attempt_blocking(unlock)
+            finally:
+                if self._has_turn:
+                    self._queue.threads.release()
+        for callback in self._turn.object._callbacks:
+            with self._logging_failure():
+                if inspect.iscoroutine(callback()):
+                    raise TypeError("only `async with` can await a callback")
 
-    def _close(self) -> None:
-        try:
-            if unlock := self._transaction.close():
-                self._api._attempt_blocking(unlock)
-        finally:
-            self._queue.holder = None
-            self._queue.threads.release()
-
-    def _join(self, loop: object, caller: object) -> None:
-        if hasattr(self, "_queue"):
+    def _join(self, loop: asyncio.AbstractEventLoop | None, caller: object) -> bool:
+        """Returns whether the queue may have other callers."""
+        if self._is_used:
             raise RuntimeError("each block needs its own call of `agent.object()`")
-        with _queues_lock:
-            self._queue = _queues.setdefault((loop, self._transaction.path), new := _Queue())
-        self._is_contended = self._queue is not new
-        if self._queue.holder is caller:
-            raise RuntimeError(f"this caller has the object {self._transaction.object.key!r} already")
+        self._is_used, self._turn.loop = True, loop
+        self._queue = new = _Queue()
+        if not self._turn.is_readonly:
+            self._turn.begin(caller)
+            with _queues_lock:
+                self._queue = _queues.setdefault((loop, self._turn.path), new)
+        return self._queue is not new
+
+    def _begin(self) -> bool:
+        """Keeps the lock from now on. Returns whether the block must be skipped if its client has gone."""
+        turn, queue = self._turn, self._queue
+        if turn.is_readonly:
+            return False
+        _renewal.begin(turn, self._api)
+        if time.monotonic() - turn.begun >= OVERLOADED_AFTER:
+            queue.is_overloaded = True
+        return queue.is_overloaded and turn.request.may_be_dropped()
+
+    def _close(self, error: BaseException | None) -> Request | None:
+        turn = self._turn
+        _renewal.end(turn)
+        if error is not None or turn.object._is_replay:
+            turn.object._callbacks = ()
+            turn.request.has_failed |= isinstance(error, CallError)
+        return turn.close()
+
+    @contextmanager
+    def _logging_failure(self) -> Iterator[None]:
+        # The change is stored, so its caller must not see an error.
+        try:
+            yield
+        except Exception:
+            log.exception("a callback of the object %r has failed after its commit", self._turn.object.key)
 
     def _timed_out(self) -> UnservedError:
-        return UnservedError(
-            f"other callers have had the object {self._transaction.object.key!r} for {QUEUE_TIMEOUT} s"
-        )
+        key, timeout = self._turn.object.key, self._turn.timeout
+        advice = ": open nested blocks in the order of their keys" if timeout == DEADLOCK_TIMEOUT else ""
+        return UnservedError(f"other callers have had the object {key!r} for {timeout} s{advice}")
+
+    def _abandoned(self) -> AbandonedError:
+        return AbandonedError(f"the client has gone during the wait for the object {self._turn.object.key!r}")
 
 
 class ObjectListing:

@@ -6,7 +6,7 @@ always our agent, whose responses have a `Content-Length` or no body, so reading
 
 import asyncio
 from time import monotonic
-from typing import cast
+from typing import Any, cast
 
 from .._async_http import _fail
 from .._http import IDLE_MAX, Response, connect_error, split_address
@@ -29,7 +29,11 @@ class Channel:
         while idle and (idle[-1].transport.is_closing() or idle[-1].deadline < now):
             idle.pop().transport.abort()
         connection = idle.pop() if idle else await self._connect()
-        connection.response, connection.deadline, is_kept = self._loop.create_future(), now + self._timeout, False
+        connection.response, connection.deadline, is_kept = (
+            (_Read if method == "GET" else _Write)(),
+            now + self._timeout,
+            False,
+        )
         try:
             head = f"{method} {path} HTTP/1.1\r\n{self._fields}{_fields(headers)}content-length: {len(body)}\r\n\r\n"
             self._unsent.append((connection.transport, head.encode() + body))
@@ -63,6 +67,29 @@ class Channel:
             raise connect_error(self._address, error) from error
         self._loop.call_later(self._timeout, connection.expire)
         return connection
+
+
+class _Write(asyncio.Future[Response]):
+    """Delays the cancellation of its task until the response, for up to `GRACE` seconds.
+
+    Otherwise the unlock would overtake the write, and the next block would read the object just before it changes.
+    `asyncio.shield` would cost a task.
+    """
+
+    GRACE, _is_cancelling = 1.0, False
+
+    def cancel(self, msg: Any = None) -> bool:
+        if not self._is_cancelling:
+            self._is_cancelling = True
+            self.get_loop().call_later(self.GRACE, super().cancel, msg)
+        # The task then raises the cancellation when it wakes.
+        return False
+
+
+class _Read(_Write):
+    """A read may wait long for its lock, and need only reach the queue before its unlock does."""
+
+    GRACE = 0.2
 
 
 class _Connection(asyncio.Protocol):

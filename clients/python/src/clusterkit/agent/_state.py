@@ -1,20 +1,32 @@
-"""`StateApi`: the part of `Agent` for `--state`: objects, their alarms, and the middleware for WSGI."""
+"""`StateApi`: the part of `Agent` for `--state`: objects, their alarms, and the responses that are kept."""
 
 import asyncio
+import hmac
 import inspect
-import json
-from collections.abc import Awaitable, Callable, Iterable
+import math
+import os
+import socket
+from collections.abc import Awaitable, Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
 from typing import Any, TypeVar
+from urllib.parse import unquote
 
 from ._api import LocalApi
 from ._block import ObjectBlock, ObjectListing
 from ._jobs import log
-from ._object import ClientRequest, Object, Transaction, client_request
+from ._object import Object
+from ._request import RESPONSE_KEY_HEADER, ClientRequest, credentials, fingerprint, text_reply
+from ._transaction import ResponseRecord, Transaction
 
 AlarmHook = TypeVar("AlarmHook", bound=Callable[[Object], Any])
-WsgiApp = Callable[[dict[str, Any], Any], Iterable[bytes]]
 
 PARTITION_HOOKS = ("acquired", "release", "copy", "delete")
+
+FORGED = text_reply(403, "only the agent calls hooks: give it the same CLUSTERKIT_AGENT_HOOK_TOKEN as this process")
+
+# The agent limits the hooks. A few that hang would use up the event loop's own threads.
+_alarm_threads = ThreadPoolExecutor(1_024, "clusterkit-alarm")
 
 
 class StateApi(LocalApi):
@@ -23,14 +35,27 @@ class StateApi(LocalApi):
         self._on_alarm: Callable[[Object], Any] | None = None
         # The hooks and the job of partitions, which `Agent` registers.
         self._hooks: dict[str, Callable[[Any], Awaitable[None]]] = {}
+        self._ringing: dict[tuple[str, str, int], object] = {}
+        self._hook_token = os.environ.get("CLUSTERKIT_AGENT_HOOK_TOKEN", "").strip().encode()
+        # Stands in for the agent's header in a test.
+        self._response_key = ""
 
-    def object(self, key: str, name: str = "", *, request_id: str | None = None) -> ObjectBlock:
+    def object(
+        self,
+        key: str,
+        name: str = "",
+        *,
+        request_id: str | None = None,
+        model: type | None = None,
+        readonly: bool = False,
+    ) -> ObjectBlock:
         """Gives one caller at a time the `Object`, and stores it at the end of the block unless that raises.
 
         A block with a `request_id` is stored once. The default comes from the client's header `Idempotency-Key`, and
-        an empty one stands for none.
+        an empty one stands for none. With a `model`, which is a dataclass or a Pydantic model, `state` is an instance
+        of it. A `readonly` block waits for no other caller, and sees what was stored last.
         """
-        return ObjectBlock(self, Transaction(key, name, request_id))
+        return ObjectBlock(self, Transaction(key, name, request_id, model, readonly))
 
     def objects(self, prefix: str = "") -> ObjectListing:
         """Lists the objects of the whole cluster whose keys begin with `prefix`."""
@@ -43,50 +68,61 @@ class StateApi(LocalApi):
         self._on_alarm = hook
         return hook
 
-    def wrap_wsgi(self, app: WsgiApp) -> WsgiApp:
-        """Returns `app` with alarms and request ids, for Flask and Django."""
+    def _is_from_agent(self, token: bytes, address: str | None) -> bool:
+        if self._hook_token:
+            return hmac.compare_digest(token, self._hook_token)
+        # A sidecar with a local API is on this machine. One without may be anywhere.
+        return not address or "CLUSTERKIT_AGENT_API" not in os.environ or _is_own_address(address)
 
-        def wrapped(environ: dict[str, Any], start_response: Any) -> Iterable[bytes]:
-            key, hook = environ.get("HTTP_IDEMPOTENCY_KEY"), environ.get("HTTP_X_CLUSTERKIT_HOOK")
-            target = tuple(environ.get(name, "") for name in ("REQUEST_METHOD", "PATH_INFO", "QUERY_STRING"))
-            client_request.set(ClientRequest(key, target))
-            if hook not in PARTITION_HOOKS and not (hook == "alarm" and self._on_alarm):
-                return app(environ, start_response)
-            body = json.loads(environ["wsgi.input"].read(int(environ["CONTENT_LENGTH"])))
-            if self._hooks:
-                failure = "jobs and the hooks of partitions need ASGI"
-            elif hook != "alarm":
-                failure = ""
-            elif inspect.iscoroutinefunction(self._on_alarm):
-                failure = "under WSGI, on_alarm must be a `def`, not an `async def`"
-            else:
-                failure = self._ring_blocking(body)
-            headers = [("content-type", "text/plain; charset=utf-8"), ("content-length", str(len(failure.encode())))]
-            start_response("500 Internal Server Error" if failure else "200 OK", headers)
-            return [failure.encode()]
+    def _keeps_response(self, request: ClientRequest, headers: Mapping[str, str]) -> bool:
+        return bool(request.key and headers.get(RESPONSE_KEY_HEADER, self._response_key))
 
-        return wrapped
+    def _response_record(self, request: ClientRequest, headers: Mapping[str, str], body: bytes) -> ResponseRecord:
+        key = unquote(headers.get(RESPONSE_KEY_HEADER, self._response_key))
+        return ResponseRecord(key, request.response_id(), fingerprint(headers, body), credentials(headers))
 
-    async def _ring(self, body: dict[str, Any]) -> str:
-        """Runs the hook of an alarm. Returns its failure, or nothing."""
+    async def _ring(self, body: dict[str, Any]) -> Exception | None:
+        """Runs the hook of an alarm, and returns its failure."""
         if not inspect.iscoroutinefunction(self._on_alarm):
-            return await asyncio.to_thread(self._ring_blocking, body)
+            return await asyncio.wrap_future(_alarm_threads.submit(copy_context().run, self._ring_blocking, body))
+        block = self.object(body["key"], body["name"])
+        block._turn.hung_after = body.get("hung_after_ms", math.inf) / 1000
         try:
-            async with self.object(body["key"], body["name"]) as found:
+            async with block as found:
                 if _take_alarm(found, body):
                     await self._on_alarm(found)
         except Exception as error:
             return _log_failure(body, error)
-        return ""
+        return None
 
-    def _ring_blocking(self, body: dict[str, Any]) -> str:
+    def _ring_blocking(self, body: dict[str, Any]) -> Exception | None:
+        # No timeout ends a thread, and each retry would keep another one waiting.
+        attempt = body["key"], body["name"], body["alarm"]
+        if self._ringing.setdefault(attempt, body) is not body:
+            return TimeoutError("an earlier call for this alarm still runs")
         try:
             with self.object(body["key"], body["name"]) as found:
                 if self._on_alarm and _take_alarm(found, body) and inspect.isawaitable(self._on_alarm(found)):
                     raise TypeError("on_alarm has returned an awaitable, so it must be an `async def`")
         except Exception as error:
             return _log_failure(body, error)
-        return ""
+        finally:
+            del self._ringing[attempt]
+        return None
+
+
+def _is_own_address(address: str) -> bool:
+    try:
+        family, kind, _, _, local = socket.getaddrinfo(address, 0, flags=socket.AI_NUMERICHOST)[0]
+    except (OSError, ValueError):
+        # A Unix socket, or a test client.
+        return True
+    try:
+        with socket.socket(family, kind) as probe:
+            probe.bind(local)
+    except OSError:
+        return False
+    return True
 
 
 def _take_alarm(found: Object, body: dict[str, Any]) -> bool:
@@ -94,9 +130,10 @@ def _take_alarm(found: Object, body: dict[str, Any]) -> bool:
     if found.alarm != body["alarm"] / 1000:
         return False
     found.cancel_alarm()
+    found.failures = body.get("failures", 0)
     return True
 
 
-def _log_failure(body: dict[str, Any], error: Exception) -> str:
+def _log_failure(body: dict[str, Any], error: Exception) -> Exception:
     log.error("the alarm of the object %r has failed", body["key"], exc_info=error)
-    return repr(error)
+    return error

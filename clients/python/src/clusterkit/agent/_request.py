@@ -1,0 +1,177 @@
+"""`ClientRequest`: the request that a handler serves, and the rules by which its response describes what is stored.
+
+A retry gets the first response, which `_transaction.ResponseRecord` keeps. If that is lost, the handler runs again on
+the objects as it first found them. `_asgi_request` and `_wsgi` connect this to their servers.
+"""
+
+import hashlib
+import json
+import re
+from collections.abc import Mapping
+from contextlib import AbstractContextManager, nullcontext, suppress
+from contextvars import ContextVar
+from typing import NamedTuple
+
+from .._errors import CallError, RefusedError, UnservedError
+from .._outcome import NO_EFFECT_HEADER
+
+# The agent names the key under which a response is kept. An older one keeps none.
+RESPONSE_KEY_HEADER = "x-clusterkit-key"
+
+# Marks a scope or an environ, because an application may be wrapped twice.
+IS_WRAPPED = "clusterkit.is_wrapped"
+
+# So much of a body is compared with the first attempt's, besides its length.
+COMPARED_BYTES = 1 << 20
+
+# A kept response passes no login check, so it goes only to a client with the same credentials.
+_IDENTIFYING_HEADER = re.compile(
+    "auth|cookie|token|key$|secret|session|user(?!-agent)|tenant|email|cert|jwt|signature|forwarded-host|accept-encoding"
+)
+_OWN_HEADERS = ("x-clusterkit-", "idempotency-key")
+_WORD = re.compile(rb"[\w.]+")
+
+
+class AbandonedError(UnservedError):
+    """The client has gone while its request waited for a busy object."""
+
+
+class AlreadyAppliedError(RefusedError):
+    """A request that can only be replayed has reached a new block."""
+
+
+class Reply(NamedTuple):
+    """A whole response to a client. Its headers are ISO 8859-1."""
+
+    status: int
+    headers: list[tuple[str, str]]
+    body: bytes
+
+    def with_body(self, body: bytes) -> "Reply":
+        kept = [header for header in self.headers if header[0].lower() not in ("content-length", "etag")]
+        return Reply(self.status, [*kept, ("content-length", str(len(body)))], body)
+
+
+def problem(status: int, code: str, message: str, *headers: tuple[str, str]) -> Reply:
+    body = json.dumps({"code": code, "message": message}).encode()
+    return Reply(status, [("content-type", "application/json"), *headers], b"").with_body(body)
+
+
+def text_reply(status: int, text: str, *headers: tuple[str, str]) -> Reply:
+    return Reply(status, [("content-type", "text/plain; charset=utf-8"), *headers], b"").with_body(text.encode())
+
+
+def unserved(error: CallError) -> Reply:
+    """Returns the response to a request whose handler has not begun."""
+    return problem(503, "not_ready", str(error), (NO_EFFECT_HEADER, "1"))
+
+
+OTHER_REQUEST = problem(422, "idempotency_key_reused", "this Idempotency-Key belongs to a request with another body")
+ALREADY_APPLIED = problem(
+    409,
+    "already_applied",
+    "a request with this id was applied, and its response cannot be reproduced: read the state instead of retrying",
+)
+
+
+class Difference(NamedTuple):
+    """A replayed block has `computed` another value than its first attempt has `stored`. Either may be empty."""
+
+    computed: bytes = b""
+    stored: bytes = b""
+    has_own_id: bool = False
+
+    def may_show_in(self, reply: Reply, is_whole: bool) -> bool:
+        headers = {name.lower(): value for name, value in reply.headers}
+        # No response is kept for an id of the application, so a mere timestamp would fail each duplicate of a webhook.
+        if self.has_own_id and self.computed and self.stored and is_whole and "content-encoding" not in headers:
+            unstored = set(_WORD.findall(self.computed)).difference(_WORD.findall(self.stored))
+            return not unstored.isdisjoint(_WORD.findall(b"%s %a" % (reply.body, reply.headers)))
+        return True
+
+
+class ClientRequest:
+    """Outside of a request, each block has one of its own."""
+
+    # The `Idempotency-Key`, and the method, the path and the query.
+    key: str | None = None
+    target: tuple[str, ...] = ()
+    open_blocks = 0
+    # Whether a block has stored or replayed a write, whether one has failed, and whether the response has begun.
+    has_stored = has_failed = has_responded = False
+    # Whether an attempt with other credentials has got a final response. This one can then only replay its blocks.
+    is_complete = False
+
+    def __init__(self) -> None:
+        # The blocks on each object that have succeeded. The number of failed ones can differ between attempts.
+        self.writes: dict[str, int] = {}
+        # By the object and the request id.
+        self.differences: dict[tuple[str, str], Difference] = {}
+
+    def identify(self, key: str, target: tuple[str, ...]) -> None:
+        if target[0] not in ("GET", "HEAD"):
+            self.key, self.target = key, target
+
+    def id_for(self, object_path: str) -> str:
+        """Returns the request id of the next write to an object."""
+        return self._id(self.writes.get(object_path, 0))
+
+    def response_id(self) -> str:
+        return self._id("response")
+
+    def _id(self, part: object) -> str:
+        return _digest(json.dumps([(self.key or "").strip(' "'), self.target, part]).encode())
+
+    def is_final(self, reply: Reply) -> bool:
+        """Returns whether a retry must get `reply`. Otherwise it runs the handler again, to complete its work."""
+        return not (self.has_failed or reply.status >= 500 or reply.status in (408, 425, 429))
+
+    def correct(self, reply: Reply, is_whole: bool) -> Reply:
+        """Returns `reply`, unless it may describe values of a replay that were never stored."""
+        if self.is_complete and self.has_failed:
+            return ALREADY_APPLIED
+        shown = [difference for difference in self.differences.values() if difference.may_show_in(reply, is_whole)]
+        if not shown or self.has_failed or reply.status >= 500:
+            return reply
+        for computed, stored, _ in shown:
+            with suppress(ValueError):
+                if stored and json.loads(reply.body) == json.loads(computed):
+                    # The handler has returned the state, so its first response was the stored state.
+                    return reply.with_body(stored)
+        return ALREADY_APPLIED
+
+    def may_be_dropped(self) -> bool:
+        return not (self.has_stored or self.has_responded)
+
+    async def is_gone(self) -> bool:
+        """Returns whether the client is known to have disconnected."""
+        return self.is_gone_blocking()
+
+    def is_gone_blocking(self) -> bool:
+        return False
+
+    def parked_thread(self) -> AbstractContextManager[None]:
+        """Surrounds the wait of a thread for an object."""
+        return nullcontext()
+
+
+client_request: ContextVar[ClientRequest | None] = ContextVar("client_request", default=None)
+
+
+def fingerprint(headers: Mapping[str, str], body: bytes) -> str:
+    """Returns what a retry has in common with its first attempt. `body` may end after `COMPARED_BYTES`."""
+    length = headers.get("content-length", "") if len(body) >= COMPARED_BYTES else ""
+    body = body[:COMPARED_BYTES]
+    # Clients choose another boundary for each attempt.
+    if boundary := re.search(r'boundary="?([^";]+)', headers.get("content-type", "")):
+        body = body.replace(boundary[1].encode("latin-1"), b"")
+    return _digest(body) + length
+
+
+def credentials(headers: Mapping[str, str]) -> str:
+    names = [name for name in headers if _IDENTIFYING_HEADER.search(name) and not name.startswith(_OWN_HEADERS)]
+    return _digest(json.dumps([(name, headers[name]) for name in sorted(names)]).encode())
+
+
+def _digest(data: bytes) -> str:
+    return hashlib.blake2b(data, digest_size=16).hexdigest()
