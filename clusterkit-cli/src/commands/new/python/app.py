@@ -6,6 +6,8 @@
 
 Each room is a durable object: the agents replicate it to three disks, and call `time_out` at its alarm. A client that
 repeats a request with the same header `Idempotency-Key` gets the same response, and its move counts once.
+
+Paths without a room need a flag of the agent, such as `--local /docs --local /openapi.json` for FastAPI's pages.
 """
 
 import os
@@ -24,7 +26,7 @@ app.add_middleware(agent.wrap)
 
 @app.get("/rooms/{name}")
 async def show(name: str) -> Any:
-    async with agent.object(name) as room:
+    async with agent.object(name, readonly=True) as room:
         if not room.exists:
             raise HTTPException(404, "nobody has moved in this room")
         return room.state

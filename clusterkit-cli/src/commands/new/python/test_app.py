@@ -1,4 +1,4 @@
-"""Runs the application on three nodes, and kills one of them. Run it with `pytest`."""
+"""Tests the rules without a cluster, and then on three nodes, one of which is killed. Run it with `pytest`."""
 
 import os
 import subprocess
@@ -10,12 +10,22 @@ from pathlib import Path
 
 import httpx
 import pytest
+from app import TURN_SECONDS, agent, app
+from clusterkit.agent.testing import FakeAgent
+from fastapi.testclient import TestClient
 
 # Node N has its cluster port at PORT + N, and the application at PORT + 50 + N.
 PORT = 27_200
 ROOMS = [f"room-{number}" for number in range(20)]
 
 http = httpx.Client(timeout=30, trust_env=False)
+
+
+def test_the_last_player_wins_if_nobody_follows():
+    with FakeAgent(agent) as fake, TestClient(app) as client:
+        client.post("/rooms/lobby/moves/ann")
+        fake.advance(TURN_SECONDS)
+        assert client.get("/rooms/lobby").json()["winner"] == "ann"
 
 
 def eventually(condition):
