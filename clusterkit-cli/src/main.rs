@@ -28,7 +28,7 @@ use std::process::ExitCode;
 use clap::{CommandFactory, FromArgMatches};
 use clap_complete::CompleteEnv;
 
-use args::{Cli, Command, TokenCommand};
+use args::{ALARMS, Cli, Command, TokenCommand};
 use cluster::Cluster;
 use failure::{Answer, Failure};
 
@@ -139,6 +139,12 @@ async fn run(Cli { common, command }: Cli) -> Result<Answer, Failure> {
             commands::change::recover(&cluster, lost, dry_run, yes).await
         }
         Command::Handover(args) => commands::change::handover(&cluster, &args).await,
+        Command::Pause { work, reason } if work == ALARMS => {
+            commands::objects::pause_alarms(&cluster, &reason).await
+        }
+        Command::Resume { work, dry_run } if work == ALARMS => {
+            commands::objects::resume_alarms(&cluster, dry_run).await
+        }
         Command::Pause { work, reason } => commands::change::pause(&cluster, &work, reason).await,
         Command::Resume { work, dry_run } => {
             commands::change::resume(&cluster, &work, dry_run).await
@@ -149,11 +155,14 @@ async fn run(Cli { common, command }: Cli) -> Result<Answer, Failure> {
             Some(keep) => commands::backup::backup_in_series(&cluster, &dir, keep).await,
             None => commands::backup::backup(&cluster, &dir).await,
         },
-        Command::Restore { dir, overwrite } => {
-            commands::backup::restore(&cluster, &dir, overwrite).await
-        }
+        Command::Restore {
+            dir,
+            overwrite,
+            pause_alarms,
+        } => commands::backup::restore(&cluster, &dir, overwrite, pause_alarms).await,
         Command::Verify => commands::backup::verify(&cluster).await,
         Command::Data(command) => commands::data::data(&cluster, command).await,
+        Command::Objects(command) => commands::objects::objects(&cluster, command).await,
         Command::Token(command) => commands::data::token(&cluster, command).await,
         Command::Authority(command) => commands::data::authority(&cluster, command).await,
         #[cfg(unix)]

@@ -3,6 +3,7 @@
 pub(crate) mod common;
 pub(crate) mod load;
 pub(crate) mod normalize;
+pub(crate) mod objects;
 mod setting;
 
 use std::num::NonZeroUsize;
@@ -19,13 +20,15 @@ use serde::de::IntoDeserializer;
 use crate::args::common::Common;
 use crate::args::load::{BalanceArgs, LoadArgs, MoveArgs};
 use crate::args::normalize::{Lenient, keyword, name, node_id};
+use crate::args::objects::ObjectsCommand;
 use crate::args::setting::setting;
 use crate::clock::duration;
 use crate::commands::completions::nodes;
 use crate::commands::new::NewArgs;
 
 /// The work that can be paused.
-const WORK: [&str; 3] = ["repair", "drain", "balance"];
+const WORK: [&str; 4] = ["repair", "drain", "balance", ALARMS];
+pub(crate) const ALARMS: &str = "alarms";
 
 /// The value of one `--type`.
 type Kinds = Vec<&'static str>;
@@ -141,7 +144,7 @@ pub(crate) enum Command {
     },
     /// Hand a node's primaries over to other nodes. No data moves.
     Handover(HandoverArgs),
-    /// Pause a kind of work: `repair`, `drain` or `balance`.
+    /// Pause a kind of work: `repair`, `drain`, `balance`, or the `alarms` of durable objects.
     Pause {
         /// The kind of work.
         #[arg(value_parser = keyword(WORK))]
@@ -180,12 +183,18 @@ pub(crate) enum Command {
         /// Delete the data that the cluster has, instead of refusing.
         #[arg(long)]
         overwrite: bool,
+        /// Pause the alarms of durable objects first, so that a drill calls no hook. `resume alarms` ends that.
+        #[arg(long)]
+        pause_alarms: bool,
     },
     /// Compare the replicas of each partition, and name those that differ or are damaged.
     Verify,
     /// Read and write the application's small values in the cluster state.
     #[command(subcommand)]
     Data(DataCommand),
+    /// Inspect and repair the durable objects of `clusterkit-agent --state`, and their alarms.
+    #[command(subcommand)]
+    Objects(ObjectsCommand),
     /// Create, list and revoke the tokens of a secured cluster.
     #[command(subcommand)]
     Token(TokenCommand),

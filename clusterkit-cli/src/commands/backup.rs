@@ -18,6 +18,7 @@ use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
 use crate::args::common::Format;
 use crate::clock::{self, Stopwatch};
 use crate::cluster::Cluster;
+use crate::commands::objects::{Agents, alarm_pause};
 use crate::failure::{Answer, Failure};
 use crate::output::{say, tell};
 
@@ -76,6 +77,7 @@ pub(crate) async fn restore(
     cluster: &Cluster,
     directory: &Path,
     overwrite: bool,
+    pause_alarms: bool,
 ) -> Result<Answer, Failure> {
     let backups = series::list(directory).unwrap_or_default();
     let names = backups
@@ -89,9 +91,27 @@ pub(crate) async fn restore(
             directory.display()
         )));
     }
+    let mut paused = None;
+    if pause_alarms && alarm_pause(cluster).await?.is_none() {
+        paused
+            .insert(Agents::of(cluster).await?)
+            .pause("a restore")
+            .await?;
+    }
     let (client, bar) = with_progress(cluster.backups().overwrite(overwrite));
     let result = client.restore(directory).await;
     bar.finish_and_clear();
+    let has_begun = matches!(
+        result,
+        Ok(_) | Err(BackupError::Unfinished(_) | BackupError::LastKeyMissing { .. })
+    );
+    if let Some(agents) = paused {
+        // A refused restore may have been aimed at a cluster that is in use.
+        let is_resumed = !has_begun && agents.resume().await.is_ok();
+        if !is_resumed {
+            tell("Alarms are paused until you run:  clusterkit resume alarms");
+        }
+    }
     let summary = result.map_err(|error| failure(cluster, error))?;
     let created_at = escaped(&summary.created_at);
     show(

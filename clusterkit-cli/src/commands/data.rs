@@ -1,6 +1,7 @@
 //! The commands for custom data, tokens and the CA.
 
-use std::io::{Read, Write};
+use std::io::{IsTerminal, Read, Write};
+use std::path::PathBuf;
 
 use clusterkit_client::{Grant, Token};
 use clusterkit_http::Method;
@@ -17,7 +18,7 @@ use crate::clock::{human, local, stamp};
 use crate::cluster::{Cluster, Document};
 use crate::commands::change::{NONE, done};
 use crate::failure::{Answer, Failure};
-use crate::output::{say, table, tell};
+use crate::output::{escaped_lines, say, table, tell};
 
 pub(crate) async fn data(cluster: &Cluster, command: DataCommand) -> Result<Answer, Failure> {
     let path = |key: &str| format!("/v1/data/{}", escape(key));
@@ -41,11 +42,7 @@ pub(crate) async fn data(cluster: &Cluster, command: DataCommand) -> Result<Answ
                 "revision {}",
                 found.header(REVISION).unwrap_or("unknown")
             ));
-            let mut output = std::io::stdout();
-            let written = output.write_all(found.body()).and_then(|()| output.flush());
-            written.map_err(|error| {
-                Failure::Refused(format!("the value could not be written: {error}"))
-            })?;
+            write_value(found.body())?;
         }
         DataCommand::Set {
             key,
@@ -53,16 +50,7 @@ pub(crate) async fn data(cluster: &Cluster, command: DataCommand) -> Result<Answ
             file,
             if_revision,
         } => {
-            let read = match (value, file) {
-                (Some(value), _) => Ok(value.into_bytes()),
-                (None, Some(file)) => std::fs::read(file),
-                (None, None) => {
-                    let mut value = Vec::new();
-                    std::io::stdin().read_to_end(&mut value).map(|_| value)
-                }
-            };
-            let value =
-                read.map_err(|error| Failure::Usage(format!("cannot read the value: {error}")))?;
+            let value = read_value(value, file)?;
             let path = path(&key);
             let sent = cluster.send(Method::Put, &path, |request| {
                 let request = request.body(value.clone());
@@ -83,6 +71,30 @@ pub(crate) async fn data(cluster: &Cluster, command: DataCommand) -> Result<Answ
         }
     }
     Ok(Answer::Yes)
+}
+
+/// Returns the argument `value`, the content of `file`, or standard input.
+pub(crate) fn read_value(value: Option<String>, file: Option<PathBuf>) -> Result<Vec<u8>, Failure> {
+    let read = match (value, file) {
+        (Some(value), _) => Ok(value.into_bytes()),
+        (None, Some(file)) => std::fs::read(file),
+        (None, None) => {
+            let mut value = Vec::new();
+            std::io::stdin().read_to_end(&mut value).map(|_| value)
+        }
+    };
+    read.map_err(|error| Failure::Usage(format!("cannot read the value: {error}")))
+}
+
+/// Writes `value` to standard output: as text to a terminal, and otherwise unchanged.
+pub(crate) fn write_value(value: &[u8]) -> Result<(), Failure> {
+    let mut output = std::io::stdout();
+    if output.is_terminal() {
+        say(escaped_lines(&String::from_utf8_lossy(value)));
+        return Ok(());
+    }
+    let written = output.write_all(value).and_then(|()| output.flush());
+    written.map_err(|error| Failure::Refused(format!("the value could not be written: {error}")))
 }
 
 /// Prints a token that no cluster knows yet: nodes that start with it bootstrap one.

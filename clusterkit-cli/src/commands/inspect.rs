@@ -678,8 +678,12 @@ fn operations_table<'a>(
 
 pub(crate) async fn pauses(cluster: &Cluster) -> Result<Answer, Failure> {
     let found: Document<PausesDocument> = cluster.get("/v1/pauses").await?;
+    // The role `read` may not see custom data. The status shows that pause too.
+    let alarms = super::objects::alarm_pause(cluster)
+        .await
+        .unwrap_or_default();
     cluster.show(&found, |it| {
-        if it.paused.is_empty() {
+        if it.paused.is_empty() && alarms.is_none() {
             return String::from("Nothing is paused.");
         }
         let rows = it.paused.iter().map(|pause| {
@@ -696,7 +700,18 @@ pub(crate) async fn pauses(cluster: &Cluster) -> Result<Answer, Failure> {
                 pause.reason.clone(),
             ]
         });
-        table(&["WORK", "SINCE", "HOLDS BACK", "REASON"], rows)
+        let alarms = alarms.map(|reason| {
+            vec![
+                String::from("alarms"),
+                String::new(),
+                String::from("their hooks"),
+                reason,
+            ]
+        });
+        table(
+            &["WORK", "SINCE", "HOLDS BACK", "REASON"],
+            rows.chain(alarms),
+        )
     });
     Ok(Answer::Yes)
 }

@@ -11,6 +11,7 @@ pub(crate) mod dev;
 pub(crate) mod inspect;
 pub(crate) mod load;
 pub(crate) mod new;
+pub(crate) mod objects;
 pub(crate) mod prestop;
 #[cfg(unix)]
 pub(crate) mod run;

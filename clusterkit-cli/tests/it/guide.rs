@@ -12,7 +12,7 @@ use crate::dev::{Dev, program, wait_for_voters};
 /// How many lines of a long output the page shows.
 const SHOWN: usize = 6;
 /// Other tests run these, most with [`check_sample`]: they never exit, write files, or need a special cluster.
-const ELSEWHERE: [&str; 8] = [
+const ELSEWHERE: [&str; 9] = [
     "clusterkit new ",
     "clusterkit dev ",
     "clusterkit watch ",
@@ -20,6 +20,7 @@ const ELSEWHERE: [&str; 8] = [
     "clusterkit operations cancel ",
     "clusterkit recover ",
     "clusterkit move ",
+    "clusterkit objects ",
     "clusterkit verify",
 ];
 

@@ -1,0 +1,288 @@
+//! The commands for the durable objects of `clusterkit-agent`, and for the pause of their alarms.
+
+use clusterkit_client::http::{HttpRequest, HttpResponse};
+use clusterkit_core::time::UnixMillis;
+use clusterkit_http::Method;
+use clusterkit_http::api::objects::{ALARMS_PAUSED_KEY, OPERATOR_PATH};
+use clusterkit_http::api::rfc3339;
+use clusterkit_http::input::{clean, escaped};
+use clusterkit_http::query::escape;
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use crate::args::common::Format;
+use crate::args::objects::{ObjectArgs, ObjectsCommand};
+use crate::clock::local;
+use crate::cluster::Cluster;
+use crate::commands::data::{read_value, write_value};
+use crate::failure::{Answer, Failure};
+use crate::output::{say, table, tell};
+
+/// The custom data in which the first agent records its flags.
+const AGENT_KEY: &str = "clusterkit:agent";
+
+#[derive(Deserialize)]
+struct Page {
+    objects: Vec<Listed>,
+    cursor: Option<String>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Listed {
+    key: String,
+    name: String,
+    etag: String,
+    bytes: u64,
+    alarm: Option<UnixMillis>,
+    failures: u32,
+    next_attempt: Option<UnixMillis>,
+    failing: bool,
+    parked: bool,
+}
+
+pub(crate) async fn objects(cluster: &Cluster, command: ObjectsCommand) -> Result<Answer, Failure> {
+    let agents = Agents::of(cluster).await?;
+    let path = |route: &str, object: &ObjectArgs| {
+        format!("{route}/{}/{}", escape(&object.key), escape(&object.name))
+    };
+    match command {
+        ObjectsCommand::List { prefix, failing } => agents.list(&prefix, failing).await?,
+        ObjectsCommand::Get(object) => {
+            let found = agents
+                .send(Method::Get, &path("objects", &object), |request| request)
+                .await?;
+            // First, because the value may end without a new line.
+            tell(format_args!("version {}", version(&found)));
+            write_value(found.body())?;
+        }
+        ObjectsCommand::Set {
+            object,
+            value,
+            file,
+            raw,
+            if_version,
+        } => {
+            let value = read_value(value, file)?;
+            let value = if raw { &value } else { as_json(&value)? };
+            let build = |request: HttpRequest| {
+                on_version(request.body(value.to_vec()), if_version.as_deref())
+            };
+            let written = agents
+                .send(Method::Put, &path("objects", &object), build)
+                .await?;
+            agents.confirm(&format!(
+                "{} is at version {}",
+                object.key,
+                version(&written)
+            ));
+        }
+        ObjectsCommand::Delete { object, if_version } => {
+            let path = path("objects", &object);
+            // The deletion of a mistyped key would succeed.
+            agents.send(Method::Get, &path, |request| request).await?;
+            agents
+                .send(Method::Delete, &path, |request| {
+                    on_version(request, if_version.as_deref())
+                })
+                .await?;
+            agents.confirm(&format!("{} is deleted", object.key));
+        }
+        ObjectsCommand::Retry(object) => {
+            agents
+                .send(Method::Post, &path("alarms", &object), |request| request)
+                .await?;
+            agents.confirm(&format!(
+                "the alarm of {} rings as soon as its time has come",
+                object.key
+            ));
+        }
+        ObjectsCommand::Cancel(object) => {
+            agents
+                .send(Method::Delete, &path("alarms", &object), |request| request)
+                .await?;
+            agents.confirm(&format!("the alarm of {} is cancelled", object.key));
+        }
+    }
+    Ok(Answer::Yes)
+}
+
+pub(crate) async fn pause_alarms(cluster: &Cluster, reason: &str) -> Result<Answer, Failure> {
+    let agents = Agents::of(cluster).await?;
+    agents.pause(reason).await?;
+    agents.confirm("alarms are paused; hooks that have begun still finish");
+    Ok(Answer::Yes)
+}
+
+pub(crate) async fn resume_alarms(cluster: &Cluster, dry_run: bool) -> Result<Answer, Failure> {
+    let agents = Agents::of(cluster).await?;
+    if dry_run {
+        agents.confirm(
+            "no data would move, and every due alarm in `clusterkit objects list` would ring",
+        );
+    } else {
+        agents.resume().await?;
+        agents.confirm("alarms are resumed");
+    }
+    Ok(Answer::Yes)
+}
+
+/// Returns the reason for which alarms are paused, if they are.
+pub(crate) async fn alarm_pause(cluster: &Cluster) -> Result<Option<String>, Failure> {
+    custom_data(cluster, ALARMS_PAUSED_KEY).await
+}
+
+/// A cluster that is known to consist of agents. Another application would get their paths as its own requests.
+pub(crate) struct Agents<'a>(&'a Cluster);
+
+impl<'a> Agents<'a> {
+    pub(crate) async fn of(cluster: &'a Cluster) -> Result<Self, Failure> {
+        let refusal = || {
+            Failure::Refused(String::from(
+                "this cluster has no objects: they need `clusterkit-agent --state`",
+            ))
+        };
+        custom_data(cluster, AGENT_KEY)
+            .await?
+            .map(|_| Self(cluster))
+            .ok_or_else(refusal)
+    }
+
+    pub(crate) async fn pause(&self, reason: &str) -> Result<(), Failure> {
+        self.send(Method::Put, "pause", |request| {
+            request.body(reason.to_owned())
+        })
+        .await
+        .map(drop)
+    }
+
+    pub(crate) async fn resume(&self) -> Result<(), Failure> {
+        self.send(Method::Delete, "pause", |request| request)
+            .await
+            .map(drop)
+    }
+
+    async fn list(&self, prefix: &str, only_failing: bool) -> Result<(), Failure> {
+        let (mut objects, mut cursor) = (Vec::new(), Some(String::new()));
+        while let Some(after) = cursor {
+            let path = format!(
+                "objects?prefix={}&cursor={}",
+                escape(prefix),
+                escape(&after)
+            );
+            let page: Page = self
+                .0
+                .decode(self.send(Method::Get, &path, |request| request).await?)?
+                .read;
+            objects.extend(
+                page.objects
+                    .into_iter()
+                    .filter(|object| object.failing || !only_failing),
+            );
+            cursor = page.cursor;
+        }
+        objects.sort_by(|left, right| (&left.key, &left.name).cmp(&(&right.key, &right.name)));
+        if self.0.format == Format::Json {
+            say(json!({ "objects": objects }));
+        } else {
+            say(table(
+                &[
+                    "KEY",
+                    "NAME",
+                    "VERSION",
+                    "BYTES#",
+                    "ALARM",
+                    "FAILURES#",
+                    "STATE",
+                ],
+                objects.into_iter().map(row),
+            ));
+        }
+        Ok(())
+    }
+
+    async fn send(
+        &self,
+        method: Method,
+        path: &str,
+        build: impl Fn(HttpRequest) -> HttpRequest,
+    ) -> Result<HttpResponse, Failure> {
+        match self
+            .0
+            .send(method, &[OPERATOR_PATH, path].concat(), build)
+            .await
+        {
+            Err(Failure::Missing(text)) if text.starts_with("not_found") => {
+                Err(Failure::Refused(String::from(
+                    "this agent is older than 0.1.5: upgrade it, or name another with --connect",
+                )))
+            }
+            result => result,
+        }
+    }
+
+    fn confirm(&self, text: &str) {
+        if self.0.format == Format::Json {
+            say(json!({ "message": text }));
+        } else {
+            say(escaped(text));
+        }
+    }
+}
+
+async fn custom_data(cluster: &Cluster, key: &str) -> Result<Option<String>, Failure> {
+    let path = format!("/v1/data/{}?consistent=true", escape(key));
+    match cluster.send(Method::Get, &path, |request| request).await {
+        Ok(found) => Ok(Some(String::from_utf8_lossy(found.body()).into_owned())),
+        Err(Failure::Missing(_)) => Ok(None),
+        Err(failure) => Err(failure),
+    }
+}
+
+fn row(object: Listed) -> Vec<String> {
+    let time = |at: Option<UnixMillis>| at.map(|at| local(&rfc3339(at))).unwrap_or_default();
+    let state = if object.parked {
+        format!("parked until {}", time(object.next_attempt))
+    } else if object.failing {
+        format!("failing, next at {}", time(object.next_attempt))
+    } else {
+        String::new()
+    };
+    let version = object.etag.trim_matches('"').to_owned();
+    vec![
+        object.key,
+        object.name,
+        version,
+        object.bytes.to_string(),
+        time(object.alarm),
+        object.failures.to_string(),
+        state,
+    ]
+}
+
+/// Returns `value` without an editor's byte order mark, if it is JSON.
+fn as_json(value: &[u8]) -> Result<&[u8], Failure> {
+    let value = value.strip_prefix("\u{feff}".as_bytes()).unwrap_or(value);
+    let parsed = str::from_utf8(value)
+        .map_err(serde::de::Error::custom)
+        .and_then(serde_json::from_str::<IgnoredAny>);
+    parsed.map(|_| value).map_err(|error| {
+        Failure::Usage(format!(
+            "the value must be JSON, unless --raw is given: {error}"
+        ))
+    })
+}
+
+fn on_version(request: HttpRequest, version: Option<&str>) -> HttpRequest {
+    match version {
+        Some(version) => request.header("if-match", format!("\"{}\"", clean(version))),
+        None => request,
+    }
+}
+
+fn version(response: &HttpResponse) -> &str {
+    response
+        .header("etag")
+        .unwrap_or("unknown")
+        .trim_matches('"')
+}
