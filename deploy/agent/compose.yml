@@ -27,6 +27,7 @@ x-app: &app
 x-agent: &agent
   image: clusterkit-agent
   restart: unless-stopped
+  stop_grace_period: 60s
   command: ["--listen=:7301", "--upstream=3000", "--key=segment:1", "--hooks=/clusterkit"]
 
 x-node: &node

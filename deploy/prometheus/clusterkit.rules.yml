@@ -155,3 +155,10 @@ groups:
         annotations:
           summary: "The clock of {{ $labels.instance }} is off by {{ $value }} s."
           description: The node uses the time of the others until it is corrected. To see the cluster, run `clusterkit status`.
+      - alert: ClusterKitObjectAlarms
+        expr: sum by (cluster, state) (clusterkit_object_alarms) > 0
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: "Alarms of durable objects are {{ $labels.state }}."
+          description: Their hooks have not run, or have not succeeded. To see the cause, run `clusterkit status`.

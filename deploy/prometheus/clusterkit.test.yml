@@ -315,3 +315,17 @@ tests:
             exp_annotations:
               summary: The clock of a is off by 3 s.
               description: The node uses the time of the others until it is corrected. To see the cluster, run `clusterkit status`.
+
+  - name: an alarm of an object has been parked for 15 minutes
+    interval: 1m
+    input_series:
+      - { series: 'clusterkit_object_alarms{cluster="main", instance="a", state="parked"}', values: 0x5 1x20 }
+    alert_rule_test:
+      - { eval_time: 15m, alertname: ClusterKitObjectAlarms }
+      - eval_time: 25m
+        alertname: ClusterKitObjectAlarms
+        exp_alerts:
+          - exp_labels: { severity: ticket, cluster: main, state: parked }
+            exp_annotations:
+              summary: Alarms of durable objects are parked.
+              description: Their hooks have not run, or have not succeeded. To see the cause, run `clusterkit status`.
