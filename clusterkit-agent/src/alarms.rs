@@ -1,4 +1,4 @@
-//! The hook `alarm`, and what the metrics and the status say about alarms. `clusterkit-objects` decides when the hook is
+//! The hook `alarm`, and what the metrics and the status say about objects. `clusterkit-objects` decides when the hook is
 //! called, and repeats it.
 
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use anyhow::anyhow;
 use async_trait::async_trait;
 use clusterkit::metrics::{Gauges, Metric};
 use clusterkit::replica::ALARMS_PAUSED_KEY;
-use clusterkit::{ClusterKit, Epoch, PartitionId};
+use clusterkit::{Epoch, PartitionId};
 use clusterkit_objects::{AlarmClock, AlarmHook, DueAlarm, HookEnd, Objects};
 use serde_json::json;
 use tokio::sync::watch;
@@ -39,6 +39,11 @@ const PARKED: &str = "alarms are parked for an hour or more, because the applica
 const LATE: &str =
     "alarms are late: they wait for the application, or for earlier hooks beyond --alarms-at-once";
 const PAUSED: &str = "the alarms of objects are paused: `clusterkit resume alarms` lets them ring";
+const HELD: &str = "a caller has kept an object for over a minute, so others cannot open it: the application's log names \
+    the object, and a restart of the application frees it";
+
+/// For how long the status shows that after a renewal: as long as the lock lasts.
+const HELD_LASTS: Duration = Duration::from_secs(10);
 
 struct Hook {
     partitions: Arc<Partitions>,
@@ -53,16 +58,16 @@ pub(crate) fn start(
     partitions: Arc<Partitions>,
     args: &Args,
 ) -> (AlarmClock, impl Future<Output = ()> + use<>) {
-    let (node, (last_failure, failures)) = (partitions.node.clone(), watch::channel(String::new()));
+    let (last_failure, failures) = watch::channel(String::new());
     let hook = Hook {
-        partitions,
+        partitions: Arc::clone(&partitions),
         timeout: args.response_timeout.unwrap_or(HOOK_TIMEOUT),
         at_once: args.alarms_at_once,
         last_failure,
     };
     let clock = AlarmClock::new(objects, hook);
     (clock.clone(), async move {
-        tokio::join!(clock.run(), report(&node, &clock, failures));
+        tokio::join!(clock.run(), report(&partitions, &clock, failures));
     })
 }
 
@@ -161,7 +166,12 @@ impl Hook {
 }
 
 /// Keeps the metrics and the status current, and logs the `failures`.
-async fn report(node: &ClusterKit, clock: &AlarmClock, mut failures: watch::Receiver<String>) {
+async fn report(
+    partitions: &Partitions,
+    clock: &AlarmClock,
+    mut failures: watch::Receiver<String>,
+) {
+    let node = &partitions.node;
     let objects = Gauges::new(
         "objects",
         "Durable objects in the partitions that this node owns",
@@ -185,6 +195,11 @@ async fn report(node: &ClusterKit, clock: &AlarmClock, mut failures: watch::Rece
         node.set_warning(LATE, census.late > 0 && !is_paused);
         node.set_warning(FAILING, census.failing > 0);
         node.set_warning(PARKED, census.parked > 0);
+        let overdue_at = *partitions.overdue_lock_at.borrow();
+        node.set_warning(
+            HELD,
+            overdue_at.is_some_and(|at| node.now() < at + HELD_LASTS),
+        );
         if failures.has_changed().unwrap_or(false) {
             tracing::warn!("{}", *failures.borrow_and_update());
         }

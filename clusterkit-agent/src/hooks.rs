@@ -74,7 +74,7 @@ pub(crate) enum HookError {
     Failed,
     /// The process that has got the call keeps its last workers for requests.
     Busy,
-    /// The connection has ended before the response.
+    /// The connection has ended before the response, or an earlier call has a thread that nothing can end.
     Broken,
 }
 
@@ -83,7 +83,7 @@ impl std::fmt::Display for HookError {
         f.write_str(match self {
             Self::Failed => "the hook has failed",
             Self::Busy => "the application has no worker for the hook",
-            Self::Broken => "the hook was cut off",
+            Self::Broken => "the hook has not finished",
         })
     }
 }
@@ -147,7 +147,13 @@ impl HttpHooks {
                 let text = text.unwrap_or_default();
                 let text =
                     String::from_iter(String::from_utf8_lossy(&text).chars().take(LOGGED_MAX));
-                Err(anyhow!("POST {prefix}/{name}: {status}: {text:?}").context(HookError::Failed))
+                let is_stuck = name == "alarm" && status == StatusCode::LOOP_DETECTED;
+                let kind = if is_stuck {
+                    HookError::Broken
+                } else {
+                    HookError::Failed
+                };
+                Err(anyhow!("POST {prefix}/{name}: {status}: {text:?}").context(kind))
             }
         }
     }

@@ -29,6 +29,8 @@ pub(crate) struct Partitions {
     pub(crate) hooks: HttpHooks,
     /// With `--state`.
     pub(crate) objects: Option<Objects>,
+    /// When the application has last renewed a lock that it has had for too long.
+    pub(crate) overdue_lock_at: watch::Sender<Option<Instant>>,
     slots: Vec<Slot>,
     /// Notified when the application has acquired a partition, or must release one.
     pub(crate) changes: watch::Sender<()>,
@@ -59,6 +61,7 @@ impl Partitions {
             application: Arc::clone(application),
             hooks,
             objects,
+            overdue_lock_at: watch::Sender::new(None),
             slots: Vec::from_iter(node.topology().partitions().map(|_| Slot::default())),
             changes: watch::Sender::new(()),
         }

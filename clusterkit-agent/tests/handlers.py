@@ -74,7 +74,14 @@ else:
     settings.configure(
         ALLOWED_HOSTS=["shop"], ROOT_URLCONF=__name__, MIDDLEWARE=["django.middleware.common.CommonMiddleware"]
     )
-    urlpatterns = [path("page/<key>", lambda _, key: HttpResponse(key))]
+
+    def upload(request, key):
+        size = len(request.read())
+        with agent.object(key) as found:
+            found.state = size
+        return HttpResponse(size)
+
+    urlpatterns = [path("page/<key>", lambda _, key: HttpResponse(key)), path("upload/<key>", upload)]
     application = agent.wrap_wsgi(get_wsgi_application())
     logging.getLogger("django.security.DisallowedHost").addFilter(lambda _: record("error"))
 

@@ -2,6 +2,7 @@
 
 import json
 import re
+import socket
 import subprocess
 import sys
 import time
@@ -10,7 +11,7 @@ from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
-from cluster import Cluster, eventually, recorder, request, send
+from cluster import LIMIT, Cluster, eventually, recorder, request, send
 from test_objects import HERE, cli, start, state
 
 FASTAPI = [sys.executable, HERE / "handlers.py", "asgi"]
@@ -72,6 +73,31 @@ def test_the_application_of_a_sidecar_exits_if_it_hangs_in_a_hook(cluster):
     (node,) = start(cluster, FASTAPI)
     set_alarm(node, "blocks")
     assert eventually(node.sidecar_app.poll) == 1
+
+
+def test_a_stuck_thread_parks_its_alarm_and_is_replaced(cluster):
+    cluster.flags += ["--health-timeout", "500ms", "--response-timeout", "2s"]
+    (node,) = start(cluster, [str(word).replace("-w 2", "-w 1") for word in DJANGO])
+    flag(cluster, "go")
+    set_alarm(node, "blocks")
+    eventually(lambda: warns(node, "alarms are parked"))
+    set_alarm(node, "other")
+    eventually(lambda: state(node, "/other")[1] == {"count": 1})
+    assert [found["key"] for found in cluster.records("begins")] == ["blocks", "other"]
+    node.api("/v1/renew", "POST", '[{"key":"a","lock":"x","overdue":true}]')
+    eventually(lambda: warns(node, "kept an object"))
+
+
+def test_wsgi_stores_no_half_upload_and_reads_a_repeated_one(cluster):
+    (node,) = start(cluster, DJANGO)
+    with socket.create_connection(("127.0.0.1", node.upstream), LIMIT) as client:
+        client.sendall(b"POST /upload/a HTTP/1.1\r\nhost: shop\r\ncontent-length: 99000000\r\n\r\n" + bytes(20_000_000))
+        client.shutdown(socket.SHUT_WR)
+        assert client.recv(12) == b"HTTP/1.1 500"
+    assert state(node, "/a")[0] == 404
+    for _ in range(10):
+        headers = {"host": "shop", "idempotency-key": "x"}
+        assert request(node.listen, "/upload/a", "POST", bytes(1_500_000), headers) == (200, 1_500_000)
 
 
 def test_slow_hooks_keep_their_objects_and_leave_threads_for_requests(cluster):

@@ -146,6 +146,8 @@ struct Holder {
     #[serde(default)]
     name: String,
     lock: String,
+    #[serde(default)]
+    overdue: bool,
 }
 
 pub(super) async fn renew(State(agent): Agent, body: Bytes) -> Result<StatusCode, Problem> {
@@ -154,6 +156,9 @@ pub(super) async fn renew(State(agent): Agent, body: Bytes) -> Result<StatusCode
             "the body must be a JSON list with `key`, `name` and `lock`: {error}"
         ))
     })?;
+    if holders.iter().any(|holder| holder.overdue) {
+        agent.overdue_lock_at.send_replace(Some(agent.node.now()));
+    }
     let parse = |holder: &Holder| {
         let object = ObjectId::new(&holder.key, &holder.name).map_err(Problem::invalid)?;
         Ok::<_, Problem>((object, parse_id("lock", &holder.lock)?))

@@ -16,7 +16,7 @@ from ._asgi_request import App, AsgiRequest, Message, Receive, Send, respond
 from ._jobs import Owned, cancel, join_threads, log, supervise
 from ._leases import leases
 from ._request import IS_WRAPPED, client_request, text_reply
-from ._state import FORGED, PARTITION_HOOKS, StateApi
+from ._state import FORGED, StateApi, alarm_reply
 from ._wsgi import WsgiApp
 
 T = TypeVar("T")
@@ -139,9 +139,6 @@ class Agent(StateApi):
         """Returns `app` with alarms and request ids, for Flask and Django."""
         return _wsgi.wrap(self, app)
 
-    def _has_hook(self, name: str) -> bool:
-        return name in PARTITION_HOOKS or (name == "alarm" and self._on_alarm is not None)
-
     async def _serve_hook(self, scope: Message, headers: dict[bytes, bytes], receive: Receive, send: Send) -> bool:
         """Returns false for a hook that the application serves itself."""
         client_request.set(None)
@@ -154,7 +151,7 @@ class Agent(StateApi):
             return False
         elif hook == "alarm":
             failure = await _until_disconnect(self._ring(json.loads(await _read_body(receive))), receive)
-            await respond(send, text_reply(500, repr(failure)) if failure else text_reply(200, ""))
+            await respond(send, alarm_reply(failure))
         else:
             await respond(send, text_reply(*await self._call(hook, json.loads(await _read_body(receive)))))
         return True

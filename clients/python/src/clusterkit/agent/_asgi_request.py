@@ -72,6 +72,9 @@ class AsgiRequest(ClientRequest):
         if not api._keeps_response(self, headers):
             return await self.serve(app, scope)
         record = api._response_record(self, headers, await self._read_ahead())
+        if self._is_gone:
+            # Its body is cut off, so the retry would look like another request.
+            return
         async with AsyncExitStack() as self._locked:
             try:
                 await self._locked.enter_async_context(ObjectBlock(api, record))

@@ -12,7 +12,7 @@ from weakref import WeakKeyDictionary
 from .._errors import ClusterKitError
 from ._api import LocalApi, Request
 from ._jobs import log
-from ._transaction import LOCK_HEADER, QUEUE_TIMEOUT, Turn
+from ._transaction import LOCK_HEADER, QUEUE_TIMEOUT, Transaction, Turn
 
 # A lock lasts for 10 s. After a failover, the next renewal takes it again.
 INTERVAL = 1.0
@@ -36,6 +36,13 @@ def end(turn: Turn) -> None:
     _held.pop(turn, None)
 
 
+def exit_hung(reason: str) -> None:
+    """Ends this process, and shows where its threads are. Its server or its agent starts another."""
+    log.critical("exiting: %s", reason)
+    faulthandler.dump_traceback(2)
+    os._exit(1)
+
+
 def _run() -> None:
     # For how long each loop has not run. Unlike the time, this does not grow while the whole process is paused.
     blocked: WeakKeyDictionary[AbstractEventLoop, float] = WeakKeyDictionary()
@@ -55,10 +62,8 @@ def _run() -> None:
 
 def _runs(turn: Turn, blocked_for: float) -> bool:
     """Ends a process that hangs in a hook: other workers hide that from the agent, and a sidecar cannot kill."""
-    if blocked_for >= max(turn.hung_after - EXIT_MARGIN, EXIT_AFTER_MIN):
-        log.critical("exiting: the event loop has been blocked for %d s during on_alarm", blocked_for)
-        faulthandler.dump_traceback(2)
-        os._exit(1)
+    if blocked_for >= EXIT_AFTER_MIN and time.monotonic() >= turn.begun + turn.hung_after - EXIT_MARGIN:
+        exit_hung(f"the event loop has been blocked for {blocked_for:.0f} s during on_alarm")
     return blocked_for < QUEUE_TIMEOUT
 
 
@@ -66,7 +71,11 @@ def _renew(api: LocalApi, turns: list[Turn]) -> None:
     holders = []
     for turn in turns:
         turn.was_renewed = True
-        holders.append({"key": turn.object.key, "name": turn.object.name, "lock": turn.headers[LOCK_HEADER]})
+        key, name = turn.object.key, turn.object.name
+        if not turn.is_overdue and isinstance(turn, Transaction) and time.monotonic() > turn.begun + QUEUE_TIMEOUT:
+            turn.is_overdue = True
+            log.warning("a block has taken over %d s, and keeps the object %r %r", QUEUE_TIMEOUT, key, name)
+        holders.append({"key": key, "name": name, "lock": turn.headers[LOCK_HEADER], "overdue": turn.is_overdue})
     # Without an agent, there is no lock to keep.
     with suppress(ClusterKitError):
         api._attempt_blocking(Request("POST", "/v1/renew", json.dumps(holders).encode(), {}))

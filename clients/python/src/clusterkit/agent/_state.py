@@ -6,9 +6,11 @@ import inspect
 import math
 import os
 import socket
+import threading
 from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
+from time import monotonic
 from typing import Any, TypeVar
 from urllib.parse import unquote
 
@@ -16,7 +18,8 @@ from ._api import LocalApi
 from ._block import ObjectBlock, ObjectListing
 from ._jobs import log
 from ._object import Object
-from ._request import RESPONSE_KEY_HEADER, ClientRequest, credentials, fingerprint, text_reply
+from ._renewal import exit_hung
+from ._request import RESPONSE_KEY_HEADER, ClientRequest, Reply, credentials, fingerprint, text_reply
 from ._transaction import ResponseRecord, Transaction
 
 AlarmHook = TypeVar("AlarmHook", bound=Callable[[Object], Any])
@@ -25,8 +28,18 @@ PARTITION_HOOKS = ("acquired", "release", "copy", "delete")
 
 FORGED = text_reply(403, "only the agent calls hooks: give it the same CLUSTERKIT_AGENT_HOOK_TOKEN as this process")
 
+# The statuses by which a hook has the agent offer its call again, or count a hang.
+BUSY, STUCK = 429, 508
+
+# In multiples of the agent's `hung_after_ms`. A late hook may still succeed, and an alarm is parked before the exit.
+STUCK_AFTER, EXIT_AFTER = 2, 3
+
 # The agent limits the hooks. A few that hang would use up the event loop's own threads.
 _alarm_threads = ThreadPoolExecutor(1_024, "clusterkit-alarm")
+
+
+class _NotCalledError(Exception):
+    """Has the status and the text of the response."""
 
 
 class StateApi(LocalApi):
@@ -35,7 +48,9 @@ class StateApi(LocalApi):
         self._on_alarm: Callable[[Object], Any] | None = None
         # The hooks and the job of partitions, which `Agent` registers.
         self._hooks: dict[str, Callable[[Any], Awaitable[None]]] = {}
-        self._ringing: dict[tuple[str, str, int], object] = {}
+        # When each running `def` hook has begun.
+        self._ringing: dict[tuple[str, str, int], float] = {}
+        self._ringing_lock = threading.Lock()
         self._hook_token = os.environ.get("CLUSTERKIT_AGENT_HOOK_TOKEN", "").strip().encode()
         # Stands in for the agent's header in a test.
         self._response_key = ""
@@ -68,6 +83,9 @@ class StateApi(LocalApi):
         self._on_alarm = hook
         return hook
 
+    def _has_hook(self, name: str) -> bool:
+        return name in PARTITION_HOOKS or (name == "alarm" and self._on_alarm is not None)
+
     def _is_from_agent(self, token: bytes, address: str | None) -> bool:
         if self._hook_token:
             return hmac.compare_digest(token, self._hook_token)
@@ -86,7 +104,7 @@ class StateApi(LocalApi):
         if not inspect.iscoroutinefunction(self._on_alarm):
             return await asyncio.wrap_future(_alarm_threads.submit(copy_context().run, self._ring_blocking, body))
         block = self.object(body["key"], body["name"])
-        block._turn.hung_after = body.get("hung_after_ms", math.inf) / 1000
+        block._turn.hung_after = _hung_after(body)
         try:
             async with block as found:
                 if _take_alarm(found, body):
@@ -95,11 +113,19 @@ class StateApi(LocalApi):
             return _log_failure(body, error)
         return None
 
-    def _ring_blocking(self, body: dict[str, Any]) -> Exception | None:
-        # No timeout ends a thread, and each retry would keep another one waiting.
-        attempt = body["key"], body["name"], body["alarm"]
-        if self._ringing.setdefault(attempt, body) is not body:
-            return TimeoutError("an earlier call for this alarm still runs")
+    def _ring_blocking(self, body: dict[str, Any], threads: int | None = None) -> Exception | None:
+        """Does the same in this thread, unless hooks have all their `threads` already."""
+        attempt, now, hung_after = (body["key"], body["name"], body["alarm"]), monotonic(), _hung_after(body)
+        with self._ringing_lock:
+            # No timeout ends a thread, and each retry would keep another one waiting.
+            if (begun := self._ringing.get(attempt)) is not None:
+                status = STUCK if now > begun + STUCK_AFTER * hung_after else 500
+                return _NotCalledError(status, f"an earlier call for this alarm has run for {now - begun:.0f} s")
+            if len(self._ringing) == threads:
+                if now > max(self._ringing.values()) + EXIT_AFTER * hung_after:
+                    exit_hung("all threads for on_alarm are stuck")
+                return _NotCalledError(BUSY, "this process keeps its last thread for requests")
+            self._ringing[attempt] = now
         try:
             with self.object(body["key"], body["name"]) as found:
                 if self._on_alarm and _take_alarm(found, body) and inspect.isawaitable(self._on_alarm(found)):
@@ -107,8 +133,19 @@ class StateApi(LocalApi):
         except Exception as error:
             return _log_failure(body, error)
         finally:
-            del self._ringing[attempt]
+            with self._ringing_lock:
+                del self._ringing[attempt]
         return None
+
+
+def alarm_reply(failure: Exception | None) -> Reply:
+    if isinstance(failure, _NotCalledError):
+        return text_reply(*failure.args)
+    return text_reply(200, "") if failure is None else text_reply(500, repr(failure))
+
+
+def _hung_after(body: dict[str, Any]) -> float:
+    return float(body.get("hung_after_ms", math.inf)) / 1000
 
 
 def _is_own_address(address: str) -> bool:

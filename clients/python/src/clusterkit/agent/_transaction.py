@@ -54,7 +54,7 @@ _enclosing: ContextVar[tuple["Transaction", ...]] = ContextVar("clusterkit_block
 class Turn:
     """One caller's lock of an object. Subclasses say what it loads and stores."""
 
-    is_readonly = may_hold_lock = was_renewed = False
+    is_readonly = may_hold_lock = was_renewed = is_overdue = False
     timeout, begun = QUEUE_TIMEOUT, 0.0
     # For `_renewal`: the event loop of the block, and for a hook how long that may be blocked.
     loop: AbstractEventLoop | None = None

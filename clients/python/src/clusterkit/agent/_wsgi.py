@@ -1,10 +1,10 @@
-"""The middleware for WSGI: `WsgiHooks` serves the agent, and `WsgiRequest` a client by the rules of `_request`."""
+"""The middleware for WSGI: it serves the agent's hooks, and each `WsgiRequest` by the rules of `_request`."""
 
 import inspect
 import io
 import json
 import select
-import threading
+import sys
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
 from http.client import responses
@@ -13,7 +13,7 @@ from typing import Any
 from .._errors import CallError
 from ._block import ObjectBlock
 from ._request import COMPARED_BYTES, IS_WRAPPED, ClientRequest, Reply, client_request, text_reply, unserved
-from ._state import FORGED, PARTITION_HOOKS, StateApi
+from ._state import FORGED, StateApi, alarm_reply
 from ._transaction import ResponseRecord
 from ._values import VALUE_MAX_BYTES
 
@@ -23,18 +23,16 @@ WsgiApp = Callable[[Environ, Any], Iterable[bytes]]
 # The threads of a server that does not tell. Waitress has so many.
 ASSUMED_THREADS = 4
 
-# Only Linux reports a closed connection that still has data to read. gevent's `poll` ignores the flag.
+# Only Linux reports a closed connection that still has data to read.
 _CLOSED_BY_PEER = getattr(select, "POLLRDHUP", 0)
 
 
 def wrap(api: StateApi, app: WsgiApp) -> WsgiApp:
-    hooks = WsgiHooks(api)
-
     def wrapped(environ: Environ, start_response: Any) -> Iterable[bytes]:
         if IS_WRAPPED in environ:
             return app(environ, start_response)
         client_request.set(None)
-        if reply := hooks.serve(environ, start_response):
+        if reply := _serve_hook(api, environ, start_response):
             return _respond(start_response, reply)
         environ[IS_WRAPPED] = True
         try:
@@ -45,44 +43,28 @@ def wrap(api: StateApi, app: WsgiApp) -> WsgiApp:
     return wrapped
 
 
-class WsgiHooks:
-    def __init__(self, api: StateApi) -> None:
-        self._api, self._ringing, self._lock = api, 0, threading.Lock()
-
-    def serve(self, environ: Environ, start_response: Any) -> Reply | None:
-        """Returns `None` for a request that the application serves."""
-        api, hook = self._api, environ.get("HTTP_X_CLUSTERKIT_HOOK")
-        if not hook:
-            return text_reply(200, "") if "HTTP_X_CLUSTERKIT_PROBE" in environ else None
-        token = environ.get("HTTP_X_CLUSTERKIT_HOOK_TOKEN", "").encode("latin-1")
-        if not api._is_from_agent(token, environ.get("REMOTE_ADDR")):
-            return FORGED
-        if hook not in PARTITION_HOOKS and not (hook == "alarm" and api._on_alarm):
-            return None
-        body = json.loads(environ["wsgi.input"].read(int(environ["CONTENT_LENGTH"])))
-        processes, threads = (capacity := _capacity(start_response)) or (1, ASSUMED_THREADS)
-        if api._hooks:
-            status, text = 500, "jobs and the hooks of partitions need ASGI"
-        elif hook != "alarm":
-            status, text = 200, ""
-        elif inspect.iscoroutinefunction(api._on_alarm):
-            status, text = 500, "under WSGI, on_alarm must be a `def`, not an `async def`"
-        else:
-            # The agent limits the hooks of the node, but cannot choose their process, or end one that is overdue.
-            status, text = self._ring(body, max(threads - 1, 1) if capacity else None)
-        return text_reply(status, text, ("x-clusterkit-workers", str(processes * threads)))
-
-    def _ring(self, body: dict[str, Any], limit: int | None) -> tuple[int, str]:
-        with self._lock:
-            if self._ringing == limit:
-                return 429, "this process keeps its last thread for requests"
-            self._ringing += 1
-        try:
-            failure = self._api._ring_blocking(body)
-        finally:
-            with self._lock:
-                self._ringing -= 1
-        return (500, repr(failure)) if failure else (200, "")
+def _serve_hook(api: StateApi, environ: Environ, start_response: Any) -> Reply | None:
+    """Returns `None` for a request that the application serves."""
+    if not (hook := environ.get("HTTP_X_CLUSTERKIT_HOOK")):
+        return text_reply(200, "") if "HTTP_X_CLUSTERKIT_PROBE" in environ else None
+    token = environ.get("HTTP_X_CLUSTERKIT_HOOK_TOKEN", "").encode("latin-1")
+    if not api._is_from_agent(token, environ.get("REMOTE_ADDR")):
+        return FORGED
+    if not api._has_hook(hook):
+        return None
+    body = json.loads(environ["wsgi.input"].read(int(environ["CONTENT_LENGTH"])))
+    processes, threads = (capacity := _capacity(start_response)) or (1, ASSUMED_THREADS)
+    if api._hooks:
+        reply = text_reply(500, "jobs and the hooks of partitions need ASGI")
+    elif hook != "alarm":
+        reply = text_reply(200, "")
+    elif inspect.iscoroutinefunction(api._on_alarm):
+        reply = text_reply(500, "under WSGI, on_alarm must be a `def`, not an `async def`")
+    else:
+        # The agent limits the hooks of the node, but cannot choose their process, or end one that is overdue.
+        reply = alarm_reply(api._ring_blocking(body, max(threads - 1, 1) if capacity else None))
+    reply.headers.append(("x-clusterkit-workers", str(processes * threads)))
+    return reply
 
 
 def _capacity(start_response: Any) -> tuple[int, int] | None:
@@ -108,6 +90,10 @@ class WsgiRequest(ClientRequest):
         environ = self._environ
         if self.is_gone_blocking():
             return _respond(self._server_start, text_reply(503, "the client has gone during the wait for a worker"))
+        length = int(environ.get("CONTENT_LENGTH") or (-1 if environ.get("wsgi.input_terminated") else 0))
+        body = _Body(environ.get("wsgi.input"), length)
+        if length:
+            environ["wsgi.input"] = io.BufferedReader(body)
         if not (key := environ.get("HTTP_IDEMPOTENCY_KEY")):
             return self._run(app, None)
         self.identify(key, tuple(environ.get(name, "") for name in ("REQUEST_METHOD", "PATH_INFO", "QUERY_STRING")))
@@ -115,20 +101,18 @@ class WsgiRequest(ClientRequest):
         headers = {name.removeprefix("HTTP_").replace("_", "-").lower(): environ[name] for name in names}
         if not api._keeps_response(self, headers):
             return self._run(app, None)
-        record = api._response_record(self, headers, self._read_ahead())
+        record = api._response_record(self, headers, body.read_ahead(COMPARED_BYTES))
         with ExitStack() as locked:
             try:
                 locked.enter_context(ObjectBlock(api, record))
             except CallError as error:
                 record.earlier = unserved(error)
-            return _respond(self._server_start, record.earlier) if record.earlier else self._run(app, record)
-
-    def _read_ahead(self) -> bytes:
-        environ = self._environ
-        length = int(environ.get("CONTENT_LENGTH") or (-1 if environ.get("wsgi.input_terminated") else 0))
-        body = _Body(environ["wsgi.input"], length)
-        environ["wsgi.input"] = io.BufferedReader(body)
-        return body.read_ahead(COMPARED_BYTES)
+            if not record.earlier:
+                return self._run(app, record)
+        # With a body unread, gunicorn would close the connection under the agent's next request.
+        while body.read(COMPARED_BYTES):
+            pass
+        return _respond(self._server_start, record.earlier)
 
     def _run(self, app: WsgiApp, record: ResponseRecord | None) -> Iterable[bytes]:
         chunks = app(self._environ, self._start_response)
@@ -164,10 +148,12 @@ class WsgiRequest(ClientRequest):
 
     def is_gone_blocking(self) -> bool:
         socket = self._environ.get("gunicorn.socket") or self._environ.get("werkzeug.socket")
-        if not socket or not _CLOSED_BY_PEER or not inspect.isbuiltin(select.poll):
+        if not socket or not _CLOSED_BY_PEER:
             return False
         with suppress(OSError, ValueError):
-            poll = select.poll()
+            # gevent's `poll` ignores the flag.
+            monkey = sys.modules.get("gevent.monkey")
+            poll = monkey.get_original("select", "poll")() if monkey else select.poll()
             poll.register(socket, _CLOSED_BY_PEER)
             return bool(poll.poll(0))
         return False
@@ -194,7 +180,11 @@ class _Body(io.RawIOBase):
         return len(chunk)
 
     def _take(self, size: int) -> bytes:
-        chunk: bytes = self._stream.read(size if self._left < 0 else min(size, self._left))
+        size = size if self._left < 0 else min(size, self._left)
+        chunk: bytes = self._stream.read(size) if size else b""
+        if size and not chunk and self._left > 0:
+            # gunicorn reports a plain end, and the handler would store half a form.
+            raise ConnectionResetError(f"the client has gone {self._left} bytes before the end of its request")
         self._left -= len(chunk)
         return chunk
 
