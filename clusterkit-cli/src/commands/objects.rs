@@ -93,7 +93,7 @@ pub(crate) async fn objects(cluster: &Cluster, command: ObjectsCommand) -> Resul
                 .send(Method::Post, &path("alarms", &object), |request| request)
                 .await?;
             agents.confirm(&format!(
-                "the alarm of {} rings as soon as its time has come",
+                "the alarm of {} rings once its time has come, unless alarms are paused",
                 object.key
             ));
         }
@@ -109,7 +109,9 @@ pub(crate) async fn objects(cluster: &Cluster, command: ObjectsCommand) -> Resul
 
 pub(crate) async fn pause_alarms(cluster: &Cluster, reason: &str) -> Result<Answer, Failure> {
     let agents = Agents::of(cluster).await?;
-    agents.pause(reason).await?;
+    if !reason.is_empty() || alarm_pause(cluster).await?.is_none() {
+        agents.pause(reason).await?;
+    }
     agents.confirm("alarms are paused; hooks that have begun still finish");
     Ok(Answer::Yes)
 }
