@@ -56,7 +56,7 @@ class AsgiRequest(ClientRequest):
         try:
             await app(scope, self._receive, self._send)
         except (AbandonedError, AlreadyAppliedError) as error:
-            # `correct` replaces this for the second.
+            # After `AlreadyAppliedError`, `correct` replaces this response.
             self._held = [] if self.has_responded else messages_of(text_reply(503, str(error)))
         finally:
             # Tasks that the handler has started live on with its context.
@@ -74,7 +74,7 @@ class AsgiRequest(ClientRequest):
         record = api._response_record(self, headers, await self._read_ahead())
         if self._is_gone:
             # Its body is cut off, so the retry would look like another request.
-            return
+            return await respond(self._server_send, text_reply(400, "the client has gone"))
         async with AsyncExitStack() as self._locked:
             try:
                 await self._locked.enter_async_context(ObjectBlock(api, record))

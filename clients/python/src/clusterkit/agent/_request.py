@@ -131,7 +131,8 @@ class ClientRequest:
         if self.is_complete and self.has_failed:
             return ALREADY_APPLIED
         shown = [difference for difference in self.differences.values() if difference.may_show_in(reply, is_whole)]
-        if not shown or self.has_failed or reply.status >= 500:
+        # A client must be able to retry a request that is not complete.
+        if not shown or reply.status >= (400 if self.has_failed else 500):
             return reply
         for computed, stored, _ in shown:
             with suppress(ValueError):
