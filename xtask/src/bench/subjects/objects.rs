@@ -22,6 +22,9 @@ use crate::workspace::root;
 const COMMAND: &str = r#"exec "$0" --listen $KV_PORT --upstream $UPSTREAM --key segment:1 --hooks /clusterkit --state"#;
 const TOKEN: (&str, &str) = ("CLUSTERKIT_AGENT_TOKEN", "the-token-of-the-benchmark");
 
+/// More than one Python process serves, so that no request id repeats.
+const IDS_PER_MS: usize = 20;
+
 const IDLE_OBJECTS: u32 = 1_000_000;
 const VALUE_BYTES: usize = 100;
 const DAY_MS: u32 = 86_400_000;
@@ -111,6 +114,28 @@ pub(crate) async fn handlers(programs: &Programs, turns: &mut Turns) -> Vec<Row>
             )?,
         ))
     };
+    let with_ids = || -> Outcome<Workload<'_>> {
+        let (Agents { nodes, .. }, _, keys) = prepared.as_ref()?;
+        let address = nodes.cluster.member(FIRST)?.kv_address();
+        Ok(on_nodes(nodes, move |lasts| {
+            let count = usize::try_from(lasts.as_millis())? * IDS_PER_MS;
+            let requests = keys.iter().cycle().take(count).map(|key| {
+                let id = fastrand::u64(..);
+                format!(
+                    "POST /count/{key} HTTP/1.1\r\nhost: localhost\r\nidempotency-key: {id}\r\n\r\n"
+                )
+                .into_bytes()
+            });
+            Load::on(
+                address.clone(),
+                Protocol::Http,
+                requests,
+                KV_CLIENTS,
+                nodes.cluster.pids(),
+            )
+            .run(lasts)
+        }))
+    };
     let on_valkey = |route| -> Outcome<Workload<'_>> {
         let (_, (valkey, application), keys) = prepared.as_ref()?;
         load(
@@ -125,8 +150,9 @@ pub(crate) async fn handlers(programs: &Programs, turns: &mut Turns) -> Vec<Row>
         ("agent", on_agent()),
         ("Valkey with WATCH", on_valkey("count")),
         ("Valkey without", on_valkey("overwrite")),
+        ("agent with ids", with_ids()),
     ];
-    let [agent, guarded, unguarded] = turns.compare("FastAPI handler", workloads).await;
+    let [agent, guarded, unguarded, identified] = turns.compare("FastAPI handler", workloads).await;
     let row = || {
         Row::new(
             "FastAPI requests per second that read and change an object",
@@ -137,6 +163,11 @@ pub(crate) async fn handlers(programs: &Programs, turns: &mut Turns) -> Vec<Row>
     vec![
         row().against("Valkey with WATCH", rate(&guarded)),
         row().against("Valkey without", rate(&unguarded)),
+        Row::new(
+            "the same requests with an Idempotency-Key",
+            rate(&identified),
+        )
+        .against("without", rate(&agent)),
     ]
 }
 
