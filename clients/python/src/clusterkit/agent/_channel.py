@@ -29,11 +29,8 @@ class Channel:
         while idle and (idle[-1].transport.is_closing() or idle[-1].deadline < now):
             idle.pop().transport.abort()
         connection = idle.pop() if idle else await self._connect()
-        connection.response, connection.deadline, is_kept = (
-            (_Read if method == "GET" else _Write)(),
-            now + self._timeout,
-            False,
-        )
+        connection.response = (_Read if method == "GET" else _Write)(loop=self._loop)
+        connection.deadline, is_kept = now + self._timeout, False
         try:
             head = f"{method} {path} HTTP/1.1\r\n{self._fields}{_fields(headers)}content-length: {len(body)}\r\n\r\n"
             self._unsent.append((connection.transport, head.encode() + body))
