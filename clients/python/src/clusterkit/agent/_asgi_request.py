@@ -4,10 +4,9 @@ import asyncio
 import sys
 import threading
 from collections.abc import Awaitable, Callable, Iterator, MutableMapping
-from contextlib import AsyncExitStack, contextmanager, suppress
+from contextlib import AsyncExitStack, contextmanager
 from typing import Any
 
-from .._async_http import within
 from .._errors import CallError, UnservedError
 from ._block import ObjectBlock
 from ._request import (
@@ -32,7 +31,10 @@ App = Callable[[Message, Receive, Send], Awaitable[None]]
 START, BODY = "http.response.start", "http.response.body"
 
 # A server tells at once that a client has gone, but only after the body. So many messages of that are read ahead.
-PEEK_TIMEOUT, PEEKED_MAX = 0.001, 4
+PEEKED_MAX = 4
+
+# The iterations of the event loop in which a message passes the middlewares. A timeout would expire on a busy loop.
+PEEK_ITERATIONS = 64
 
 # Bounds the threads that wait for objects beyond the size of their pool.
 PARKED_MAX = 1_000
@@ -149,11 +151,22 @@ class AsgiRequest(ClientRequest):
             await self._server_send(message)
 
     async def is_gone(self) -> bool:
-        if asyncio.get_running_loop() is self._loop:
-            with suppress(TimeoutError):
-                while not (self._is_gone or self._is_receiving) and len(self._ahead) < PEEKED_MAX:
-                    await within(PEEK_TIMEOUT, self._peek())
+        if asyncio.get_running_loop() is not self._loop:
+            return self._is_gone
+        peeking = asyncio.ensure_future(self._peek_to_the_end())
+        try:
+            for _ in range(PEEK_ITERATIONS):
+                await asyncio.sleep(0)
+                if peeking.done():
+                    break
+        finally:
+            peeking.cancel()
+        await asyncio.wait([peeking])
         return self._is_gone
+
+    async def _peek_to_the_end(self) -> None:
+        while not (self._is_gone or self._is_receiving) and len(self._ahead) < PEEKED_MAX:
+            await self._peek()
 
     def is_gone_blocking(self) -> bool:
         return asyncio.run_coroutine_threadsafe(self.is_gone(), self._loop).result()
