@@ -9,6 +9,10 @@ use clusterkit_examples::kv::{KvLimits, KvNode, Medium, VALUE_MAX_BYTES};
 use clusterkit_http::input;
 use tracing_subscriber::EnvFilter;
 
+/// With `OnDisk` and many small records, the allocator of glibc takes a sixth of the CPU.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// The variables that `kv` also reads without the prefix `CLUSTERKIT_`.
 const UNPREFIXED: [&str; 10] = [
     "CLUSTER_NAME",
