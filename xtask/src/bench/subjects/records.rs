@@ -29,7 +29,7 @@ const LARGE: usize = 1_000;
 const SMALL: usize = 100;
 const RESTARTS: usize = 3;
 
-/// How long the reads last, and the paced writes without a join.
+/// How long the reads last, and the paced writes before a join.
 const WINDOW: Duration = Duration::from_secs(10);
 const JOIN_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -45,6 +45,15 @@ struct Lifecycle {
     reads_per_second: f64,
     restart_seconds: f64,
     join_mb_per_second: f64,
+}
+
+/// The p99 of paced inserts around a join, in milliseconds.
+struct AroundJoin {
+    before: f64,
+    during: f64,
+    /// Over as long as the join took. Like the join, that has the further process on the same cores, and as many
+    /// flushes and compactions.
+    after: f64,
 }
 
 fn figure<T>(outcome: &Outcome<T>, of: impl Fn(&T) -> f64) -> Outcome<f64> {
@@ -77,6 +86,12 @@ pub(crate) async fn rows(programs: &Programs) -> Vec<Row> {
     let since_release = |what: &str, of: fn(&Lifecycle) -> f64| {
         Row::new(what, figure(&ours, of)).against("0.1.4", figure(&released, of))
     };
+    let during_join = |baseline: &'static str, of: fn(&AroundJoin) -> f64| {
+        let what = "p99 at a third of the peak rate during a join, ms";
+        Row::new(what, figure(&paced, |p99| p99.during))
+            .against(baseline, figure(&paced, of))
+            .at_most(3.0)
+    };
     let inserts = "`OnDisk` inserts per second, 1,000 bytes";
     vec![
         Row::new(inserts, rate(&large))
@@ -96,12 +111,8 @@ pub(crate) async fn rows(programs: &Programs) -> Vec<Row> {
         })
         .at_most(1.2),
         since_release("a join, MB/s", |build| build.join_mb_per_second).at_least(2.0),
-        Row::new(
-            "p99 at a third of the peak rate during a join, ms",
-            figure(&paced, |[_, joining]| *joining),
-        )
-        .against("without", figure(&paced, |[quiet, _]| *quiet))
-        .at_most(3.0),
+        during_join("before it", |p99| p99.before),
+        during_join("after it", |p99| p99.after),
     ]
 }
 
@@ -184,9 +195,8 @@ async fn join(Nodes { mut cluster, .. }: Nodes) -> anyhow::Result<Nodes> {
     Ok(nodes)
 }
 
-/// Returns the p99 of paced inserts without a join, and during one.
-async fn join_under_writes(nodes: Nodes, per_second: f64) -> anyhow::Result<[f64; 2]> {
-    let quiet = writes(&nodes, RECORDS..2 * RECORDS, LARGE)?.latencies(per_second, WINDOW)?;
+async fn join_under_writes(nodes: Nodes, per_second: f64) -> anyhow::Result<AroundJoin> {
+    let before = writes(&nodes, RECORDS..2 * RECORDS, LARGE)?.latencies(per_second, WINDOW)?;
     let (load, has_joined) = (
         writes(&nodes, 2 * RECORDS..3 * RECORDS, LARGE)?,
         Arc::new(AtomicBool::new(false)),
@@ -195,11 +205,18 @@ async fn join_under_writes(nodes: Nodes, per_second: f64) -> anyhow::Result<[f64
     let writing = tokio::task::spawn_blocking(move || {
         load.latencies_until(per_second, JOIN_TIMEOUT, &is_done)
     });
+    let watch = Stopwatch::start();
     let joined = join(nodes).await;
+    let took = watch.elapsed();
     has_joined.store(true, Ordering::Relaxed);
-    let joining = writing.await?;
-    joined?;
-    Ok([p99_ms(&quiet)?, p99_ms(&joining?)?])
+    let during = writing.await?;
+    let nodes = joined?;
+    let after = writes(&nodes, 3 * RECORDS..4 * RECORDS, LARGE)?.latencies(per_second, took)?;
+    Ok(AroundJoin {
+        before: p99_ms(&before)?,
+        during: p99_ms(&during?)?,
+        after: p99_ms(&after)?,
+    })
 }
 
 fn keys(numbers: Range<u64>) -> impl Iterator<Item = String> {
