@@ -2,6 +2,9 @@
 //!
 //! A fast peer has one request in flight. Entries that accumulate meanwhile go with the next one, so batching needs no
 //! timer. A slow or far peer has several, spread over its response time, so that a write waits for that time only once.
+//!
+//! A peer that merely has a queue is not slow: smaller batches would take more CPU, and lengthen that queue. Some of its
+//! responses are still quick, which tells the two apart.
 
 use std::time::Duration;
 
@@ -20,6 +23,12 @@ const BATCH_PARTITIONS: usize = 256;
 /// The shortest time between two requests in flight. Smaller batches would cost more than they gain.
 const SPACING_MIN: Duration = Duration::from_millis(5);
 
+/// A response within this time leaves no room for a second request.
+const QUICK: Duration = SPACING_MIN.saturating_mul(2);
+
+/// For so long after a quick response, slower ones are put down to queueing.
+const QUICK_MEMORY: Duration = Duration::from_secs(1);
+
 /// The backoff before a request that has failed or was rejected is retried.
 const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 
@@ -29,6 +38,8 @@ pub(crate) struct Window {
     requests: Vec<(Instant, BatchSize)>,
     /// A moving average.
     response_time: Duration,
+    /// Until then, the peer has one request in flight.
+    fast_until: Instant,
     /// When the oldest request that has failed since the last response was sent.
     failing_since: Option<Instant>,
     backoff_until: Instant,
@@ -69,9 +80,10 @@ impl Window {
         let room = self.room();
         let has_room =
             self.requests.len() < REQUESTS_MAX as usize && room.partitions > 0 && room.bytes > 0;
-        let pays = self.response_time >= SPACING_MIN * 2 && self.failing_since.is_none();
+        let pays = self.response_time >= QUICK && self.failing_since.is_none();
         let spacing = SPACING_MIN.max(self.response_time / REQUESTS_MAX);
-        (has_room && pays).then(|| self.backoff_until.max(last_sent_at + spacing))
+        let earliest = self.backoff_until.max(self.fast_until);
+        (has_room && pays).then(|| earliest.max(last_sent_at + spacing))
     }
 
     pub(crate) fn begin(&mut self, size: BatchSize, now: Instant) {
@@ -80,7 +92,7 @@ impl Window {
 
     /// Ends the request that is at `index` among those in flight.
     pub(crate) fn end(&mut self, index: usize, outcome: Outcome, now: Instant) {
-        let (sent_at, _) = self.requests.remove(index);
+        let (sent_at, size) = self.requests.remove(index);
         if outcome == Outcome::Failed {
             self.failing_since = Some(
                 self.failing_since
@@ -88,7 +100,12 @@ impl Window {
             );
         } else {
             self.failing_since = None;
-            self.response_time = (self.response_time * 3 + now.saturating_since(sent_at)) / 4;
+            let took = now.saturating_since(sent_at);
+            self.response_time = (self.response_time * 3 + took) / 4;
+            // Only entries that were accepted have waited for the peer's disk.
+            if took < QUICK && size.bytes > 0 && outcome == Outcome::Accepted {
+                self.fast_until = now + QUICK_MEMORY;
+            }
         }
         if outcome != Outcome::Accepted {
             self.backoff_until = now + RETRY_BACKOFF;
@@ -149,6 +166,24 @@ mod tests {
             ),
             [0, 10]
         );
+    }
+
+    #[test]
+    fn a_peer_with_a_queue_keeps_one_request_in_flight() {
+        let at = Instant::from_millis;
+        let second_request_after = |quick: BatchSize| {
+            let mut window = Window::default();
+            for (size, sent_at, ended_at) in [(quick, 0, 2), (SMALL, 2, 82)] {
+                window.begin(size, at(sent_at));
+                window.end(0, Outcome::Accepted, at(ended_at));
+            }
+            window.begin(SMALL, at(82));
+            window.opens_at()
+        };
+        assert_eq!(second_request_after(SMALL), Some(at(1_002)));
+        // A slow disk does not delay a request that has only the commit index.
+        let no_entries = BatchSize { bytes: 0, ..SMALL };
+        assert_eq!(second_request_after(no_entries), Some(at(87)));
     }
 
     #[test]
