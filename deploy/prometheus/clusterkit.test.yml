@@ -28,6 +28,7 @@ tests:
             exp_annotations:
               summary: Prometheus cannot scrape any node of the cluster.
               description: Check that the processes run and that Prometheus reaches them. Then run `clusterkit status`.
+              runbook: docs/guides/operations/alerts.md#clusterkitsilent
 
   - name: of three clusters, one loses its targets and one was never scraped
     interval: 1m
@@ -45,6 +46,7 @@ tests:
             exp_annotations: &silent
               summary: Prometheus cannot scrape any node of the cluster.
               description: Check that the processes run and that Prometheus reaches them. Then run `clusterkit status`.
+              runbook: docs/guides/operations/alerts.md#clusterkitsilent
           - exp_labels: { severity: page, cluster: new }
             exp_annotations: *silent
 
@@ -69,6 +71,7 @@ tests:
             exp_annotations:
               summary: No node serves 3 partitions.
               description: Their in-sync replicas are down, stalled or cut off from each other. To see the cause, run `clusterkit status`.
+              runbook: docs/guides/operations/alerts.md#clusterkitpartitionsunserved
 
   - name: partitions refuse writes
     interval: 10s
@@ -83,6 +86,7 @@ tests:
             exp_annotations:
               summary: 3 partitions refuse writes.
               description: They are below min_in_sync, or disks are full. To see the cause, run `clusterkit status`.
+              runbook: docs/guides/operations/alerts.md#clusterkitpartitionsreadonly
 
   - name: replicas are missing for 15 minutes
     interval: 1m
@@ -98,6 +102,7 @@ tests:
             exp_annotations:
               summary: 7 partitions have been under-replicated for 15 minutes.
               description: A node has been down for longer than the repair delay, a transfer is failing or slow, or repair is paused. To see why, run `clusterkit status`.
+              runbook: docs/guides/operations/alerts.md#clusterkitcopiesmissing
 
   - name: an operation is overdue for 5 minutes
     interval: 1m
@@ -112,6 +117,7 @@ tests:
             exp_annotations:
               summary: An operation of the kind drain is overdue.
               description: To see what it waits for, run `clusterkit operations` and `clusterkit status`.
+              runbook: docs/guides/operations/alerts.md#clusterkitoperationoverdue
 
   - name: requests fail in one failover, and later for long
     interval: 1m
@@ -126,6 +132,7 @@ tests:
             exp_annotations:
               summary: Requests keep failing because of the cluster.
               description: To see the last error, run `clusterkit status`.
+              runbook: docs/guides/operations/alerts.md#clusterkitrequestsfail
 
   - name: a notice about a machine lasts
     interval: 1m
@@ -140,6 +147,7 @@ tests:
             exp_annotations:
               summary: One machine has most of the voters, or most of the replicas of a partition.
               description: To see which node to move, run `clusterkit status`.
+              runbook: docs/guides/operations/alerts.md#clusterkitmachinecrowded
 
   - name: a notice about a stop lasts
     interval: 1m
@@ -154,6 +162,7 @@ tests:
             exp_annotations:
               summary: Nodes have waited to stop for 10 minutes. Each is killed when its grace period ends.
               description: To see what it waits for, run `clusterkit status`.
+              runbook: docs/guides/operations/alerts.md#clusterkitstopwaits
 
   - name: a disk turns slow
     interval: 1m
@@ -169,6 +178,7 @@ tests:
             exp_annotations:
               summary: node-2 is much slower than its peers (disk).
               description: To see whether writes wait for it, run `clusterkit status`. Repair or replace the machine.
+              runbook: docs/guides/operations/alerts.md#clusterkitnodeslow
       - { eval_time: 12m, alertname: ClusterKitNodeSlow }
 
   - name: a hook fails once
@@ -185,6 +195,7 @@ tests:
             exp_annotations:
               summary: Hooks of the application fail on a.
               description: The node's log has the error of each call. To see what the cluster waits for, run `clusterkit status`.
+              runbook: docs/guides/operations/alerts.md#clusterkithooksfail
       - { eval_time: 30m, alertname: ClusterKitHooksFail }
 
   - name: a pause is forgotten
@@ -200,6 +211,7 @@ tests:
             exp_annotations:
               summary: Work of the kind balance has been paused for 4 hours.
               description: To resume it, run `clusterkit resume balance`. To see the cluster, run `clusterkit status`.
+              runbook: docs/guides/operations/alerts.md#clusterkitpauseforgotten
 
   - name: a node stays hot, and another cluster is uneven but idle
     interval: 1m
@@ -217,6 +229,7 @@ tests:
             exp_annotations:
               summary: A node has had 2 times its share of the load for 30 minutes.
               description: To see which one and why, run `clusterkit load`. To see the cluster, run `clusterkit status`.
+              runbook: docs/guides/operations/alerts.md#clusterkitnodehot
 
   - name: a certificate is not renewed
     interval: 1m
@@ -231,6 +244,7 @@ tests:
             exp_annotations:
               summary: A certificate of a expires in less than 4 days.
               description: Replace the files of CLUSTERKIT_CERTIFICATE, if that is set. Otherwise the node could not renew its own, and its log says why. If every copy of the CA key is lost, run `clusterkit authority rotate`.
+              runbook: docs/guides/operations/alerts.md#clusterkitcertificateends
 
   - name: the daily backup fails
     interval: 1m
@@ -245,6 +259,7 @@ tests:
             exp_annotations:
               summary: The last complete backup is more than a day old.
               description: Check the job that runs `clusterkit backup`. To see the cluster, run `clusterkit status`.
+              runbook: docs/guides/operations/alerts.md#clusterkitbackupoverdue
 
   - name: a loss of data is not acknowledged
     interval: 1m
@@ -259,6 +274,7 @@ tests:
             exp_annotations:
               summary: Acknowledged writes may be lost.
               description: To see which partitions, run `clusterkit status`. The alert stays until `clusterkit acknowledge`.
+              runbook: docs/guides/operations/alerts.md#clusterkitdataloss
 
   - name: the scrub has found replicas that differ
     interval: 1m
@@ -273,6 +289,7 @@ tests:
             exp_annotations:
               summary: The replicas of a partition differ.
               description: To see which ones, run `clusterkit verify`. To see the cluster, run `clusterkit status`.
+              runbook: docs/guides/operations/alerts.md#clusterkitreplicasdiffer
 
   - name: replicas have been halted for 30 minutes
     interval: 1m
@@ -287,6 +304,7 @@ tests:
             exp_annotations:
               summary: Replicas cannot apply their entries.
               description: Finish the rollout of the application, or roll it back. To see the reason, run `clusterkit status`.
+              runbook: docs/guides/operations/alerts.md#clusterkitreplicahalted
 
   - name: partitions have had timestamps in the future for 1 minute
     interval: 1m
@@ -301,6 +319,7 @@ tests:
             exp_annotations:
               summary: Partitions have timestamps in the future, so nothing expires there.
               description: Check all clocks, and run `clusterkit reset-time`. To see the cluster, run `clusterkit status`.
+              runbook: docs/guides/operations/alerts.md#clusterkittimeahead
 
   - name: a node's clock has been off for 1 minute
     interval: 1m
@@ -315,6 +334,7 @@ tests:
             exp_annotations:
               summary: The clock of a is off by 3 s.
               description: The node uses the time of the others until it is corrected. To see the cluster, run `clusterkit status`.
+              runbook: docs/guides/operations/alerts.md#clusterkitwrongclock
 
   - name: an alarm of an object has been parked for 15 minutes
     interval: 1m
@@ -329,3 +349,4 @@ tests:
             exp_annotations:
               summary: Alarms of durable objects are parked.
               description: Their hooks have not run, or have not succeeded. To see the cause, run `clusterkit status`.
+              runbook: docs/guides/operations/alerts.md#clusterkitobjectalarms
