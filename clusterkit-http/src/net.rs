@@ -7,6 +7,7 @@
 //! Each end of a connection gets a [`Proof`] of the other end's identity. TCP authenticates nobody.
 
 mod dns;
+mod happy_eyeballs;
 mod keep_alive;
 mod merged;
 mod peeked;
@@ -260,7 +261,12 @@ impl TcpNetwork {
 #[async_trait]
 impl Network for TcpNetwork {
     async fn connect(&self, to: &Destination<'_>) -> io::Result<(BoxStream, Proof)> {
-        let stream = TcpStream::connect((to.host, to.port)).await?;
+        let addresses = Vec::from_iter(tokio::net::lookup_host((to.host, to.port)).await?);
+        let connected = happy_eyeballs::connect_to_any(addresses, TcpStream::connect).await;
+        let stream = connected.ok_or_else(|| {
+            let reason = format!("`{}` has no address", to.host);
+            io::Error::new(io::ErrorKind::InvalidInput, reason)
+        })??;
         // Disable Nagle's algorithm, or a small request waits until the previous one is acknowledged.
         stream.set_nodelay(true)?;
         // A sandbox may lack the options, and the connection works without them.

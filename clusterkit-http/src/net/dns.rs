@@ -15,6 +15,7 @@ use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared};
 use tokio::time::{Instant, sleep, timeout_at};
 
+use super::happy_eyeballs::connect_to_any;
 use super::{BoxStream, Destination, Listener, Network, Proof};
 use crate::clock;
 
@@ -85,16 +86,16 @@ impl DnsCache {
             return self.dial(to, is_http2).await;
         }
         let (addresses, is_stale) = self.addresses(to.host).await;
-        let mut failure = None;
-        for address in addresses {
-            let host = &address.to_string();
-            match self.dial(&Destination { host, ..*to }, is_http2).await {
-                Ok(connection) => return Ok(connection),
-                Err(error) => failure = Some(error),
+        let addresses = addresses.into_iter().map(|ip| (ip, to.port).into());
+        let connected = connect_to_any(addresses.collect(), |address| async move {
+            let host = &address.ip().to_string();
+            self.dial(&Destination { host, ..*to }, is_http2).await
+        });
+        match connected.await {
+            Some(Ok(connection)) => Ok(connection),
+            Some(Err(error)) if is_stale || error.kind() == ErrorKind::ConnectionRefused => {
+                Err(error)
             }
-        }
-        match failure {
-            Some(error) if is_stale || error.kind() == ErrorKind::ConnectionRefused => Err(error),
             // The network may need the name itself, for example for a proxy or for its own TLS.
             _ => self.dial(to, is_http2).await,
         }
