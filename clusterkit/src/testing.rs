@@ -154,6 +154,8 @@ impl TestCluster {
     }
 
     async fn form(count: usize, start: Start) -> Result<Self, StartError> {
+        // The tests of a binary share one process, and macOS gives it 256 files: enough for two clusters.
+        clusterkit_http::net::raise_open_file_limit();
         let directory = tempfile::tempdir().expect("a test needs a directory for temporary files");
         let mut cluster = Self {
             nodes: Vec::new(),

@@ -162,7 +162,6 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn no_write_is_lost_while_nodes_come_and_go() -> Result<(), HookDefect> {
-        clusterkit::net::raise_open_file_limit();
         let write = async |node: &Node, key: &str, value: &str| {
             node.write(node.partition(key.as_bytes()), put(key, value))
                 .await?;
