@@ -25,26 +25,20 @@ use std::io;
 ///
 /// ```
 /// use std::io;
-/// use std::path::PathBuf;
 ///
+/// use clusterkit::disk::{Directory, OsDirectory};
 /// use clusterkit::{ClusterKit, Options, ProgramStore};
 ///
-/// struct Records(PathBuf);
+/// struct Records(OsDirectory);
 ///
 /// impl ProgramStore for Records {
 ///     fn read_label(&self) -> io::Result<Option<String>> {
-///         match std::fs::read_to_string(self.0.join("label")) {
-///             Ok(label) => Ok(Some(label)),
-///             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-///             Err(error) => Err(error),
-///         }
+///         let label = self.0.read("label")?;
+///         Ok(label.map(|label| String::from_utf8_lossy(&label).into_owned()))
 ///     }
 ///
 ///     fn write_label(&self, label: &str) -> io::Result<()> {
-///         std::fs::write(self.0.join("label.new"), label)?;
-///         std::fs::File::open(self.0.join("label.new"))?.sync_all()?;
-///         std::fs::rename(self.0.join("label.new"), self.0.join("label"))?;
-///         std::fs::File::open(&self.0)?.sync_all()
+///         self.0.publish("label", label.as_bytes())
 ///     }
 /// }
 ///
@@ -55,7 +49,7 @@ use std::io;
 /// # std::fs::create_dir(&records)?;
 /// let options = Options::new("node-1", "127.0.0.1:0")
 ///     .data_dir(data_dir)
-///     .store(Records(records.clone()));
+///     .store(Records(OsDirectory::new(&records)));
 /// let node = ClusterKit::start(options).await?;
 /// assert!(records.join("label").exists());
 /// # node.shutdown().await;

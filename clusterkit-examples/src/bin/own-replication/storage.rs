@@ -5,11 +5,12 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Write as _};
+use std::io::{self, ErrorKind, Seek as _, SeekFrom, Write as _};
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use clusterkit::disk::{Directory as _, OsDirectory};
 use clusterkit::{Epoch, Incarnation, PartitionId, ProgramStore};
 use serde::{Deserialize, Serialize};
 
@@ -151,8 +152,14 @@ impl Partition {
             serde_json::to_writer(&mut lines, record)?;
             lines.push(b'\n');
         }
-        let mut file = File::options().create(true).append(true).open(path)?;
+        // Not in append mode, in which Windows refuses to truncate.
+        let mut file = File::options()
+            .create(true)
+            .truncate(false)
+            .write(true)
+            .open(path)?;
         file.set_len(self.length)?;
+        file.seek(SeekFrom::End(0))?;
         file.write_all(&lines)?;
         file.sync_data()?;
         if self.length == 0 {
@@ -175,16 +182,12 @@ impl ProgramStore for Storage {
     }
 
     fn write_label(&self, label: &str) -> io::Result<()> {
-        let new = self.directory.join("label.new");
-        fs::write(&new, label)?;
-        File::open(&new)?.sync_all()?;
-        fs::rename(&new, self.directory.join("label"))?;
-        sync_parent(&new)?;
+        OsDirectory::new(&self.directory).publish("label", label.as_bytes())?;
         sync_parent(&self.directory)
     }
 }
 
 /// Makes the directory entry of `path` durable.
 fn sync_parent(path: &Path) -> io::Result<()> {
-    File::open(path.parent().unwrap_or(path))?.sync_all()
+    OsDirectory::new(path.parent().unwrap_or(path)).sync()
 }
