@@ -7,8 +7,7 @@
 //! clusterkit dev -- clusterkit-agent --key segment:1 -- sh -c 'exec flask run --port $PORT'
 //! ```
 //!
-//! Paths that begin with `docs/` name pages of the manual, which is in the repository. The agent's guide is
-//! `docs/guides/agent/agent.md`. The crate has no Cargo features.
+//! The manual is in the repository, and its page "The agent" is the guide. The crate has no Cargo features.
 //!
 //! # Source layout
 //!
@@ -53,7 +52,6 @@ use clusterkit::{ChangeStage, ClusterKit, Health, Hooks, Options, Settings, Stop
 use clusterkit_objects::{AlarmClock, Objects};
 use futures_util::FutureExt;
 use tokio::runtime::Handle;
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::SetOnce;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -113,8 +111,7 @@ async fn run(args: Args) -> anyhow::Result<ExitCode> {
     };
     let (flags, directory) = (Flags::of(&args), settings.directory());
     flags.check_directory(&*directory)?;
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut interrupt = signal(SignalKind::interrupt())?;
+    let stop_signal = child::stop_signal()?;
     let mut agent = Agent::bind(args, settings).await?;
     let mut child = agent.spawn_application().await?;
     let node = tokio::select! {
@@ -124,8 +121,7 @@ async fn run(args: Args) -> anyhow::Result<ExitCode> {
             tracing::error!("the application has ended before it served at {upstream} ({status})");
             None
         }
-        _ = terminate.recv() => None,
-        _ = interrupt.recv() => None,
+        () = stop_signal => None,
     };
     let mut stopped = Ok(StopCause::Signal);
     if let Some(node) = node {
@@ -274,7 +270,7 @@ impl Agent {
                 () = self.application.hung.notified(), if may_kill => {
                     let silence = self.application.check.hung_after;
                     tracing::warn!("the application has not responded for {silence:?}: killing it. A longer --health-timeout gives it more time");
-                    child.iter().for_each(Child::kill);
+                    child.iter_mut().for_each(Child::kill);
                     child::exit(child).await?
                 }
             };

@@ -143,6 +143,11 @@ impl Directory for OsDirectory {
         Ok((disk.f_blocks > 0).then(|| disk.f_bavail.saturating_mul(disk.f_frsize)))
     }
 
+    #[cfg(windows)]
+    fn available_space(&self) -> io::Result<Option<u64>> {
+        fs4::available_space(&self.path).map(Some)
+    }
+
     fn reserve(&self, name: &str, bytes: usize) -> io::Result<()> {
         if fs::metadata(self.path.join(name)).is_ok_and(|found| found.len() == bytes as u64) {
             return Ok(());
@@ -183,8 +188,25 @@ fn sync_directory(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
-/// Other systems cannot open a directory as a file. They keep a journal of the names themselves.
-#[cfg(not(unix))]
+#[cfg(windows)]
+fn sync_directory(path: &Path) -> io::Result<()> {
+    use std::os::windows::fs::OpenOptionsExt as _;
+    /// `FILE_FLAG_BACKUP_SEMANTICS`, without which a directory does not open.
+    const OPEN_DIRECTORY: u32 = 0x0200_0000;
+    /// `ERROR_INVALID_FUNCTION`, `ERROR_ACCESS_DENIED`, `ERROR_NOT_SUPPORTED` and `ERROR_INVALID_PARAMETER`. A parent may
+    /// not be writable, and file systems other than NTFS may not flush directories.
+    const CANNOT_FLUSH: [i32; 4] = [1, 5, 50, 87];
+    let directory = File::options()
+        .write(true)
+        .custom_flags(OPEN_DIRECTORY)
+        .open(path);
+    match directory.and_then(|directory| directory.sync_all()) {
+        Err(error) if CANNOT_FLUSH.map(Some).contains(&error.raw_os_error()) => Ok(()),
+        flushed => flushed,
+    }
+}
+
+#[cfg(not(any(unix, windows)))]
 fn sync_directory(_path: &Path) -> io::Result<()> {
     Ok(())
 }

@@ -8,6 +8,8 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use clusterkit_core::time::Instant;
+#[cfg(windows)]
+use tokio::signal::windows;
 use tokio::sync::watch;
 
 use crate::rt::clock::Clock;
@@ -67,13 +69,18 @@ impl SignalGate {
     }
 }
 
-/// Listens for SIGTERM and Ctrl-C. On systems other than Unix, only for Ctrl-C.
+/// Listens for Ctrl-C, and for SIGTERM or its counterparts on Windows.
 #[derive(Debug)]
 pub(crate) struct Signals {
     #[cfg(unix)]
-    terminate: tokio::signal::unix::Signal,
-    #[cfg(unix)]
-    interrupt: tokio::signal::unix::Signal,
+    listeners: [tokio::signal::unix::Signal; 2],
+    #[cfg(windows)]
+    listeners: (
+        windows::CtrlC,
+        windows::CtrlBreak,
+        windows::CtrlClose,
+        windows::CtrlShutdown,
+    ),
 }
 
 #[cfg(unix)]
@@ -81,32 +88,42 @@ impl Signals {
     /// Starts to catch the signals. From then on, they do not end the process by themselves.
     fn listen() -> io::Result<Self> {
         use tokio::signal::unix::{SignalKind, signal};
-        Ok(Self {
-            terminate: signal(SignalKind::terminate())?,
-            interrupt: signal(SignalKind::interrupt())?,
-        })
+        let listeners = [
+            signal(SignalKind::terminate())?,
+            signal(SignalKind::interrupt())?,
+        ];
+        Ok(Self { listeners })
     }
 
     /// Waits for the next signal and returns its name.
     pub(crate) async fn next(&mut self) -> &'static str {
+        let [terminate, interrupt] = &mut self.listeners;
         tokio::select! {
-            _ = self.terminate.recv() => "SIGTERM",
-            _ = self.interrupt.recv() => "Ctrl-C",
+            _ = terminate.recv() => "SIGTERM",
+            _ = interrupt.recv() => "Ctrl-C",
         }
     }
 }
 
-#[cfg(not(unix))]
+#[cfg(windows)]
 impl Signals {
-    #[allow(clippy::unnecessary_wraps, reason = "it can fail on Unix")]
     fn listen() -> io::Result<Self> {
-        Ok(Self {})
+        let listeners = (
+            windows::ctrl_c()?,
+            windows::ctrl_break()?,
+            windows::ctrl_close()?,
+            windows::ctrl_shutdown()?,
+        );
+        Ok(Self { listeners })
     }
 
     pub(crate) async fn next(&mut self) -> &'static str {
-        if tokio::signal::ctrl_c().await.is_err() {
-            std::future::pending::<()>().await;
+        let (interrupt, terminate, close, shutdown) = &mut self.listeners;
+        tokio::select! {
+            _ = interrupt.recv() => "Ctrl-C",
+            _ = terminate.recv() => "Ctrl-Break",
+            _ = close.recv() => "a closed console",
+            _ = shutdown.recv() => "the shutdown of the system",
         }
-        "Ctrl-C"
     }
 }

@@ -1,20 +1,17 @@
 //! [`Node`]: a process of the application, with its options in the environment and its output in a file.
 
 use std::fs::OpenOptions;
-use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
-use std::process::{ExitStatus, Stdio};
+use std::process::Stdio;
 use std::time::Duration;
 
 use clusterkit_http::input::escaped;
 use console::style;
-use nix::sys::signal::{Signal, killpg};
-use nix::unistd::Pid;
-use tokio::process::{Child, Command};
+use tokio::process::Command;
 use tokio::time::sleep;
 
+use super::os::{ProcessGroup, describe, report_death};
 use super::tracebacks::Tracebacks;
-use crate::commands::death;
 use crate::failure::Failure;
 use crate::output::note;
 
@@ -51,9 +48,10 @@ pub(super) struct NodeConfig {
 #[derive(Debug)]
 pub(super) struct Node {
     pub(super) config: NodeConfig,
-    child: Option<Child>,
-    /// The process group: a wrapper script may exit before the application does.
-    group: Option<Pid>,
+    /// The processes of the last start.
+    group: ProcessGroup,
+    /// The id of their leader, until its exit has been handled.
+    pid: Option<u32>,
     tracebacks: Tracebacks,
 }
 
@@ -63,24 +61,14 @@ const GROUP_POLLS_MAX: usize = 250;
 
 impl Node {
     pub(super) fn start(config: NodeConfig, program: &[String]) -> Result<Self, Failure> {
-        let mut node = Self {
-            tracebacks: Tracebacks::from_end_of(&config.log),
+        let tracebacks = Tracebacks::from_end_of(&config.log);
+        let mut group = spawn(&config, program)?;
+        Ok(Self {
+            pid: group.leader().id(),
+            group,
             config,
-            child: None,
-            group: None,
-        };
-        node.spawn(program)?;
-        Ok(node)
-    }
-
-    fn spawn(&mut self, program: &[String]) -> Result<(), Failure> {
-        // What the last process may have left behind.
-        self.signal(Signal::SIGKILL);
-        let child = spawn(&self.config, program)?;
-        let pid = child.id().and_then(|pid| i32::try_from(pid).ok());
-        self.group = pid.map(Pid::from_raw);
-        self.child = Some(child);
-        Ok(())
+            tracebacks,
+        })
     }
 
     pub(super) fn id(&self) -> String {
@@ -92,18 +80,21 @@ impl Node {
     }
 
     /// Returns the id of the process, `None` if it does not run.
-    pub(super) fn pid(&self) -> Option<u32> {
-        self.child.as_ref()?.id()
+    pub(super) const fn pid(&self) -> Option<u32> {
+        self.pid
     }
 
     pub(super) fn restart(&mut self, program: &[String]) -> Result<(), Failure> {
-        if self.child.is_some() {
+        if self.pid.is_some() {
             return Err(Failure::Refused(format!(
                 "{} is already running",
                 self.id()
             )));
         }
-        self.spawn(program)?;
+        // What the last process may have left behind.
+        self.group.kill();
+        self.group = spawn(&self.config, program)?;
+        self.pid = self.group.leader().id();
         note(format!(
             "{} starts, pid {}",
             self.id(),
@@ -114,53 +105,49 @@ impl Node {
 
     /// Kills the process, as a crash would. Does nothing if it does not run.
     pub(super) async fn kill(&mut self) {
-        self.signal(Signal::SIGKILL);
-        self.group = None;
-        if let Some(mut child) = self.child.take() {
+        self.group.kill();
+        if self.pid.take().is_some() {
             // It has ended, or ends now.
-            let _ = child.wait().await;
-            death::report(&self.config.directory).await;
+            let _ = self.group.leader().wait().await;
+            report_death(&self.config.directory).await;
             note(format!("{} is killed", self.id()));
+        }
+    }
+
+    /// Waits until the process has exited on its own. [`Self::take_exit`] then has the status.
+    pub(super) async fn exited(&mut self) {
+        if self.pid.is_none() || self.group.leader().wait().await.is_err() {
+            std::future::pending::<()>().await;
         }
     }
 
     /// Returns the exit status, once, if the process has exited on its own.
     pub(super) async fn take_exit(&mut self) -> Option<String> {
-        let status = self.child.as_mut()?.try_wait().ok().flatten()?;
-        self.child = None;
-        self.forget_exited_group();
-        death::report(&self.config.directory).await;
+        self.pid?;
+        let status = self.group.leader().try_wait().ok().flatten()?;
+        self.pid = None;
+        // On Unix, this forgets an id that may be reused.
+        self.group.has_exited();
+        report_death(&self.config.directory).await;
         Some(describe(status))
     }
 
-    /// Sends `signal` to the process group.
-    pub(super) fn signal(&self, signal: Signal) {
-        if let Some(group) = self.group {
-            // It fails if all of them have ended.
-            let _ = killpg(group, signal);
-        }
-    }
-
-    /// The id of a process group that has exited may be reused.
-    fn forget_exited_group(&mut self) {
-        self.group = self.group.filter(|group| killpg(*group, None).is_ok());
+    /// Asks the process group to shut down gracefully.
+    pub(super) fn terminate(&mut self) {
+        self.group.terminate();
     }
 
     /// Waits until the whole process group has exited.
     pub(super) async fn wait_for_exit(&mut self) {
-        if let Some(child) = &mut self.child {
-            let _ = child.wait().await;
-            self.child = None;
-        }
+        let _ = self.group.leader().wait().await;
+        self.pid = None;
         for _ in 0..GROUP_POLLS_MAX {
-            self.forget_exited_group();
-            if self.group.is_none() {
+            if self.group.has_exited() {
                 return;
             }
             sleep(GROUP_POLL_INTERVAL).await;
         }
-        self.signal(Signal::SIGKILL);
-        self.group = None;
+        self.group.kill();
     }
 
     /// Prints the tracebacks that the application has logged since the last call.
@@ -188,7 +175,7 @@ fn printable(line: &str) -> String {
     escaped(&line.replace('\t', "    "))
 }
 
-fn spawn(config: &NodeConfig, program: &[String]) -> Result<Child, Failure> {
+fn spawn(config: &NodeConfig, program: &[String]) -> Result<ProcessGroup, Failure> {
     let (name, args) = program
         .split_first()
         .ok_or_else(|| Failure::Usage(String::from("give the program after `--`")))?;
@@ -222,25 +209,13 @@ fn spawn(config: &NodeConfig, program: &[String]) -> Result<Child, Failure> {
         .env("RUST_LIB_BACKTRACE", "0")
         .stdin(Stdio::null())
         .stdout(output)
-        .stderr(errors)
-        // Ctrl-C reaches only this process, which shuts the nodes down gracefully.
-        .process_group(0)
-        .kill_on_drop(true);
+        .stderr(errors);
     if let Some(zone) = &config.zone {
         command.env("ZONE", zone);
     }
     if let Some(prefix) = &config.etcd_prefix {
         command.env("CLUSTERKIT_ETCD_PREFIX", prefix);
     }
-    command
-        .spawn()
+    ProcessGroup::spawn(command)
         .map_err(|error| Failure::Refused(format!("cannot start {name}: {error}")))
-}
-
-fn describe(status: ExitStatus) -> String {
-    match (status.code(), status.signal()) {
-        (Some(code), _) => format!("exit code {code}"),
-        (None, Some(signal)) => format!("signal {signal}"),
-        (None, None) => status.to_string(),
-    }
 }

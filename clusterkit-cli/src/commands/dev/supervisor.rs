@@ -13,12 +13,11 @@ use clusterkit_http::api::v1::StatusDocument;
 use clusterkit_http::input;
 use clusterkit_http::query::escape;
 use console::style;
-use futures_util::future::join_all;
-use nix::sys::signal::Signal;
+use futures_util::future::{join_all, select_all};
 use tokio::io::{AsyncBufReadExt, BufReader, Lines, Stdin};
-use tokio::signal::unix::{self, SignalKind, signal};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
+use super::os::StopSignals;
 use super::process::{Node, NodeConfig};
 use crate::args::DevArgs;
 use crate::args::common::USUAL;
@@ -45,7 +44,8 @@ const HELP: &str = "k 2: kill node-2   t 2: stop it   s 2: start it   d 2: drain
 
 pub(crate) async fn run(args: DevArgs) -> Result<Answer, Failure> {
     // A signal may arrive while the nodes start.
-    let signals = Signals::new()?;
+    let signals = StopSignals::listen()
+        .map_err(|error| Failure::Refused(format!("cannot wait for signals: {error}")))?;
     Dev::start(args)?.run(signals).await
 }
 
@@ -141,15 +141,14 @@ impl Dev {
         Ok(())
     }
 
-    async fn run(mut self, mut signals: Signals) -> Result<Answer, Failure> {
+    async fn run(mut self, mut signals: StopSignals) -> Result<Answer, Failure> {
         let mut input = Some(BufReader::new(tokio::io::stdin()).lines());
         let mut polls = interval(POLL_INTERVAL);
         polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut exits = listen(SignalKind::child())?;
         loop {
             tokio::select! {
                 () = signals.next() => break,
-                _ = exits.recv() => polls.reset_immediately(),
+                () = any_exit(&mut self.nodes) => polls.reset_immediately(),
                 line = next_line(&mut input) => match line {
                     Some(line) if matches!(line.trim(), "q" | "quit") => break,
                     Some(line) => {
@@ -200,7 +199,7 @@ impl Dev {
         match word {
             "k" => node.kill().await,
             "t" => {
-                node.signal(Signal::SIGTERM);
+                node.terminate();
                 match timeout(SHUTDOWN_TIMEOUT, node.wait_for_exit()).await {
                     Ok(()) => note(format!("{} has stopped", node.id())),
                     Err(_) => node.kill().await,
@@ -308,11 +307,9 @@ impl Dev {
         Err(failed)
     }
 
-    async fn stop(mut self, mut signals: Signals) -> Result<Answer, Failure> {
+    async fn stop(mut self, mut signals: StopSignals) -> Result<Answer, Failure> {
         note("stopping");
-        for node in &self.nodes {
-            node.signal(Signal::SIGTERM);
-        }
+        self.nodes.iter_mut().for_each(Node::terminate);
         let ends = join_all(self.nodes.iter_mut().map(Node::wait_for_exit));
         let is_over = tokio::select! {
             ended = timeout(SHUTDOWN_TIMEOUT, ends) => ended.is_ok(),
@@ -377,35 +374,14 @@ fn remove(directory: &Path) -> Result<(), Failure> {
     }
 }
 
+/// Waits until one of `nodes`, which are never empty, has exited on its own.
+async fn any_exit(nodes: &mut [Node]) {
+    select_all(nodes.iter_mut().map(|node| Box::pin(node.exited()))).await;
+}
+
 async fn next_line(input: &mut Option<Lines<BufReader<Stdin>>>) -> Option<String> {
     match input {
         Some(lines) => lines.next_line().await.ok().flatten(),
         None => std::future::pending().await,
-    }
-}
-
-fn listen(kind: SignalKind) -> Result<unix::Signal, Failure> {
-    signal(kind).map_err(|error| Failure::Refused(format!("cannot wait for signals: {error}")))
-}
-
-/// The signals that end the cluster.
-struct Signals([unix::Signal; 3]);
-
-impl Signals {
-    fn new() -> Result<Self, Failure> {
-        Ok(Self([
-            listen(SignalKind::interrupt())?,
-            listen(SignalKind::terminate())?,
-            listen(SignalKind::hangup())?,
-        ]))
-    }
-
-    async fn next(&mut self) {
-        let [interrupt, terminate, hangup] = &mut self.0;
-        tokio::select! {
-            _ = interrupt.recv() => {}
-            _ = terminate.recv() => {}
-            _ = hangup.recv() => {}
-        }
     }
 }
