@@ -1,4 +1,4 @@
-//! The command line. `docs/guides/agent/agent.md` lists it.
+//! The command line. The manual's page "The agent" lists it.
 
 use std::ffi::OsString;
 use std::net::SocketAddr;

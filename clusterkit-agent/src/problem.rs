@@ -1,4 +1,4 @@
-//! [`Problem`]: an error response of the agent, in the form of a node's (`docs/reference/http-api.md`).
+//! [`Problem`]: an error response of the agent, in the form of a node's (see the manual's page "HTTP API").
 
 use std::convert::Infallible;
 use std::fmt::Display;

@@ -1,4 +1,4 @@
-//! The outcome of a command. Scripts rely on the exit codes: docs/guides/operations/cli.md lists them.
+//! The outcome of a command. Scripts rely on the exit codes: the manual's page "The CLI" lists them.
 
 use std::fmt;
 use std::process::ExitCode;

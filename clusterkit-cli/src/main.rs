@@ -7,7 +7,7 @@
 //!
 //! `clusterkit --help` lists the commands. The crate has no Cargo features.
 //!
-//! Paths that begin with `docs/` name pages of the manual, which is in the repository.
+//! The manual, which these pages cite, is in the repository.
 //!
 //! # Source layout
 //!

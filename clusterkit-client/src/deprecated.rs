@@ -1,5 +1,5 @@
-//! Names of release f3c2f78 that were replaced. They stay for the applications that use them;
-//! `docs/guides/operations/upgrade.md` lists the replacements.
+//! Names of release f3c2f78 that were replaced. They stay for the applications that use them.
+//! The manual's page "Upgrades" lists the replacements.
 
 use crate::target::TargetRole;
 

@@ -30,7 +30,7 @@
 //! per node. [`Call::deduplicated`] retries a write that must happen once, and [`lock`] has locks. The client stores no
 //! data, and is not a member of the cluster. The embedded node is in the crate `clusterkit`.
 //!
-//! Paths that begin with `docs/` name pages of the manual, which is in the repository.
+//! The manual, which these pages cite, is in the repository.
 //!
 //! # Cargo features
 //!
@@ -39,6 +39,7 @@
 //! | `reqwest` | Implements [`CallFailure`] for the errors of reqwest |
 //! | `tonic` | Implements [`CallFailure`] for the errors of tonic |
 //! | `opentelemetry` | Sends the trace context with requests to nodes |
+#![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod backup;
 mod breaker;

@@ -2,7 +2,7 @@
 //!
 //! [`Partitioner`] maps a key. [`HashConfig`] is the setting that all nodes of a cluster share.
 //! [`HashDescription`] is its published form, so that clients in other languages compute the same
-//! partitions; `docs/reference/hashing.md` defines the algorithms with test vectors. [`crate::topology`] maps
+//! partitions; the manual's page "Hashing" defines the algorithms with test vectors. [`crate::topology`] maps
 //! partitions to nodes. The JSON form of the description is in `clusterkit-http::api`.
 
 use alloc::format;

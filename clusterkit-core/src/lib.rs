@@ -48,7 +48,7 @@
 //! in `clusterkit-http`, and the embedded node, which applications use, in `clusterkit`. The application stores and
 //! replicates its own data, or uses `clusterkit-replica`.
 //!
-//! Paths that begin with `docs/` name pages of the manual, which is in the repository.
+//! The manual, which these pages cite, is in the repository.
 //!
 //! # Cargo features
 //!
@@ -56,6 +56,7 @@
 //! | --- | --- |
 //! | `schema` | Implements `schemars::JsonSchema` for the types that HTTP documents contain |
 //! | `planted` | Internal: lets the unit tests of the other crates plant a bug. The feature itself compiles no bug |
+#![cfg_attr(docsrs, feature(doc_cfg))]
 #![no_std]
 #![deny(clippy::float_arithmetic)]
 

@@ -31,6 +31,7 @@
 //! # Cargo features
 //!
 //! The only feature, `engine`, adds the control plane for nodes, and is on by default.
+#![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod client;
 mod clock;

@@ -34,7 +34,7 @@
 //! The embedded node, which implements the backend, is in the crate `clusterkit`. The rules of the cluster
 //! are in `clusterkit-core`. Public signatures contain no hyper types, except in the modules `tower` and `http2`.
 //!
-//! Paths that begin with `docs/` name pages of the manual, which is in the repository.
+//! The manual, which these pages cite, is in the repository.
 //!
 //! # Cargo features
 //!
@@ -48,6 +48,7 @@
 //! | `openapi` | Adds `routes::openapi`, the OpenAPI document of the endpoints. Enables `server` |
 //! | `opentelemetry` | Propagates the trace context in requests |
 //! | `planted` | Deprecated: has no effect |
+#![cfg_attr(docsrs, feature(doc_cfg))]
 
 pub mod api;
 #[cfg(feature = "server")]

@@ -1,4 +1,4 @@
-//! [`Link`]: the framed protocol between nodes, on an upgraded HTTP connection. docs/reference/formats.md has the bytes.
+//! [`Link`]: the framed protocol between nodes, on an upgraded HTTP connection. The manual's page "Storage and wire formats" has the bytes.
 //!
 //! A frame holds a whole request or response. One write carries all frames that are ready, and responses come in any
 //! order. `server/service/session.rs` serves every link. There are two clients:

@@ -1,4 +1,4 @@
-//! The records of a partition, which `state` writes. `docs/reference/formats.md` defines them.
+//! The records of a partition, which `state` writes. The manual's page "Storage and wire formats" defines them.
 //!
 //! A record's key is its kind, a big-endian time if the kind is an index, and then the object's key, name and any request
 //! id, separated by NUL.

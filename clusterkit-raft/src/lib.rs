@@ -33,7 +33,7 @@
 //! recovers from a permanent loss of quorum only on an operator's order ([`order_recovery`]), and it
 //! rejects a member that returns with an empty disk under its old id.
 //!
-//! Paths that begin with `docs/` name pages of the manual, which is in the repository.
+//! The manual, which these pages cite, is in the repository.
 //!
 //! # Cargo features
 //!

@@ -1,5 +1,5 @@
 //! Writes that are applied once, however often a client repeats them: see
-//! [`Replica::write_once`](crate::Replica::write_once) and `docs/guides/replica/idempotency.md`.
+//! [`Replica::write_once`](crate::Replica::write_once) and the manual's page "Writes that happen once".
 
 use std::str::FromStr;
 

@@ -2,7 +2,7 @@
 //! failover and exclusive jobs.
 //!
 //! An application describes the data of one partition and its operations as a [`State`]. [`Replica`] runs that state
-//! machine on several nodes. `docs/tutorials/start.md` builds a replicated service with it.
+//! machine on several nodes. The manual's page "A replicated state in Rust" builds a replicated service with it.
 //!
 //! ```
 //! use std::collections::BTreeMap;
@@ -63,7 +63,7 @@
 //!
 //! Operations are ordered only within a partition: there are no transactions across partitions.
 //!
-//! Paths that begin with `docs/` name pages of the manual, which is in the repository.
+//! The manual, which these pages cite, is in the repository.
 //!
 //! # Cargo features
 //!
@@ -73,6 +73,7 @@
 //! | `redb` | Adds `OnDisk`, a store for data that is larger than memory |
 //! | `testing` | Adds `testing::TestCluster`, which runs a [`Replica`] on several nodes in one process |
 //! | `planted` | Deprecated: has no effect |
+#![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod ack;
 mod backup;

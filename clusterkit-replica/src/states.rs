@@ -1,4 +1,4 @@
-//! A node with several named states, request ids or change feeds: see [`Replica::builder`] and `docs/guides/replica/states.md`.
+//! A node with several named states, request ids or change feeds: see [`Replica::builder`] and the manual's page "Several states".
 
 use std::any::{Any, type_name};
 use std::fmt;

@@ -39,7 +39,7 @@ pub trait State: Clone + Default + Serialize + DeserializeOwned + Send + 'static
     /// The result of an operation, which is returned to the writer.
     type Answer: Send + 'static;
 
-    /// The version of the meaning of operations and data: see `docs/guides/replica/versions.md`. Raise it when `apply` gets a new rule, and
+    /// The version of the meaning of operations and data: see the manual's page "Change your application". Raise it when `apply` gets a new rule, and
     /// keep the old rule for a lower [`Write::version`]. The default is 0.
     const VERSION: u32 = 0;
 

@@ -1,5 +1,5 @@
 //! A cluster of [`Replica`]s in one process, for the integration tests of an application: see
-//! [`TestCluster::start_application`], and `docs/guides/node/testing.md` for an example.
+//! [`TestCluster::start_application`], and the manual's page "Test your application" for an example.
 
 mod upgrade;
 

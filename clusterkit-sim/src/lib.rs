@@ -60,6 +60,7 @@
 //! - `kv` (default): `full::run`, `full::run_on_etcd` and the binary, which simulate the key-value service of
 //!   `clusterkit-examples`. [`Simulation`] does not need it.
 //! - `planted` is deprecated and has no effect.
+#![cfg_attr(docsrs, feature(doc_cfg))]
 
 #[doc(hidden)]
 pub mod balancing;

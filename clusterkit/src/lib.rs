@@ -33,7 +33,7 @@
 //! The protocol is in `clusterkit-core`, Raft in `clusterkit-raft`, the HTTP endpoints in `clusterkit-http`, and the
 //! client for applications outside the cluster in `clusterkit-client`.
 //!
-//! Paths that begin with `docs/` name pages of the manual, which is in the repository.
+//! The manual, which these pages cite, is in the repository.
 //!
 //! # Cargo features
 //!
@@ -48,6 +48,7 @@
 //! | `opentelemetry` | Continues the trace of the sender in the span of each request |
 //! | `testing` | Adds `testing::TestCluster`: a cluster in one process, for the tests of an application |
 //! | `planted` | Deprecated: has no effect |
+#![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod admin;
 mod config;

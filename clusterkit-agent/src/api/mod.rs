@@ -1,4 +1,4 @@
-//! The local API: what the application asks of its agent. `docs/guides/agent/agent-api.md` describes it.
+//! The local API: what the application asks of its agent. The manual's page "Hooks and the local API" describes it.
 
 mod data;
 pub(crate) mod operator;

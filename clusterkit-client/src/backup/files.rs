@@ -1,4 +1,4 @@
-//! The directory of a backup, as docs/reference/formats.md defines it. No other file of this crate touches the file system.
+//! The directory of a backup, as the manual's page "Storage and wire formats" defines it. No other file of this crate touches the file system.
 //!
 //! The list of checksums is written last and atomically, so a backup that has it is complete.
 

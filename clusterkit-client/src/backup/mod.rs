@@ -25,7 +25,7 @@ pub use self::progress::{BackupPhase, BackupProgress, BackupSummary};
 use self::progress::{OnProgress, Tracker};
 use self::requests::Nodes;
 
-/// Backs up a running cluster to a directory, and restores a backup into a new cluster. `docs/guides/operations/backups.md` says what a
+/// Backs up a running cluster to a directory, and restores a backup into a new cluster. The manual's page "Backup and restore" says what a
 /// backup has.
 ///
 /// # Examples

@@ -1,4 +1,4 @@
-//! The keys of one cluster in etcd, and their values. docs/reference/formats.md describes them for operators.
+//! The keys of one cluster in etcd, and their values. The manual's page "Storage and wire formats" describes them for operators.
 
 use bytes::Bytes;
 use clusterkit_core::id::{ClusterId, DiskId, Incarnation, RaftId};

@@ -9,7 +9,7 @@ use clusterkit::storage::{RedbStorage, Storage, WriteOp};
 /// The metadata entry that holds the CA keys.
 const CA_KEYS: &str = "authority";
 
-/// An empty list, as a record of the format in docs/reference/formats.md.
+/// An empty list, as a record of the format in the manual's page "Storage and wire formats".
 const EMPTY_LIST: &[u8] = &[2, 0x90];
 
 fn main() -> anyhow::Result<()> {

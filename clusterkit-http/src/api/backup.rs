@@ -1,4 +1,4 @@
-//! The documents of `/v1/backup`. Backups store some of them, so docs/reference/formats.md applies: `clusterkit-client` writes and
+//! The documents of `/v1/backup`. Backups store some of them, so the manual's page "Storage and wire formats" applies: `clusterkit-client` writes and
 //! reads the files.
 
 use std::collections::BTreeMap;

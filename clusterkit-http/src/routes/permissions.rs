@@ -1,4 +1,4 @@
-//! The access rules: which principal may send which request. docs/guides/operations/security.md shows them to operators.
+//! The access rules: which principal may send which request. The manual's page "Security" shows them to operators.
 
 use clusterkit_core::security::{Permission, Standing};
 use clusterkit_raft::transport::RpcKind;

@@ -3,7 +3,7 @@
 //! *Records* can get new fields: they are MessagePack with field names ([`encode`], [`decode`]). A new field
 //! needs `#[serde(default)]`: older builds then skip it, and this build uses the default when it reads
 //! older bytes. *Frames* never change: they are bincode, which has no field names. Only this crate uses
-//! frames, for the Raft log and Raft RPCs. docs/reference/formats.md has the rules for both. The JSON
+//! frames, for the Raft log and Raft RPCs. The manual's page "Storage and wire formats" has the rules for both. The JSON
 //! documents are in `clusterkit-http`.
 
 mod changed;

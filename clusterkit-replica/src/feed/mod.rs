@@ -1,4 +1,4 @@
-//! The change feed: the committed operations of a state, in order and without gaps. `docs/guides/replica/feed.md` has an example.
+//! The change feed: the committed operations of a state, in order and without gaps. The manual's page "The change feed" has an example.
 //!
 //! [`ReplicaBuilder::feed`](crate::states::ReplicaBuilder::feed) makes the nodes keep a history. [`Replica::cursor`]
 //! returns the current position in all partitions, and [`Replica::feed`] continues after a [`Cursor`], on any node.

@@ -1,4 +1,4 @@
-//! Locks for the clients of a cluster, each with a time to live and a fencing token. `docs/guides/replica/locks.md` has the
+//! Locks for the clients of a cluster, each with a time to live and a fencing token. The manual's page "Locks" has the
 //! guarantees and the HTTP API; `clusterkit_client::lock` and the Python client have guards that renew them.
 //!
 //! [`ReplicaBuilder::locks`] adds their state to a node, and [`routes`] serves it.

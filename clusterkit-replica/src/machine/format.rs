@@ -1,5 +1,5 @@
 //! The encoding of a partition's snapshot in a backup: a header, and its pages cut into frames. It is stored data, which
-//! docs/reference/formats.md defines.
+//! the manual's page "Storage and wire formats" defines.
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use clusterkit::{Epoch, UnixMillis};

@@ -1,4 +1,4 @@
-//! The encoding of an operation in a log entry. It is stored data, which docs/reference/formats.md defines.
+//! The encoding of an operation in a log entry. It is stored data, which the manual's page "Storage and wire formats" defines.
 //!
 //! An operation of the default state without a request id is only its record, as in every earlier build. Any other one
 //! has a tag before its record.

@@ -1,4 +1,4 @@
-//! The snapshot of a partition with all of its states. It is stored data, which docs/reference/formats.md defines.
+//! The snapshot of a partition with all of its states. It is stored data, which the manual's page "Storage and wire formats" defines.
 //!
 //! The pages of the default state are unchanged, as in every earlier build. Any other page has a tag before it.
 

@@ -29,7 +29,7 @@ const PAUSE: Duration = Duration::from_millis(5);
 /// version.
 ///
 /// A build is a function that starts a node, and one that returns the operation with a given number. A state in memory
-/// needs [`State::canonical`](crate::State::canonical). `docs/guides/replica/versions.md` has an example.
+/// needs [`State::canonical`](crate::State::canonical). The manual's page "Change your application" has an example.
 ///
 /// # Errors
 /// A node does not start, an operation cannot be stored, the cluster takes no writes, or replicas differ or stay halted.

@@ -198,7 +198,7 @@ impl World {
         self.turn()
     }
 
-    /// Returns the act of the operator because of which partitions need not serve. `docs/concepts/promises.md` lists them.
+    /// Returns the act of the operator because of which partitions need not serve. The manual's page "Guarantees" lists them.
     fn exception(&self) -> Option<Cause> {
         let state = self.oracle.newest()?;
         if state.is_paused(Work::Repair) {

@@ -211,7 +211,7 @@ impl ClusterKit {
     /// Returns every node that a write of `partition` must reach, the primary first: the members that are up, and the
     /// nodes that are copying the partition.
     ///
-    /// Call it for each write, *after* storing the write on the primary. `docs/guides/node/own-replication.md` has the whole
+    /// Call it for each write, *after* storing the write on the primary. The manual's page "Your own replication" has the whole
     /// protocol.
     #[must_use]
     pub fn write_set(&self, partition: PartitionId) -> Vec<Arc<Node>> {

@@ -46,7 +46,7 @@ const OPERATOR: usize = 3;
 /// | `kill` | one is [killed](TestCluster::kill), and returns after the failover |
 /// | `restart` | all stop, and start again. This step is left out for a [`Volatile`](crate::Volatile) store |
 ///
-/// `docs/guides/node/testing.md` has an example.
+/// The manual's page "Test your application" has an example.
 ///
 /// # Errors
 /// [`HookDefect`] when an acknowledged write is lost, or a step does not end within a minute.

@@ -20,12 +20,30 @@ pub(super) fn check(path: &str, content: &str) -> Vec<Finding> {
             let message = format!("a package comes from {source} instead of crates.io");
             findings.push(Finding::error(place(), "registry", message));
         }
+        if is_packaged(path) && is_doc_comment(line) && line.contains("docs/") {
+            let message = "the package lacks `docs/`: cite a page of the manual by its title";
+            findings.push(Finding::error(place(), "api-docs", message));
+        }
         if path.ends_with(".cargo/config.toml") && replaces_registry(line) {
             let message = "must not replace or add a registry";
             findings.push(Finding::error(place(), "registry", message));
         }
     }
     findings
+}
+
+fn is_packaged(path: &str) -> bool {
+    let mut folders = path.split('/');
+    folders
+        .next()
+        .is_some_and(|name| name.starts_with("clusterkit"))
+        && folders.next() == Some("src")
+}
+
+fn is_doc_comment(line: &str) -> bool {
+    ["///", "//!"]
+        .iter()
+        .any(|start| line.trim_start().starts_with(start))
 }
 
 /// Checks the Rust programs on a page of the documentation. Tests run them as printed, so they must
@@ -156,6 +174,16 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn the_api_docs_cite_no_file_of_the_manual() {
+        let comment = "    /// See `docs/install.md`.";
+        assert_eq!(
+            check("clusterkit-core/src/a.rs", comment)[0].rule,
+            "api-docs"
+        );
+        assert_eq!(check("clusterkit-core/tests/it/a.rs", comment), []);
+    }
 
     #[test]
     fn a_program_that_does_not_run_as_printed_is_refused() {

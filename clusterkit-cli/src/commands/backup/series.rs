@@ -11,7 +11,7 @@ use jiff::civil::DateTime;
 /// The name of a backup, in UTC.
 const NAME: &str = "backup-%Y%m%d-%H%M%S";
 
-/// The file that completes a backup: see docs/reference/formats.md.
+/// The file that completes a backup: see the manual's page "Storage and wire formats".
 const CHECKSUMS: &str = "SHA256SUMS";
 
 pub(super) fn directory_at(series: &Path, now: Timestamp) -> PathBuf {

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! `storage` keeps the records in files, `replication` sends writes and copies partitions, and `hooks` connects both
-//! with the cluster. `docs/guides/node/own-replication.md` explains why no acknowledged write is lost.
+//! with the cluster. The manual's page "Your own replication" explains why no acknowledged write is lost.
 
 mod hooks;
 mod replication;

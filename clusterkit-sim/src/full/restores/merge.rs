@@ -2,7 +2,7 @@
 //! That cluster had the settings of a balancer, which one with older nodes cannot take. The first partition of `OnDisk` may
 //! become one of `InMemory`, so that the restore imports it.
 //!
-//! It follows docs/reference/formats.md, and shares no code with the product's reader.
+//! It follows the manual's page "Storage and wire formats", and shares no code with the product's reader.
 
 use std::collections::BTreeMap;
 use std::error::Error;

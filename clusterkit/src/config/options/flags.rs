@@ -9,7 +9,7 @@ use super::Options;
 use super::variables::{SWITCH, VARIABLES};
 
 /// The options of a node as flags: `--node-id`, `--http-addr` and so on. What is not given as a flag is read from the
-/// environment, as [`Options::from_env`] does. `docs/reference/options.md` lists all of them.
+/// environment, as [`Options::from_env`] does. The manual's page "Options" lists all of them.
 ///
 /// # Examples
 /// ```

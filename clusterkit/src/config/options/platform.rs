@@ -1,4 +1,4 @@
-//! The options for platforms that replace and remove nodes by themselves: see `docs/guides/operations/deploy.md`.
+//! The options for platforms that replace and remove nodes by themselves: see the manual's page "Deployment".
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The options for the write policy of a new cluster: see `docs/guides/operations/latency.md`.
+//! The options for the write policy of a new cluster: see the manual's page "Slow nodes and several regions".
 
 use clusterkit_core::config::AckMode;
 use clusterkit_core::text::clean;

@@ -1,6 +1,6 @@
 //! The options of a node as variables of the environment and as flags. [`VARIABLES`] is the only list of them.
 //!
-//! `docs/reference/options.md` shows the list to users. Options that are code, such as hooks and stores, have no variable.
+//! The manual's page "Options" shows the list to users. Options that are code, such as hooks and stores, have no variable.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -286,7 +286,7 @@ variables! {
 
 impl Options {
     /// Reads the options from the environment. `HTTP_ADDR` (or `HTTP_PORT`) is required, and `NODE_ID` unless the node is
-    /// [ephemeral](Self::ephemeral). `docs/reference/options.md` lists
+    /// [ephemeral](Self::ephemeral). The manual's page "Options" lists
     /// all variables, and the forms that a value may have. An unknown variable with the prefix `CLUSTERKIT_` logs a warning.
     ///
     /// # Errors

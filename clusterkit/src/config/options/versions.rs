@@ -1,4 +1,4 @@
-//! The options for changing the application: see `docs/guides/replica/versions.md`.
+//! The options for changing the application: see the manual's page "Change your application".
 
 use clusterkit_core::id::{Epoch, PartitionId};
 
