@@ -1,21 +1,17 @@
 //! [`EtcdServer`]: a real etcd cluster on loopback ports. The tests of several crates and xtask include it by path.
 //!
-//! It needs `etcd` and `etcdctl` on `PATH`. Every call blocks.
+//! It needs `etcd` and `etcdctl` on `PATH`, and Unix. Every call blocks.
 #![allow(dead_code, reason = "no binary uses every method")]
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use nix::sys::signal::{Signal, kill};
-use nix::sys::wait::{WaitPidFlag, waitpid};
-use nix::unistd::Pid;
 use tempfile::TempDir;
 
 /// How long a member may take to become ready.
@@ -136,7 +132,7 @@ impl EtcdServer {
     pub(crate) fn terminate(&mut self, member: usize) -> io::Result<()> {
         self.resume(member)?;
         let process = self.process(member)?;
-        kill(process.pid()?, Signal::SIGTERM)?;
+        process.signal("SIGTERM")?;
         process.etcd.wait()?;
         self.kill(member);
         Ok(())
@@ -146,8 +142,7 @@ impl EtcdServer {
     pub(crate) fn pause(&mut self, member: usize) -> io::Result<()> {
         let process = self.process(member)?;
         if !std::mem::replace(&mut process.is_paused, true) {
-            kill(process.pid()?, Signal::SIGSTOP)?;
-            waitpid(process.pid()?, Some(WaitPidFlag::WUNTRACED))?;
+            process.signal("SIGSTOP")?;
         }
         Ok(())
     }
@@ -156,7 +151,7 @@ impl EtcdServer {
     pub(crate) fn resume(&mut self, member: usize) -> io::Result<()> {
         let process = self.process(member)?;
         process.is_paused = false;
-        Ok(kill(process.pid()?, Signal::SIGCONT)?)
+        process.signal("SIGCONT")
     }
 
     /// Starts `member` again on its data, and waits until it is ready, for which it needs a quorum.
@@ -381,19 +376,22 @@ struct Process {
 
 impl Process {
     fn spawn(command: &mut Command, mut log: File) -> io::Result<Self> {
+        let mut shell = Command::new("sh");
         // In process groups of their own, both outlive a Ctrl-C until their owner has shut down.
-        let mut watchdog = Command::new("sh")
+        #[cfg(unix)]
+        for command in [&mut shell, &mut *command] {
+            std::os::unix::process::CommandExt::process_group(command, 0);
+        }
+        let mut watchdog = shell
             .args(["-c", "read pid && { read _; kill -9 $pid; }"])
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(Stdio::null())
-            .process_group(0)
             .spawn()?;
         command.stdin(Stdio::null()).stdout(Stdio::null());
-        let mut etcd =
-            spawn(command.stderr(Stdio::piped()).process_group(0)).inspect_err(|_| {
-                let _ = watchdog.wait();
-            })?;
+        let mut etcd = spawn(command.stderr(Stdio::piped())).inspect_err(|_| {
+            let _ = watchdog.wait();
+        })?;
         let output = BufReader::new(etcd.stderr.take().expect("it is piped"));
         let (is_ready, ready) = channel();
         let reader = thread::spawn(move || {
@@ -417,9 +415,23 @@ impl Process {
         Ok(process)
     }
 
-    fn pid(&self) -> io::Result<Pid> {
+    /// Sends the signal `name`. After SIGSTOP, waits until the process has stopped.
+    #[cfg(unix)]
+    fn signal(&self, name: &str) -> io::Result<()> {
+        use nix::sys::signal::{Signal, kill};
+        use nix::sys::wait::{WaitPidFlag, waitpid};
         let pid = i32::try_from(self.etcd.id()).map_err(io::Error::other)?;
-        Ok(Pid::from_raw(pid))
+        let (pid, signal) = (nix::unistd::Pid::from_raw(pid), name.parse::<Signal>()?);
+        kill(pid, signal)?;
+        if signal == Signal::SIGSTOP {
+            waitpid(pid, Some(WaitPidFlag::WUNTRACED))?;
+        }
+        Ok(())
+    }
+
+    #[cfg(not(unix))]
+    fn signal(&self, name: &str) -> io::Result<()> {
+        Err(io::Error::other(format!("{name} needs Unix")))
     }
 }
 

@@ -14,9 +14,11 @@ use crate::clippy_build::cargo_as_clippy;
 use crate::clock::{Stopwatch, human};
 use crate::harness::{ControlPlane, Etcd, ProgramArgs};
 use crate::migrate::converter_cargo;
+use crate::platforms::target::Target;
+use crate::platforms::{dist, emulated};
 use crate::skipped::Skipped;
 use crate::workspace::{self, run_command};
-use crate::{compat, dev, dist, packages, tidy};
+use crate::{compat, dev, packages, tidy};
 
 /// Options of `cargo xtask test`.
 #[derive(Args)]
@@ -115,6 +117,18 @@ enum Step {
     Packages,
     /// `cargo xtask dist`, and a new Python project on its wheels.
     Dist,
+    /// Everything compiles for macOS on arm64. Needs its standard library.
+    Macos,
+    /// Everything compiles for Windows, and `clusterkit dev` runs under Wine. Needs its standard library, MinGW and Wine.
+    Windows,
+    /// Everything compiles for Linux on arm64, and a node runs under qemu. Needs its standard library and qemu-user.
+    Arm64,
+    /// The licences and sources of all dependencies. Needs cargo-deny.
+    Licences,
+    /// The GitHub workflows. Needs actionlint.
+    Workflows,
+    /// The fuzz targets compile.
+    Fuzz,
     /// Rolling upgrades from older builds, which are compiled first.
     Upgrade,
     /// The Python tests of 0.1.3 and 0.1.4 on the current package and binaries. Needs what `agent` and `go` do, and the git history.
@@ -135,6 +149,7 @@ enum Step {
 
 const AGENT: &str = "clusterkit-agent";
 const MYPY: &str = "mypy --strict --cache-dir target/mypy";
+const PYTHON_PACKAGE: &str = "python3 -m pip show clusterkit-python";
 const PYTEST: &str = "python3 -B -m pytest -q -p no:cacheprovider";
 const BUCKET: &str = "--manifest-path clusterkit-examples/bucket/Cargo.toml";
 
@@ -233,6 +248,20 @@ impl Step {
             Self::Outside => cargo(&format!("test --workspace --tests --locked {OUTSIDE}")),
             Self::Packages => packages::check(),
             Self::Dist => dist::check(),
+            Self::Macos => Target::named("aarch64-apple-darwin").check_workspace(),
+            Self::Windows => emulated::windows(),
+            Self::Arm64 => emulated::arm64(),
+            Self::Licences => {
+                needs("cargo deny --version")?;
+                cargo("deny --locked check --hide-inclusion-graph licenses bans sources")
+            }
+            Self::Workflows => {
+                needs("actionlint -version")?;
+                run_command(&mut command("actionlint"))
+            }
+            Self::Fuzz => {
+                cargo("build --locked --manifest-path fuzz/Cargo.toml --target-dir target")
+            }
             Self::Upgrade => scenarios(&[
                 "rolling-upgrade",
                 "rolling-upgrade-kv",
@@ -364,7 +393,7 @@ fn python() -> anyhow::Result<()> {
     run(format!("ruff format --check --no-cache {CLIENT}"))?;
     run(format!("{MYPY} xtask"))?;
     // The tests import the installed package.
-    needs("python3 -m pip show clusterkit")?;
+    needs(PYTHON_PACKAGE)?;
     needs("python3 -m pytest --version")?;
     run(format!(
         "{MYPY} --config-file {CLIENT}/pyproject.toml {CLIENT}/src"
@@ -388,7 +417,7 @@ fn agent() -> anyhow::Result<()> {
 
 /// Runs the tests of the agent that the expression `marks` selects.
 fn agent_tests(marks: &str) -> anyhow::Result<()> {
-    needs("python3 -m pip show clusterkit")?;
+    needs(PYTHON_PACKAGE)?;
     let build = |name| ProgramArgs::of(false, None).prepare_program(name);
     let mut pytest = command(&format!("{PYTEST} {AGENT}/tests -m {marks}"));
     pytest.env("AGENT", build(AGENT)?);
@@ -396,7 +425,7 @@ fn agent_tests(marks: &str) -> anyhow::Result<()> {
 }
 
 fn old_python() -> anyhow::Result<()> {
-    needs("python3 -m pip show clusterkit")?;
+    needs(PYTHON_PACKAGE)?;
     needs("python3 -m pip show gunicorn")?;
     let run = compat::python_tests::run;
     match needs_etcd().and_then(|()| needs("go version")) {

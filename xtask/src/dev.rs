@@ -2,21 +2,19 @@
 
 use std::collections::BTreeSet;
 use std::io::Write as _;
-use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitStatus, Stdio};
+use std::process::{ChildStdin, Command, ExitStatus, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
 use clap::{Args, ValueEnum};
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
 use serde_json::Value;
 
 use crate::clock::Stopwatch;
 use crate::harness::{ControlPlane, Etcd, ProgramArgs};
 use crate::kv::Records;
+use crate::os::{self, Signal};
 use crate::runtime;
 use crate::skew::{self, Skew};
 
@@ -99,7 +97,8 @@ pub(crate) fn run(args: &DevArgs) -> anyhow::Result<()> {
             .chain([("CLUSTERKIT_BALANCE", "primaries")]);
         dev.envs(options.filter(|it| std::env::var_os(it.0).is_none()));
     } else if control_plane == ControlPlane::Raft {
-        return Err(dev.exec()).with_context(|| format!("cannot run {}", cli.display()));
+        return Err(xtask_launcher::exec(&mut dev))
+            .with_context(|| format!("cannot run {}", cli.display()));
     }
     let etcd = (control_plane == ControlPlane::Etcd).then(|| start_etcd(&mut dev));
     let (etcd, status) = (etcd.transpose()?, supervise(dev, loaded.as_deref()));
@@ -166,7 +165,7 @@ fn supervise(mut dev: Command, seed: Option<&str>) -> anyhow::Result<ExitStatus>
         let _ = runtime::run(wait(FORWARD_AFTER));
     }
     if dev.try_wait()?.is_none() {
-        kill(Pid::from_raw(dev.id().try_into()?), Signal::SIGTERM)?;
+        os::send(dev.id(), Signal::Terminate)?;
     }
     Ok(dev.wait()?)
 }
@@ -187,6 +186,18 @@ pub(crate) fn check_three_nodes(
     control_plane: ControlPlane,
     application: Option<&Path>,
 ) -> anyhow::Result<()> {
+    with_three_nodes(cli, launcher, control_plane, application, |_, _| Ok(()))
+}
+
+/// As [`check_three_nodes`], and runs `test` on the healthy cluster. It gets the input of `dev`, and the addresses.
+pub(crate) fn with_three_nodes(
+    cli: &Path,
+    launcher: &mut Command,
+    control_plane: ControlPlane,
+    application: Option<&Path>,
+    test: impl FnOnce(&mut ChildStdin, &[String]) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let addresses = [1, 2, 3].map(|node| format!("127.0.0.1:{}", CHECK_PORT + node));
     launcher.args(["dev", "--port", &CHECK_PORT.to_string()]);
     launcher.env_remove("CLUSTERKIT_ETCD");
     if control_plane == ControlPlane::Etcd {
@@ -201,7 +212,7 @@ pub(crate) fn check_three_nodes(
         let status = Command::new(cli)
             .args(["status", "--wait", "healthy", "--for", "200ms"])
             .args(["--format", "json", "--timeout", "5s", "--connect"])
-            .arg(format!("127.0.0.1:{}", CHECK_PORT + 1))
+            .arg(&addresses[0])
             .output();
         let status = status.ok().filter(|it| it.status.success());
         let status = status.and_then(|it| serde_json::from_slice(&it.stdout).ok());
@@ -212,12 +223,14 @@ pub(crate) fn check_three_nodes(
             break false;
         }
     };
+    let mut input = dev.stdin.take().context("`dev` has no input")?;
+    let tested = formed.then(|| test(&mut input, &addresses));
     // This fails only if the process has exited, which its status reports.
-    let _ = dev.stdin.take().map(|mut input| input.write_all(b"q\n"));
+    let _ = input.write_all(b"q\n");
+    drop(input);
     let exit = dev.wait()?;
     ensure!(exit.success(), "`dev` ended with {exit}");
-    ensure!(formed, "no three nodes within {BOOTSTRAP_TIMEOUT:?}");
-    Ok(())
+    tested.with_context(|| format!("no three nodes within {BOOTSTRAP_TIMEOUT:?}"))?
 }
 
 /// Returns whether the document `/v1/status` shows three nodes that use `control_plane`.

@@ -18,15 +18,16 @@ mod compat;
 mod convergence;
 mod demo;
 mod dev;
-mod dist;
 mod draw;
 mod example;
 mod harness;
 mod kv;
 mod migrate;
+mod os;
 mod packages;
 mod picture;
 mod place;
+mod platforms;
 mod release;
 mod runtime;
 mod scenarios;
@@ -76,12 +77,14 @@ enum Task {
     /// Convert the data directories of a stopped cluster from format 1 (release 0.1.0).
     Migrate(migrate::MigrateArgs),
     /// Build wheels and an archive of the CLI and the agent, which install without Rust.
-    Dist,
+    Dist(platforms::dist::DistArgs),
     /// Freeze the checked-out commit as a release that later builds are tested against.
     Release,
 }
 
 fn main() -> ExitCode {
+    // For the tests and nodes that it starts: macOS allows 256 files.
+    clusterkit_http::net::raise_open_file_limit();
     let outcome = match Cli::parse().task {
         Task::Dev(args) => dev::run(&args),
         Task::Test(args) => check::run(&args, &Cli::command()),
@@ -95,7 +98,7 @@ fn main() -> ExitCode {
         Task::Sim(_) => sim::run(),
         Task::Draw(args) => draw::run(&args),
         Task::Migrate(args) => migrate::run(&args),
-        Task::Dist => dist::run().map(drop),
+        Task::Dist(args) => platforms::dist::run(&args).map(drop),
         Task::Release => release::run(),
     };
     match outcome {

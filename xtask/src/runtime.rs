@@ -6,7 +6,8 @@
 use std::fmt;
 
 use anyhow::Context;
-use tokio::signal::unix::{SignalKind, signal};
+
+use crate::os;
 
 /// A signal stopped the program: Ctrl-C, SIGTERM or a closed terminal.
 #[derive(Debug)]
@@ -31,14 +32,10 @@ where
         .build()
         .context("cannot start the async runtime")?;
     runtime.block_on(async {
-        let mut interrupt = signal(SignalKind::interrupt())?;
-        let mut terminate = signal(SignalKind::terminate())?;
-        let mut hangup = signal(SignalKind::hangup())?;
+        let stop_signal = os::stop_signal()?;
         tokio::select! {
             outcome = task => outcome,
-            _ = interrupt.recv() => Err(Interrupted("Ctrl-C").into()),
-            _ = terminate.recv() => Err(Interrupted("SIGTERM").into()),
-            _ = hangup.recv() => Err(Interrupted("SIGHUP").into()),
+            name = stop_signal => Err(Interrupted(name).into()),
         }
     })
 }

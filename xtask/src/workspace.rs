@@ -13,15 +13,23 @@ pub(crate) fn run_command(command: &mut Command) -> anyhow::Result<()> {
 }
 
 /// Returns what `cargo metadata` says about the members of the workspace.
-pub(crate) fn metadata(root: &Path) -> anyhow::Result<Value> {
-    let output = cargo()
-        .args(["metadata", "--no-deps", "--format-version", "1", "--locked"])
-        .current_dir(root)
-        .output()
-        .context("cannot run cargo metadata")?;
+pub(crate) fn metadata() -> anyhow::Result<Value> {
+    let output = cargo_output(&["metadata", "--no-deps", "--format-version", "1", "--locked"])?;
+    serde_json::from_str(&output).context("cargo metadata wrote no JSON")
+}
+
+/// Runs cargo in the root of the workspace, and returns its output.
+pub(crate) fn cargo_output(args: &[&str]) -> anyhow::Result<String> {
+    let output = cargo().args(args).current_dir(root()?).output();
+    let output = output.context("cannot run cargo")?;
     let errors = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "cargo metadata: {}", errors.trim());
-    serde_json::from_slice(&output.stdout).context("cargo metadata wrote no JSON")
+    ensure!(
+        output.status.success(),
+        "cargo {}: {}",
+        args.join(" "),
+        errors.trim()
+    );
+    Ok(String::from_utf8(output.stdout)?)
 }
 
 /// The set of files to list.

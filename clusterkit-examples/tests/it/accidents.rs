@@ -3,7 +3,7 @@
 mod liveness;
 
 use std::fs;
-use std::os::unix::fs::FileExt as _;
+use std::io::{Seek as _, SeekFrom, Write as _};
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::Arc;
@@ -504,9 +504,10 @@ async fn the_scrub_writes_a_damaged_wal_again() {
     .await;
     assert_eq!(site.post("/kv/set?key=a").await, 200);
     let wal = site.file(0, "replica.log");
-    let file = fs::File::options().write(true).open(&wal).unwrap();
+    let mut file = fs::File::options().write(true).open(&wal).unwrap();
     for at in places_of_value(&wal) {
-        file.write_all_at(b"?", at as u64).unwrap();
+        file.seek(SeekFrom::Start(at as u64)).unwrap();
+        file.write_all(b"?").unwrap();
     }
     until("the WAL has the value again", async || {
         !places_of_value(&wal).is_empty()

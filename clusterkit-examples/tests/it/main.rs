@@ -21,6 +21,7 @@ mod load;
 mod process;
 mod releases;
 mod services;
+#[cfg(unix)]
 mod signals;
 mod stores;
 mod watch;

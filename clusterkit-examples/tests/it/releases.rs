@@ -31,6 +31,9 @@ const FORMAT_1: &str = "f3c2f78";
 /// The samples of the agent and of `resp`. Each of these programs has a `test_releases.py` among its tests.
 const OTHER_PROGRAMS: [&str; 2] = ["objects", "resp"];
 
+/// The variable that names a `kv` for another platform, which then opens the samples.
+const OTHER_KV: &str = "RELEASES_KV";
+
 const ETCD: &str = "CLUSTERKIT_ETCD";
 
 /// The variables of a sample's command lines that are not passed on. The nodes listen on ports that the system chooses.
@@ -199,7 +202,8 @@ impl Node {
         let log = tempfile::NamedTempFile::new().unwrap();
         let variables = command_line.strip_suffix(" kv").unwrap().split(' ');
         let variables = variables.map(|variable| variable.split_once('=').unwrap());
-        let mut kv = Command::new(env!("CARGO_BIN_EXE_kv"));
+        let program = std::env::var_os(OTHER_KV);
+        let mut kv = Command::new(program.unwrap_or_else(|| env!("CARGO_BIN_EXE_kv").into()));
         kv.envs(variables.filter(|(name, _)| !NOT_PASSED.contains(name)))
             .envs([("HTTP_ADDR", "127.0.0.1:0"), ("KV_PORT", "0")])
             .envs([("NO_COLOR", "1"), ("RUST_LOG", "info,openraft=warn")])

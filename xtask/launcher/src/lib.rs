@@ -58,6 +58,17 @@ pub fn run_command(command: &mut Command) -> io::Result<()> {
     }
 }
 
+/// Replaces this process by `command`, or on Windows exits with its exit code. Returns only if it cannot start.
+pub fn exec(command: &mut Command) -> io::Error {
+    #[cfg(unix)]
+    return std::os::unix::process::CommandExt::exec(command);
+    #[cfg(not(unix))]
+    match command.status() {
+        Ok(status) => std::process::exit(status.code().unwrap_or(1)),
+        Err(error) => error,
+    }
+}
+
 /// Returns the command for `line`, whose words are separated by spaces.
 pub fn command(line: &str) -> Command {
     let mut words = line.split(' ');

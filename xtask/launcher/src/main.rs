@@ -5,11 +5,11 @@
     reason = "a command-line program talks to its terminal"
 )]
 
+use std::env::consts::EXE_SUFFIX;
 use std::io;
-use std::os::unix::process::CommandExt as _;
 use std::process::{Command, ExitCode};
 
-use xtask_launcher::{cargo, run_command, simulator, suite};
+use xtask_launcher::{cargo, exec, run_command, simulator, suite};
 
 #[derive(Debug, PartialEq, Eq)]
 enum Task<'a> {
@@ -47,24 +47,20 @@ impl<'a> Task<'a> {
 
     fn run(self) -> io::Result<()> {
         let launcher = std::env::current_exe()?;
-        let built = |name| launcher.with_file_name(name);
-        // `exec` returns only if it fails.
+        let built = |name: &str| launcher.with_file_name(format!("{name}{EXE_SUFFIX}"));
         match self {
             Self::Dev { options } => {
                 build(&["--bin=clusterkit", "--bin=kv"])?;
                 let mut cli = Command::new(built("clusterkit"));
-                Err(cli
-                    .arg("dev")
-                    .args(options)
-                    .arg("--")
-                    .arg(built("kv"))
-                    .exec())
+                Err(exec(
+                    cli.arg("dev").args(options).arg("--").arg(built("kv")),
+                ))
             }
-            Self::Sim { options } => Err(simulator().args(options).exec()),
+            Self::Sim { options } => Err(exec(simulator().args(options))),
             Self::Test { package, filters } => suite::run(Some(package), filters),
             Self::Other { args } => {
                 build(&["--bin=xtask"])?;
-                Err(Command::new(built("xtask")).args(args).exec())
+                Err(exec(Command::new(built("xtask")).args(args)))
             }
         }
     }

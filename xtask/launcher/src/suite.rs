@@ -16,6 +16,25 @@ const ETCD_MODULE: &str = "etcd::";
 const ETCD_PACKAGE: &str = "clusterkit-etcd";
 const NGINX_TEST: &str = "nginx::the_dashboard";
 
+/// The tests that run `sh` or send signals.
+const UNIX_TESTS: [&str; 8] = [
+    "dev::a_local_cluster_starts",
+    "dev::the_traceback_of",
+    "dev::the_program_of_a_script",
+    "guide::the_commands_print",
+    "no_job_runs_on_two_nodes_while",
+    "a_seat_that_is_not_paid",
+    "a_stopping_node_leaves_only",
+    "stopping::a_signal_stops_the_node",
+];
+
+/// The tests that listen on other loopback addresses than 127.0.0.1, which macOS lacks.
+const LOOPBACK_TESTS: [&str; 3] = [
+    "dns::new_connections_use",
+    "dns::a_node_whose_name",
+    "rule_21_one_host_name",
+];
+
 /// Runs the tests of `package`, or of all, whose names contain one of `filters`. Leaves out those whose server is not installed.
 pub fn run(package: Option<&str>, filters: &[&str]) -> io::Result<()> {
     let mut skips = vec![OUTSIDE, MIGRATED];
@@ -29,10 +48,17 @@ pub fn run(package: Option<&str>, filters: &[&str]) -> io::Result<()> {
         eprintln!("skipping the test that needs nginx: it is not installed");
         skips.push(NGINX_TEST);
     }
+    if !cfg!(target_os = "linux") {
+        eprintln!(
+            "skipping the tests that need Linux, or on Windows a shell and signals: see docs/reference/platforms.md"
+        );
+    }
+    skips.extend(UNIX_TESTS.iter().filter(|_| cfg!(windows)));
+    skips.extend(LOOPBACK_TESTS.iter().filter(|_| cfg!(target_os = "macos")));
     let cargo = |line: String, filters: &[&str]| {
         let mut cargo = command(&format!("cargo {line}"));
         // Whoever tests one package is about to edit it again.
-        if package.is_some() && std::env::var_os("RUSTC_WRAPPER").is_none() {
+        if cfg!(unix) && package.is_some() && std::env::var_os("RUSTC_WRAPPER").is_none() {
             cargo.env("RUSTC_WRAPPER", root()?.join("xtask/launcher/incremental"));
         }
         run_command(cargo.args(filters))
@@ -69,10 +95,11 @@ pub fn run(package: Option<&str>, filters: &[&str]) -> io::Result<()> {
 /// Returns the servers that some tests need, and that are not installed.
 pub fn missing_servers() -> Vec<&'static str> {
     let mut missing = Vec::new();
-    if !(works("etcd --version") && works("etcdctl version")) {
+    // The tests control both with signals.
+    if cfg!(windows) || !(works("etcd --version") && works("etcdctl version")) {
         missing.push("etcd");
     }
-    if !works("nginx -v") {
+    if cfg!(windows) || !works("nginx -v") {
         missing.push("nginx");
     }
     missing

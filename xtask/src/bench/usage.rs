@@ -5,8 +5,6 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use nix::time::{ClockId, clock_getcpuclockid};
-use nix::unistd::Pid;
 
 use crate::clock::Stopwatch;
 use crate::harness::installed;
@@ -14,8 +12,7 @@ use crate::skipped::Skipped;
 
 /// Returns the CPU time that these processes have used, in user and kernel mode.
 pub(super) fn cpu_seconds(pids: &[u32]) -> anyhow::Result<f64> {
-    let of_process = |&pid: &u32| seconds(clock_getcpuclockid(Pid::from_raw(pid.try_into()?))?);
-    pids.iter().map(of_process).sum()
+    pids.iter().map(|pid| cpu_clock(Some(*pid))).sum()
 }
 
 /// Returns how many cores these processes use together during the next `window`.
@@ -27,11 +24,23 @@ pub(super) async fn cores_during(pids: &[u32], window: Duration) -> anyhow::Resu
 
 /// Returns the CPU time that the calling thread has used.
 pub(super) fn thread_cpu_seconds() -> anyhow::Result<f64> {
-    seconds(ClockId::CLOCK_THREAD_CPUTIME_ID)
+    cpu_clock(None)
 }
 
-fn seconds(clock: ClockId) -> anyhow::Result<f64> {
+/// Reads the CPU clock of a process, or of the calling thread, in seconds.
+#[cfg(target_os = "linux")]
+fn cpu_clock(pid: Option<u32>) -> anyhow::Result<f64> {
+    use nix::time::{ClockId, clock_getcpuclockid};
+    let clock = match pid {
+        Some(pid) => clock_getcpuclockid(nix::unistd::Pid::from_raw(pid.try_into()?))?,
+        None => ClockId::CLOCK_THREAD_CPUTIME_ID,
+    };
     Ok(Duration::from(clock.now()?).as_secs_f64())
+}
+
+#[cfg(not(target_os = "linux"))]
+fn cpu_clock(_pid: Option<u32>) -> anyhow::Result<f64> {
+    Err(Skipped(String::from("measuring CPU time needs Linux")).into())
 }
 
 /// Returns the anonymous memory of the process `pid`, in bytes.

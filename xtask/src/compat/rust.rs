@@ -38,7 +38,7 @@ pub(super) fn items(root: &Path) -> anyhow::Result<BTreeSet<String>> {
             .env("RUSTDOC", root.join("xtask/rustdoc-unstable"))
             .env("RUSTDOCFLAGS", RUSTDOC_FLAGS),
     )?;
-    let metadata = metadata(root)?;
+    let metadata = metadata()?;
     let target = metadata["target_directory"].as_str();
     let documents = Path::new(target.context("no target directory")?).join("doc");
     let mut items = BTreeSet::new();

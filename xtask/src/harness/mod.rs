@@ -659,5 +659,5 @@ pub(crate) fn log_tail(log: &Path, lines: usize) -> String {
         .join("\n")
 }
 
-#[cfg(test)]
+#[cfg(all(test, target_os = "linux"))]
 mod tests;

@@ -4,8 +4,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Context;
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
 use tempfile::TempDir;
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
@@ -13,6 +11,7 @@ use tokio::time::{sleep, timeout};
 use super::ports::Ports;
 use super::process::{Process, SpawnOptions, installed};
 use super::{POLL_EVERY, log_tail};
+use crate::os::{self, Signal};
 
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -97,9 +96,6 @@ impl Nginx {
     }
 
     pub(crate) fn kill(&self) -> anyhow::Result<()> {
-        Ok(kill(
-            Pid::from_raw(self.pid()?.try_into()?),
-            Signal::SIGKILL,
-        )?)
+        os::send(self.pid()?, Signal::Kill)
     }
 }

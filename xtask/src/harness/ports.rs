@@ -30,8 +30,16 @@ impl Ports {
 
 /// Binds `port` exclusively, and then lets servers, which set `SO_REUSEADDR`, share it.
 fn hold(port: u16) -> io::Result<Socket> {
-    let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
-    socket.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, port)).into())?;
+    let bind = |kind| {
+        let socket = Socket::new(Domain::IPV4, kind, None)?;
+        socket.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, port)).into())?;
+        Ok::<_, io::Error>(socket)
+    };
+    let socket = bind(Type::STREAM)?;
+    if !cfg!(target_os = "linux") {
+        // Other systems would refuse the servers, so the UDP port with that number stands in.
+        return bind(Type::DGRAM);
+    }
     socket.set_reuse_address(true)?;
     Ok(socket)
 }

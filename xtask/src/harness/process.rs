@@ -7,17 +7,15 @@
 
 use std::ffi::OsStr;
 use std::fs::OpenOptions;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::OnceLock;
 use std::thread::JoinHandle;
 
 use anyhow::Context;
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
 
 use super::log_lines::{LineSender, tee};
+use crate::os::{self, Signal};
 
 /// Before a command, these words make the kernel kill its process when the parent dies.
 pub(super) const DIE_WITH_PARENT: [&str; 4] = ["setpriv", "--pdeathsig", "KILL", "--"];
@@ -74,14 +72,13 @@ impl Process {
                 command.env_remove(name);
             }
         }
-        command
+        os::in_own_process_group(&mut command)
             .args(args)
             .envs(env.iter().map(|(name, value)| (name, value)))
             .env("NO_COLOR", "1")
             // Errors are one line without a backtrace. A panic still shows its location.
             .env("RUST_LIB_BACKTRACE", "0")
-            .stdin(Stdio::null())
-            .process_group(0);
+            .stdin(Stdio::null());
         let cannot = || format!("cannot start {}", binary.display());
         let Some(line_sender) = line_sender else {
             let errors = output.try_clone().context("cannot share the log")?;
@@ -127,19 +124,19 @@ impl Process {
         let child = children.trim().parse();
         let child =
             child.with_context(|| format!("{pid} has the children `{children}`, not one"))?;
-        Ok(kill(Pid::from_raw(child), Signal::SIGKILL)?)
+        os::send(child, Signal::Kill)
     }
 
     pub(super) fn terminate(&self) -> anyhow::Result<()> {
-        self.signal(Signal::SIGTERM)
+        os::send(self.pid(), Signal::Terminate)
     }
 
     pub(super) fn pause(&self) -> anyhow::Result<()> {
-        self.signal(Signal::SIGSTOP)
+        os::send(self.pid(), Signal::Stop)
     }
 
     pub(super) fn resume(&self) -> anyhow::Result<()> {
-        self.signal(Signal::SIGCONT)
+        os::send(self.pid(), Signal::Continue)
     }
 
     /// Returns the exit status if the process has exited.
@@ -147,11 +144,6 @@ impl Process {
         self.child
             .try_wait()
             .context("cannot read the status of a process")
-    }
-
-    fn signal(&self, signal: Signal) -> anyhow::Result<()> {
-        let pid = i32::try_from(self.pid()).context("a process id is a positive i32")?;
-        kill(Pid::from_raw(pid), signal).with_context(|| format!("cannot send {signal} to {pid}"))
     }
 }
 
@@ -224,8 +216,11 @@ fn is_option_of_a_node(name: &str) -> bool {
     name.starts_with("CLUSTERKIT_") || OPTIONS.contains(&name)
 }
 
-#[cfg(test)]
+#[cfg(all(test, unix))]
 mod tests {
+    use nix::sys::signal::kill;
+    use nix::unistd::Pid;
+
     use super::*;
 
     #[test]

@@ -7,10 +7,12 @@
 //! epochs. The expiry time of a token proves nothing more, because a node releases its token early when the partition
 //! moves.
 
-// Symbolic links to the simulator's files: depending on that crate would make xtask compile the whole node before it starts.
+// The simulator's files: depending on that crate would make xtask compile the whole node before it starts.
 #[allow(unreachable_pub, reason = "shared with clusterkit-sim")]
+#[path = "../../../clusterkit-sim/src/check/owners.rs"]
 mod owners;
 #[allow(unreachable_pub, reason = "shared with clusterkit-sim")]
+#[path = "../../../clusterkit-sim/src/violation.rs"]
 mod violation;
 
 use std::collections::{BTreeMap, BTreeSet};

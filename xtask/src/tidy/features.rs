@@ -2,28 +2,27 @@
 //! workspace. With others, cargo compiles them, and every crate above them, a second time.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 
-use anyhow::{Context, ensure};
 use xtask_launcher::suite::FEATURES;
 
 use super::finding::Finding;
-use crate::workspace::cargo;
+use crate::workspace::cargo_output;
 
-pub(super) fn check(root: &Path) -> anyhow::Result<Vec<Finding>> {
-    let tests = tree(root, &["--workspace"])?;
-    Ok(compare(&tree(root, &["--package", FEATURES])?, &tests))
+pub(super) fn check() -> anyhow::Result<Vec<Finding>> {
+    let tests = tree("--workspace")?;
+    Ok(compare(&tree(&format!("--package={FEATURES}"))?, &tests))
 }
 
 /// Returns a line `package|features` for each build of a package.
-fn tree(root: &Path, packages: &[&str]) -> anyhow::Result<String> {
-    let mut tree = cargo();
-    tree.args(["tree", "--locked", "--prefix=none", "--format={p}|{f}"]);
-    let output = tree.args(packages).current_dir(root).output();
-    let output = output.context("cannot run cargo tree")?;
-    let errors = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "cargo tree: {}", errors.trim());
-    Ok(String::from_utf8(output.stdout)?.replace(" (*)", ""))
+fn tree(packages: &str) -> anyhow::Result<String> {
+    let tree = cargo_output(&[
+        "tree",
+        "--locked",
+        "--prefix=none",
+        "--format={p}|{f}",
+        packages,
+    ])?;
+    Ok(tree.replace(" (*)", ""))
 }
 
 fn compare(selected: &str, tests: &str) -> Vec<Finding> {

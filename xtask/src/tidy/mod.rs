@@ -28,10 +28,10 @@ use crate::workspace::{Files, files, metadata, root};
 pub(crate) fn run(cli: &clap::Command) -> anyhow::Result<()> {
     let watch = Stopwatch::start();
     let root = root()?;
-    let metadata = metadata(&root)?;
+    let metadata = metadata()?;
     let files = files(&root, Files::NotIgnored)?;
     let mut findings = layers::check(&metadata);
-    findings.extend(features::check(&root)?);
+    findings.extend(features::check()?);
     // What the front page of each crate re-exports.
     let mut exports = BTreeMap::new();
     let mut sources = BTreeMap::new();

@@ -7,4 +7,5 @@
 #[path = "../../../child_process.rs"]
 mod child_process;
 mod outside;
+#[cfg(unix)]
 mod printed;

@@ -70,7 +70,7 @@ fn read(response: &[u8]) -> std::io::Result<u32> {
     number(INODE_AT).ok_or_else(|| Error::from(ErrorKind::InvalidData))
 }
 
-#[cfg(test)]
+#[cfg(all(test, target_os = "linux"))]
 mod tests {
     use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
     use std::os::fd::AsRawFd;

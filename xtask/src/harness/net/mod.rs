@@ -13,7 +13,7 @@ mod proxy;
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use clap::ValueEnum;
 
 pub(super) use endpoint::Endpoint;
@@ -63,6 +63,8 @@ enum Kind {
 impl Network {
     /// Returns a network without nodes.
     pub(crate) fn new(wanted: NetworkArg) -> anyhow::Result<Self> {
+        // The proxy, too, needs netlink, `/proc` and further loopback addresses.
+        ensure!(cfg!(target_os = "linux"), "cutting links needs Linux");
         let kind = match wanted {
             NetworkArg::Namespaces => Kind::Namespaces(Namespaces::new()?),
             NetworkArg::Proxy => Kind::Proxy(Proxies::new()),

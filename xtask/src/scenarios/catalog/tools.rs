@@ -19,6 +19,7 @@ impl Scenario {
     }
 
     fn probe(self) -> anyhow::Result<()> {
+        ensure!(cfg!(unix), "needs the signals of Unix");
         for (program, package) in self.programs() {
             installed(program, package)?;
         }
@@ -47,6 +48,7 @@ impl Scenario {
             _ if self.needs_hosts() => Network::new(NetworkArg::Namespaces)
                 .map(drop)
                 .context("needs network namespaces"),
+            _ if self.needs_network() => Network::new(NetworkArg::Proxy).map(drop),
             _ => Ok(()),
         }
     }

@@ -1,0 +1,186 @@
+//! The steps `windows` and `arm64` of `cargo xtask test`: the binaries of these platforms under Wine and qemu.
+
+use std::fs;
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use xtask_launcher::command;
+
+use super::target::Target;
+use crate::clock::Stopwatch;
+use crate::convergence;
+use crate::dev::with_three_nodes;
+use crate::harness::{Cluster, ControlPlane, NodeArgs, Profile, ProgramArgs, Store, installed};
+use crate::kv::Records;
+use crate::runtime;
+use crate::skipped::Skipped;
+use crate::workspace::run_command;
+
+const CLI: (&str, &str) = ("clusterkit-cli", "clusterkit");
+const AGENT: (&str, &str) = ("clusterkit-agent", "clusterkit-agent");
+const KV: (&str, &str) = ("clusterkit-examples", "kv");
+
+/// The records that each phase writes.
+const RECORDS: usize = 100;
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Where Debian's package `libc6-arm64-cross` puts the libraries.
+const ARM64_ROOT: &str = "/usr/aarch64-linux-gnu";
+
+/// Wine 8 lacks `bcryptprimitives.dll`, the source of Rust's random numbers. This forwards to the older function.
+const RANDOM_SHIM: &str = "char SystemFunction036(void *, unsigned);\n\
+    int ProcessPrng(void *to, unsigned long long bytes) { return SystemFunction036(to, bytes); }\n";
+
+/// Checks that `clusterkit dev` runs three nodes of `kv` under Wine, which take writes through a kill and a restart.
+pub(crate) fn windows() -> anyhow::Result<()> {
+    let target = Target::named("x86_64-pc-windows-gnu");
+    target.check_workspace()?;
+    needs("wine", "wine")?;
+    let [cli, kv, _] = target.build("dev", [CLI, KV, AGENT])?;
+    let scratch = tempfile::tempdir()?;
+    let shim = scratch.path().join("shim.c");
+    fs::write(&shim, RANDOM_SHIM)?;
+    let mut compile = command("x86_64-w64-mingw32-gcc -shared -o");
+    run_command(
+        compile
+            .arg(cli.with_file_name("bcryptprimitives.dll"))
+            .arg(shim)
+            .arg("-ladvapi32"),
+    )?;
+
+    let wine = |program: &str| {
+        let mut wine = Command::new(program);
+        wine.env("WINEPREFIX", scratch.path().join("wine"));
+        // Without them, Wine offers to download Mono and Gecko, and writes menu entries.
+        wine.envs([
+            ("WINEDLLOVERRIDES", "mscoree=;mshtml=;winemenubuilder.exe="),
+            ("WINEDEBUG", "-all"),
+        ]);
+        wine
+    };
+    let native_cli = ProgramArgs::of(false, None).prepare_program(CLI.1)?;
+    let checked = with_three_nodes(
+        &native_cli,
+        wine("wine").arg(cli),
+        ControlPlane::Raft,
+        Some(&kv),
+        |input, seeds| {
+            runtime::run(async {
+                let records = Records::connect(seeds).await?;
+                write(&records, "before").await?;
+                writeln!(input, "k 1")?;
+                wait_for_primaries(&records, "node-1", false).await?;
+                write(&records, "during").await?;
+                writeln!(input, "s 1")?;
+                wait_for_primaries(&records, "node-1", true).await?;
+                read(&records, &["before", "during"]).await
+            })
+        },
+    );
+    // It ends the server of this prefix only, and fails if that has ended.
+    let _ = wine("wineserver").arg("--kill").status();
+    checked
+}
+
+/// Checks that an arm64 node under qemu joins two nodes of this machine, and opens the data of every release.
+pub(crate) fn arm64() -> anyhow::Result<()> {
+    let target = Target::named("aarch64-unknown-linux-gnu");
+    target.check_workspace()?;
+    let qemu = needs("qemu-aarch64", "qemu-user libc6-arm64-cross")?;
+    let [kv] = target.build("dev", [KV])?;
+    let emulated = kv.with_file_name("kv-under-qemu");
+    let (qemu, kv) = (qemu.display(), kv.display());
+    fs::write(
+        &emulated,
+        format!("#!/bin/sh\nexec '{qemu}' -L {ARM64_ROOT} '{kv}' \"$@\"\n"),
+    )?;
+    run_command(command("chmod +x").arg(&emulated))?;
+
+    let native = ProgramArgs::of(false, None).prepare()?;
+    runtime::run(Box::pin(join(&native, &emulated)))?;
+    let mut tests = command(
+        "cargo test --locked -p clusterkit-examples -p workspace-features --test it -- --test-threads 1",
+    );
+    tests.args([
+        "releases::the_data_of_every_release",
+        "releases::the_database_of_every_release",
+    ]);
+    run_command(tests.env("RELEASES_KV", emulated))
+}
+
+/// Lets a node of `emulated` join two of `native`, and serve its share of their records.
+async fn join(native: &Path, emulated: &Path) -> anyhow::Result<()> {
+    // An unoptimised build is many times slower under qemu.
+    let node_args = NodeArgs {
+        store: Store::Database,
+        profile: Profile::Wan,
+        ..NodeArgs::default()
+    };
+    let mut cluster = Cluster::new(native, node_args)?;
+    add(&mut cluster, "node-1").await?;
+    add(&mut cluster, "node-2").await?;
+    let records = Records::connect(&cluster.seeds()).await?;
+    write(&records, "before").await?;
+    cluster.run_program(emulated);
+    add(&mut cluster, "arm64").await?;
+    wait_for_primaries(&records, "arm64", true).await?;
+    write(&records, "after").await?;
+    read(&records, &["before", "after"]).await
+}
+
+async fn add(cluster: &mut Cluster, id: &str) -> anyhow::Result<()> {
+    let seeds = cluster.seeds();
+    cluster.add(id)?;
+    cluster.set_option(id, "CLUSTERKIT_PARTITIONS", "12")?;
+    // The node is slow, but must get its share.
+    cluster.set_option(id, "CLUSTERKIT_BYPASS_SLOW_NODES", "false")?;
+    cluster.start(id, &seeds)?;
+    let has_joined =
+        async |cluster: &Cluster| convergence::healed(&cluster.views().await?, &cluster.up());
+    Box::pin(cluster.wait_until(&format!("the join of {id}"), TIMEOUT, has_joined))
+        .await
+        .map(drop)
+}
+
+fn keys(phase: &str) -> impl Iterator<Item = String> {
+    (0..RECORDS).map(move |number| format!("{phase}-{number}"))
+}
+
+async fn write(records: &Records, phase: &str) -> anyhow::Result<()> {
+    for key in keys(phase) {
+        records.put(&key, key.as_bytes(), TIMEOUT).await?;
+    }
+    Ok(())
+}
+
+async fn read(records: &Records, phases: &[&str]) -> anyhow::Result<()> {
+    for key in phases.iter().flat_map(|phase| keys(phase)) {
+        let value = records
+            .get(&key, TIMEOUT)
+            .await?
+            .with_context(|| format!("`{key}` is lost"))?;
+        ensure!(value == key.as_bytes(), "`{key}` has another value");
+    }
+    println!("{} records are intact", phases.len() * RECORDS);
+    Ok(())
+}
+
+/// Waits until `node` is the primary of some of the first records, or of none.
+async fn wait_for_primaries(records: &Records, node: &str, has_some: bool) -> anyhow::Result<()> {
+    let watch = Stopwatch::start();
+    while keys("before").any(|key| records.locate(&key).1.as_deref() == Some(node)) != has_some {
+        ensure!(
+            watch.elapsed() < TIMEOUT,
+            "the primaries of {node} did not change within {TIMEOUT:?}"
+        );
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    Ok(())
+}
+
+fn needs(program: &str, package: &str) -> Result<PathBuf, Skipped> {
+    installed(program, package).map_err(|missing| Skipped(format!("it compiles, but {missing}")))
+}

@@ -1,1 +1,0 @@
-../../../../clusterkit-sim/src/violation.rs
