@@ -15,7 +15,7 @@ use clusterkit_http::query::escape;
 use console::style;
 use futures_util::future::{join_all, select_all};
 use tokio::io::{AsyncBufReadExt, BufReader, Lines, Stdin};
-use tokio::time::{MissedTickBehavior, interval, timeout};
+use tokio::time::{Interval, MissedTickBehavior, interval, timeout};
 
 use super::os::StopSignals;
 use super::process::{Node, NodeConfig};
@@ -148,7 +148,6 @@ impl Dev {
         loop {
             tokio::select! {
                 () = signals.next() => break,
-                () = any_exit(&mut self.nodes) => polls.reset_immediately(),
                 line = next_line(&mut input) => match line {
                     Some(line) if matches!(line.trim(), "q" | "quit") => break,
                     Some(line) => {
@@ -159,7 +158,7 @@ impl Dev {
                     // Without a terminal, a signal ends the cluster.
                     None => input = None,
                 },
-                _ = polls.tick() => {
+                () = poll_due(&mut polls, &mut self.nodes) => {
                     self.poll().await;
                     if !self.was_healthy && self.nodes.iter().all(|node| node.pid().is_none()) {
                         let logs = self.directory.display();
@@ -374,9 +373,12 @@ fn remove(directory: &Path) -> Result<(), Failure> {
     }
 }
 
-/// Waits until one of `nodes`, which are never empty, has exited on its own.
-async fn any_exit(nodes: &mut [Node]) {
-    select_all(nodes.iter_mut().map(|node| Box::pin(node.exited()))).await;
+/// Waits for the next tick, or until one of `nodes`, which are never empty, has exited on its own.
+async fn poll_due(polls: &mut Interval, nodes: &mut [Node]) {
+    tokio::select! {
+        _ = polls.tick() => {}
+        _ = select_all(nodes.iter_mut().map(|node| Box::pin(node.exited()))) => {}
+    }
 }
 
 async fn next_line(input: &mut Option<Lines<BufReader<Stdin>>>) -> Option<String> {
