@@ -233,7 +233,8 @@ async fn listen(address: &str) -> io::Result<(TcpListener, SocketAddr)> {
 fn listen_dual_stack(port: u16) -> io::Result<TcpListener> {
     let socket = TcpSocket::new_v6()?;
     SockRef::from(&socket).set_only_v6(false)?;
-    socket.set_reuseaddr(true)?;
+    // On Windows, the option would let other processes take the port.
+    socket.set_reuseaddr(cfg!(unix))?;
     socket.bind((Ipv6Addr::UNSPECIFIED, port).into())?;
     socket.listen(BACKLOG.into())
 }

@@ -33,13 +33,11 @@ pub(super) fn incoming(socket: &SockRef<'_>) -> io::Result<()> {
 /// Sets no limit for unacknowledged data: it would also end an upload to a handler that does not read for that long.
 pub(super) fn outgoing(socket: &SockRef<'_>) -> io::Result<()> {
     let probes = TcpKeepalive::new().with_time(IDLE);
-    #[cfg(any(
-        target_os = "linux",
-        target_os = "macos",
-        target_os = "freebsd",
-        windows
-    ))]
+    #[cfg(any(target_os = "linux", target_os = "macos", target_os = "freebsd"))]
     let probes = probes.with_interval(INTERVAL).with_retries(PROBES);
+    // Windows sends ten probes, and not every version of it, or of Wine, lets a socket change that.
+    #[cfg(windows)]
+    let probes = probes.with_interval(INTERVAL * PROBES / 10);
     socket.set_tcp_keepalive(&probes)
 }
 
