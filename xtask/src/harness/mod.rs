@@ -659,5 +659,6 @@ pub(crate) fn log_tail(log: &Path, lines: usize) -> String {
         .join("\n")
 }
 
-#[cfg(all(test, target_os = "linux"))]
+#[cfg(test)]
+#[cfg(target_os = "linux")]
 mod tests;
