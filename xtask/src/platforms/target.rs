@@ -45,7 +45,15 @@ impl Target {
 
     /// Checks that every package compiles, with its tests: all that the two commands of the README build.
     pub(crate) fn check_workspace(&self) -> anyhow::Result<()> {
-        run_command(self.cargo("check")?.args(["--workspace", "--all-targets"]))
+        let mut check = self.cargo("check")?;
+        if self.0.ends_with("-darwin") && !cfg!(target_os = "macos") {
+            // This replaces the build script of mimalloc, whose C code needs headers that only Apple's SDK has.
+            check.arg(format!(
+                "--config=target.{}.mimalloc.rustc-link-lib=[]",
+                self.0
+            ));
+        }
+        run_command(check.args(["--workspace", "--all-targets"]))
     }
 
     /// Builds `binaries`, each with its package, and returns their paths.
