@@ -13,7 +13,7 @@ use super::target::Target;
 use crate::clock::Stopwatch;
 use crate::convergence;
 use crate::dev::with_three_nodes;
-use crate::harness::{Cluster, ControlPlane, NodeArgs, Profile, ProgramArgs, Store, installed};
+use crate::harness::{Cluster, ControlPlane, NodeArgs, ProgramArgs, installed};
 use crate::kv::Records;
 use crate::runtime;
 use crate::skipped::Skipped;
@@ -113,13 +113,7 @@ pub(crate) fn arm64() -> anyhow::Result<()> {
 
 /// Lets a node of `emulated` join two of `native`, and serve its share of their records.
 async fn join(native: &Path, emulated: &Path) -> anyhow::Result<()> {
-    // An unoptimised build is many times slower under qemu.
-    let node_args = NodeArgs {
-        store: Store::Database,
-        profile: Profile::Wan,
-        ..NodeArgs::default()
-    };
-    let mut cluster = Cluster::new(native, node_args)?;
+    let mut cluster = Cluster::new(native, NodeArgs::default())?;
     add(&mut cluster, "node-1").await?;
     add(&mut cluster, "node-2").await?;
     let records = Records::connect(&cluster.seeds()).await?;
@@ -134,15 +128,22 @@ async fn join(native: &Path, emulated: &Path) -> anyhow::Result<()> {
 async fn add(cluster: &mut Cluster, id: &str) -> anyhow::Result<()> {
     let seeds = cluster.seeds();
     cluster.add(id)?;
-    cluster.set_option(id, "CLUSTERKIT_PARTITIONS", "12")?;
-    // The node is slow, but must get its share.
-    cluster.set_option(id, "CLUSTERKIT_BYPASS_SLOW_NODES", "false")?;
+    // An unoptimised build is many times slower under qemu, but must get its share.
+    for (name, value) in [
+        ("STORE", "database"),
+        ("CLUSTERKIT_PARTITIONS", "12"),
+        ("CLUSTERKIT_PROFILE", "wan"),
+        ("CLUSTERKIT_BYPASS_SLOW_NODES", "false"),
+    ] {
+        cluster.set_option(id, name, value)?;
+    }
     cluster.start(id, &seeds)?;
     let has_joined =
         async |cluster: &Cluster| convergence::healed(&cluster.views().await?, &cluster.up());
-    Box::pin(cluster.wait_until(&format!("the join of {id}"), TIMEOUT, has_joined))
-        .await
-        .map(drop)
+    let what = format!("the join of {id}");
+    let joined = Box::pin(cluster.wait_until(&what, TIMEOUT, has_joined)).await;
+    joined.with_context(|| format!("logs in {}", cluster.keep_directory().display()))?;
+    Ok(())
 }
 
 fn keys(phase: &str) -> impl Iterator<Item = String> {
