@@ -31,10 +31,13 @@ pub(super) struct ReportArgs {
     /// `kv-56d6c244` from this directory. Rows whose program is missing are skipped.
     #[arg(long, value_name = "DIR")]
     programs: Option<PathBuf>,
-    /// Number of runs of each load, and of kills of each kind. A figure is their median.
+    /// Number of runs of each section, each on new processes. A row shows their median and range.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=99))]
+    runs: u8,
+    /// Number of rounds of each load in a run, and of kills of each kind. The figure of the run is their median.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u8).range(1..=99))]
     rounds: u8,
-    /// Seconds that one run of a load takes.
+    /// Seconds that one round of a load takes.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=20))]
     seconds: u8,
     /// Print the results as one JSON object on the last line. It is always saved as target/bench.json.
@@ -100,6 +103,18 @@ impl Section {
         }
     }
 
+    /// Measures the section `runs` times. Every run returns the same rows in the same order.
+    fn repeat(self, runs: u8, programs: &Programs, turns: &mut Turns) -> anyhow::Result<Vec<Row>> {
+        let mut run = || runtime::run(async { Ok(self.measure(programs, turns).await) });
+        let mut rows = run()?;
+        for _ in 1..runs {
+            for (row, later) in rows.iter_mut().zip(run()?) {
+                row.add_run(later);
+            }
+        }
+        Ok(rows)
+    }
+
     async fn measure(self, programs: &Programs, turns: &mut Turns) -> Vec<Row> {
         match self {
             Self::Commits => Box::pin(throughput::commits(programs, turns)).await,
@@ -136,7 +151,7 @@ pub(super) fn run(args: &ReportArgs) -> anyhow::Result<()> {
         println!("{}", row::HEADER);
         for section in sections {
             let spinner = ui::spinner(format!("measuring {section:?}"));
-            let measured = runtime::run(async { Ok(section.measure(&programs, &mut turns).await) });
+            let measured = section.repeat(args.runs, &programs, &mut turns);
             spinner.finish_and_clear();
             for row in measured? {
                 println!("{row}");
@@ -150,6 +165,7 @@ pub(super) fn run(args: &ReportArgs) -> anyhow::Result<()> {
 
         let document = json!({
             "machine": machine,
+            "runs": args.runs,
             "rounds": args.rounds,
             "seconds": args.seconds,
             "rows": documents,

@@ -6,7 +6,7 @@ use std::fmt;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::figures::median;
+use super::figures::{median, ratios};
 use crate::skipped::Skipped;
 
 pub(super) const HEADER: &str = "| what | ClusterKit | compared with | ratio | target | result |\n\
@@ -70,8 +70,12 @@ impl<T> Rounds<T> {
         tokio::task::yield_now().await;
     }
 
+    pub(super) fn results(&self) -> Outcome<&[T]> {
+        Ok(self.0.as_ref()?)
+    }
+
     pub(super) fn values(&self, figure: impl Fn(&T) -> f64) -> Outcome<Vec<f64>> {
-        Ok(self.0.as_ref()?.iter().map(figure).collect())
+        Ok(self.results()?.iter().map(figure).collect())
     }
 
     pub(super) fn median(&self, figure: impl Fn(&T) -> f64) -> Outcome<f64> {
@@ -87,11 +91,14 @@ enum Target {
     AtMost(f64),
 }
 
+/// One figure for each run of a section. One run without a figure leaves none.
+type Runs = Outcome<Vec<f64>>;
+
 #[derive(Debug)]
 pub(crate) struct Row {
     what: String,
-    ours: Outcome<f64>,
-    baseline: Option<(&'static str, Outcome<f64>)>,
+    ours: Runs,
+    baseline: Option<(&'static str, Runs)>,
     target: Option<Target>,
 }
 
@@ -100,7 +107,7 @@ impl Row {
     pub(super) fn new(what: impl Into<String>, ours: Outcome<f64>) -> Self {
         Self {
             what: what.into(),
-            ours,
+            ours: ours.map(|figure| vec![figure]),
             baseline: None,
             target: None,
         }
@@ -108,7 +115,7 @@ impl Row {
 
     pub(super) fn against(mut self, name: &'static str, figure: Outcome<f64>) -> Self {
         let figure = figure.and_then(|figure| match figure > 0.0 {
-            true => Ok(figure),
+            true => Ok(vec![figure]),
             false => Err(Missing::Failed(format!("{name} measured {figure}"))),
         });
         self.baseline = Some((name, figure));
@@ -125,6 +132,14 @@ impl Row {
         self
     }
 
+    /// Adds the figures of the same row of a `later` run.
+    pub(super) fn add_run(&mut self, later: Self) {
+        append(&mut self.ours, later.ours);
+        if let (Some((_, runs)), Some((_, later))) = (&mut self.baseline, later.baseline) {
+            append(runs, later);
+        }
+    }
+
     pub(super) fn has_failed(&self) -> bool {
         matches!(self.missing(), Some(Missing::Failed(_)))
     }
@@ -136,17 +151,18 @@ impl Row {
         figures.filter_map(|figure| figure.as_ref().err()).min()
     }
 
-    fn ratio(&self) -> Option<f64> {
+    /// Returns the ratio within each run.
+    fn ratios(&self) -> Option<Vec<f64>> {
         let (_, baseline) = self.baseline.as_ref()?;
-        Some(self.ours.as_ref().ok()? / baseline.as_ref().ok()?)
+        Some(ratios(self.ours.as_ref().ok()?, baseline.as_ref().ok()?))
     }
 
     fn result(&self) -> &'static str {
         if let Some(missing) = self.missing() {
             return missing.parts().0;
         }
-        let value = self.ratio().or_else(|| self.ours.clone().ok());
-        match (self.target, value) {
+        let values = self.ratios().or_else(|| self.ours.clone().ok());
+        match (self.target, values.as_deref().map(median)) {
             (None, _) => "measured",
             (Some(Target::AtLeast(bound)), Some(value)) if value >= bound => "met",
             (Some(Target::AtMost(bound)), Some(value)) if value <= bound => "met",
@@ -156,12 +172,16 @@ impl Row {
 
     pub(super) fn document(&self) -> Value {
         let baseline = self.baseline.as_ref();
+        let ours = self.ours.as_deref().ok();
+        let theirs = baseline.and_then(|(_, runs)| runs.as_deref().ok());
         json!({
             "what": self.what,
-            "figure": self.ours.as_ref().ok(),
+            "figure": ours.map(median),
+            "runs": ours,
             "baseline": baseline.map(|(name, _)| name),
-            "baseline_figure": baseline.and_then(|(_, figure)| figure.as_ref().ok()),
-            "ratio": self.ratio(),
+            "baseline_figure": theirs.map(median),
+            "baseline_runs": theirs,
+            "ratio": self.ratios().as_deref().map(median),
             "target": self.target,
             "result": self.result(),
             "reason": self.missing().map(|missing| missing.parts().1),
@@ -171,8 +191,8 @@ impl Row {
 
 impl fmt::Display for Row {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let cell = |figure: &Outcome<f64>| match figure {
-            Ok(figure) => number(*figure),
+        let cell = |runs: &Runs| match runs {
+            Ok(figures) => median_with_range(figures),
             Err(missing) => missing.parts().0.to_owned(),
         };
         let baseline = self.baseline.as_ref();
@@ -181,11 +201,32 @@ impl fmt::Display for Row {
             Target::AtLeast(bound) => format!("at least {bound}"),
             Target::AtMost(bound) => format!("at most {bound}"),
         });
-        let optional = [baseline, self.ratio().map(number), target];
+        let ratio = self.ratios().as_deref().map(median_with_range);
+        let optional = [baseline, ratio, target];
         let optional = optional.map(Option::unwrap_or_default).join(" | ");
         let (what, ours, result) = (&self.what, cell(&self.ours), self.result());
         write!(f, "| {what} | {ours} | {optional} | {result} |")
     }
+}
+
+/// Appends `later` to `runs`. A failure comes before a skip.
+fn append(runs: &mut Runs, later: Runs) {
+    match (&mut *runs, later) {
+        (Ok(figures), Ok(later)) => figures.extend(later),
+        (Ok(_), Err(later)) => *runs = Err(later),
+        (Err(missing), Err(later)) if later < *missing => *missing = later,
+        (Err(_), _) => {}
+    }
+}
+
+/// Formats the median of `figures`, followed by their range unless they all read the same.
+fn median_with_range(figures: &[f64]) -> String {
+    let least = number(figures.iter().copied().fold(f64::INFINITY, f64::min));
+    let most = number(figures.iter().copied().fold(f64::NEG_INFINITY, f64::max));
+    if least == most {
+        return least;
+    }
+    format!("{} ({least} to {most})", number(median(figures)))
 }
 
 /// Returns a list of the rows that were skipped or have failed, by reason.
@@ -233,6 +274,25 @@ mod tests {
         assert_eq!(row(Ok(11.0), Ok(10.0)).at_least(1.2).result(), "missed");
         assert_eq!(row(Ok(11.0), Ok(10.0)).at_most(1.2).result(), "met");
         assert_eq!(Row::new("MB", Ok(20.0)).at_most(13.0).result(), "missed");
+    }
+
+    #[test]
+    fn several_runs_give_medians_with_ranges_and_ratios_within_each_run() {
+        let mut commits = row(Ok(1500.0), Ok(1000.0)).at_least(1.2);
+        commits.add_run(row(Ok(1100.0), Ok(1000.0)));
+        commits.add_run(row(Ok(2000.0), Ok(2000.0)));
+        assert_eq!(
+            commits.to_string(),
+            "| commits | 1500 (1100 to 2000) | etcd: 1000 (1000 to 2000) | 1.10 (1 to 1.50) | at least 1.2 | missed |"
+        );
+    }
+
+    #[test]
+    fn one_failed_run_fails_its_row() {
+        let mut commits = row(Ok(1.0), Err(Missing::skipped("no etcd")));
+        commits.add_run(row(Ok(1.0), Err(anyhow!("status 503").into())));
+        commits.add_run(row(Ok(1.0), Ok(1.0)));
+        assert!(commits.has_failed());
     }
 
     #[test]

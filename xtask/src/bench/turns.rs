@@ -1,5 +1,6 @@
 //! [`Turns`]: runs the loads of a comparison in turn, so that a change in the machine's load affects all of them.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -60,28 +61,28 @@ pub(super) async fn rotate<V, T>(
     Ok(results)
 }
 
-fn medians(rounds: &Rounds<Sample>) -> Outcome<Sample> {
-    Ok(Sample {
-        per_second: rounds.median(|it| it.per_second)?,
-        server_cpu_us: rounds.median(|it| it.server_cpu_us)?,
-        generator_cpu_us: rounds.median(|it| it.generator_cpu_us)?,
-    })
+fn medians(samples: &[Sample]) -> Sample {
+    let of = |field: fn(&Sample) -> f64| median(&Vec::from_iter(samples.iter().map(field)));
+    Sample {
+        per_second: of(|sample| sample.per_second),
+        server_cpu_us: of(|sample| sample.server_cpu_us),
+        generator_cpu_us: of(|sample| sample.generator_cpu_us),
+    }
 }
 
 pub(crate) struct Turns {
     pub(super) rounds: u8,
     lasts: Duration,
-    /// The medians of every load so far, with its name.
-    medians: Vec<(String, Sample)>,
+    /// The rounds of every load in all runs so far, by its name.
+    samples: BTreeMap<String, Vec<Sample>>,
 }
 
 impl Turns {
     pub(super) const fn new(rounds: u8, lasts: Duration) -> Self {
-        let medians = Vec::new();
         Self {
             rounds,
             lasts,
-            medians,
+            samples: BTreeMap::new(),
         }
     }
 
@@ -91,7 +92,8 @@ impl Turns {
         what: &str,
         workloads: [(&str, Outcome<Workload<'_>>); N],
     ) -> [Outcome<Sample>; N] {
-        self.run(what, workloads).await.each_ref().map(medians)
+        let results = self.run(what, workloads).await;
+        results.map(|rounds| rounds.results().map(medians))
     }
 
     /// Returns the rate of each of the `workloads` over that of the first one in the same round: the median of all rounds.
@@ -129,8 +131,9 @@ impl Turns {
             }
         }
         for ((name, _), rounds) in workloads.iter().zip(&results) {
-            if let Ok(sample) = medians(rounds) {
-                self.medians.push((format!("{what}: {name}"), sample));
+            if let Ok(samples) = rounds.results() {
+                let load = self.samples.entry(format!("{what}: {name}"));
+                load.or_default().extend(samples);
             }
         }
         results
@@ -138,22 +141,25 @@ impl Turns {
 
     /// Returns what each load has cost, as Markdown.
     pub(super) fn table(&self) -> String {
-        if self.medians.is_empty() {
+        if self.samples.is_empty() {
             return String::new();
         }
         let mut table = String::from(
             "\n| load | operations per second | CPU of the servers, µs each | CPU of the generator, µs each |\n\
              | --- | ---: | ---: | ---: |\n",
         );
-        for (name, it) in &self.medians {
-            let figures = [it.per_second, it.server_cpu_us, it.generator_cpu_us].map(number);
+        for (name, samples) in &self.samples {
+            let load = medians(samples);
+            let figures = [load.per_second, load.server_cpu_us, load.generator_cpu_us].map(number);
             table.push_str(&format!("| {name} | {} |\n", figures.join(" | ")));
         }
         table
     }
 
     pub(super) fn document(&self) -> Value {
-        let loads = self.medians.iter();
-        loads.map(|(name, it)| (name.as_str(), json!(it))).collect()
+        let loads = self.samples.iter();
+        loads
+            .map(|(name, samples)| (name.as_str(), json!(medians(samples))))
+            .collect()
     }
 }
