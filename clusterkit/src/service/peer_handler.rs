@@ -111,11 +111,9 @@ impl PeerHandler for Peers {
                     return Ok(self.0.handle_load_request(decode(kind, &message)?).await);
                 }
                 if protocol == slow_nodes::PROTOCOL && self.0.local.phase() == Phase::Member {
-                    return Ok(Box::pin(
-                        self.0
-                            .handle_slowness_request(from, decode(kind, &message)?),
-                    )
-                    .await);
+                    let request = decode(kind, &message)?;
+                    let response = Box::pin(self.0.handle_slowness_request(from, request));
+                    return self.unless_stopped(response).await;
                 }
                 if protocol == relays::PROTOCOL {
                     return Box::pin(self.relay(from, decode(kind, &message)?)).await;
@@ -131,12 +129,10 @@ impl PeerHandler for Peers {
             }
             _ if self.0.settings.engine.is_some() => Err(self.not_on_raft()),
             raft => match self.0.raft.try_control().and_then(Control::raft) {
-                // This is a long poll. It must not delay a shutdown.
-                Some(control) if raft == RpcKind::Follow => tokio::select! {
-                    biased;
-                    () = self.0.local.stop.cancelled() => Err(unavailable("stopping")),
-                    response = control.handle(proof, raft, body) => response,
-                },
+                Some(control) if raft == RpcKind::Follow => {
+                    let long_poll = control.handle(proof, raft, body);
+                    self.unless_stopped(long_poll).await?
+                }
                 Some(control) => control.handle(proof, raft, body).await,
                 None => Err(unavailable("not a member yet")),
             },
@@ -145,6 +141,13 @@ impl PeerHandler for Peers {
 }
 
 impl Peers {
+    /// Waits for `response`, but does not delay a shutdown. Only for long polls and measurements: the error tells the
+    /// sender that its request had no effect.
+    async fn unless_stopped<T>(&self, response: impl Future<Output = T>) -> Result<T, PeerError> {
+        let response = self.0.local.stop.run_until_cancelled(response).await;
+        response.ok_or_else(|| unavailable("stopping"))
+    }
+
     async fn relay(&self, from: RaftId, request: RelayRequest) -> Result<Bytes, PeerError> {
         let (inner, kind) = (&self.0, RpcKind::Program);
         match request {
@@ -152,7 +155,10 @@ impl Peers {
             _ if inner.local.phase() != Phase::Member => {
                 Err(unavailable("this node is not a member"))
             }
-            RelayRequest::Probe(to) => Ok(encode(kind, &inner.reaches(to).await)),
+            RelayRequest::Probe(to) => {
+                let reaches = self.unless_stopped(inner.reaches(to)).await?;
+                Ok(encode(kind, &reaches))
+            }
             RelayRequest::Relay {
                 to,
                 protocol,

@@ -6,12 +6,15 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use clusterkit::{
-    ClusterEvent, ClusterKit, EventKind, HookResult, LeaveReason, NodeStatus, Options,
+    AskError, ClusterEvent, ClusterKit, EventKind, HookResult, LeaveReason, NodeStatus, Options,
     PartitionChange, STOP_LIMIT, StopCause, Subscriber,
 };
+use clusterkit_core::id::RaftId;
 use clusterkit_http::Method;
 use clusterkit_http::client::{HttpClient, HttpRequest};
+use futures_util::StreamExt as _;
 use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::support::{LIMIT, Nodes, is_settled, members, options, primaries, wait_until};
@@ -327,4 +330,39 @@ async fn writes_through_a_stopping_node_do_not_delay_its_stop() {
         let (took, _) = tokio::join!(stopped, join_all(writers));
         assert!(took < STOP_LIMIT / 2, "{} took {took:?}", node.node_id());
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_shutdown_does_not_wait_for_a_round_of_the_search_for_a_slow_node() {
+    /// The wire form of the leader's request.
+    #[derive(serde::Serialize)]
+    enum SlownessRequest {
+        Measure([RaftId; 3]),
+    }
+
+    let cluster = Nodes::form(3, 16).await;
+    let view = cluster.nodes[0].log_view();
+    let id = |name| view.state.node_by_id(name).unwrap().raft_id;
+    let group = ["node-1", "node-2", "node-3"].map(id);
+    let request = clusterkit_raft::codec::encode("request", &SlownessRequest::Measure(group));
+    let request = bytes::Bytes::from(request.unwrap());
+    let measure =
+        || cluster.nodes[0].ask(group[2], "clusterkit-slowness-1", request.clone(), LIMIT);
+    measure().await.unwrap();
+
+    // A round takes a second, so several are in progress at any time.
+    let (mut rounds, mut results) = (FuturesUnordered::new(), Vec::new());
+    let mut ticks = interval(Duration::from_millis(50));
+    let mut stopping = pin!(cluster.nodes[2].shutdown());
+    loop {
+        tokio::select! {
+            _ = ticks.tick() => rounds.push(measure()),
+            Some(result) = rounds.next() => results.push(result),
+            () = &mut stopping, if !results.is_empty() => break,
+        }
+    }
+    results.extend(rounds.collect::<Vec<_>>().await);
+    let errors = Vec::from_iter(results.iter().filter_map(|result| result.as_ref().err()));
+    let was_ended = |error: &&AskError| error.to_string().contains("stopping");
+    assert!(errors.iter().any(was_ended), "{errors:?}");
 }
