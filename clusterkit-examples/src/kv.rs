@@ -18,6 +18,7 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use axum::body::{Body, Bytes, to_bytes};
 use axum::extract::{self, DefaultBodyLimit, Extension, Request};
 use axum::http::request::Parts;
@@ -601,7 +602,8 @@ impl KvNode {
         // port.
         let mut listener = None;
         if !settings.is_secured() {
-            let bound = Server::bind_on(&*settings.network(), listen).await?;
+            let bound = Server::bind_on(&*settings.network(), listen).await;
+            let bound = bound.context("cannot listen on KV_ADDR or KV_PORT")?;
             let (host, _) = listen.rsplit_once(':').unwrap_or_default();
             let address = format!("{host}:{}", bound.local_addr().port());
             let address = advertise.unwrap_or(address);
