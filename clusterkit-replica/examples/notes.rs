@@ -1,4 +1,4 @@
-//! A replicated service that stores notes by name: the example of `docs/guides/replica/replicate.md`.
+//! A replicated service that stores notes by name: the example of the manual's page "A replicated service".
 
 use std::collections::BTreeMap;
 
