@@ -44,7 +44,7 @@ pub const LEVELS: &[(u32, &str)] = &[
     ),
     (
         10,
-        "notices; an eligible replica replaces a primary that is down; a primary can stop waiting for lost replicas; a start after a crash is an outage; relayed requests; the last write of each replica in a compacted WAL; the settings ack and primary_zones; the record of lost quorum writes; slow nodes; a move keeps a replica that has not halted; the machines of the nodes",
+        "notices; an eligible replica replaces a primary that is down; a primary can stop waiting for lost replicas; a start after a crash is an outage; relayed requests; the last write of each replica in a compacted WAL; the settings ack, primary_zones and move_bytes_per_second; the record of lost quorum writes; slow nodes; a move keeps a replica that has not halted; the machines of the nodes",
     ),
 ];
 
