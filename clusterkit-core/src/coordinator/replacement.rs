@@ -29,11 +29,16 @@ pub(super) fn replaced_by_new_nodes(state: &ClusterState) -> Vec<RaftId> {
         let mut partitions = state.partitions().iter();
         partitions.any(|partition| partition.primary.is_some() && partition.is_member(node.raft_id))
     };
+    // A member of a partition without a primary is not empty, although that replica is of no use now.
+    let is_empty = |node: &Node| {
+        let mut partitions = state.partitions().iter();
+        !partitions.any(|partition| partition.is_member(node.raft_id))
+    };
     // A node that has been idle for long, because there are too few partitions, is not new.
     let is_new = |node: &&Arc<Node>| {
         node.takes_data()
             && node.status.is_live()
-            && !has_replica(node)
+            && is_empty(node)
             && (node.joined_at >= since || state.holds_anything(node.raft_id))
             && state.has_new_name(node)
     };

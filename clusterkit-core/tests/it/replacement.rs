@@ -58,6 +58,32 @@ fn each_new_node_takes_the_replicas_of_one_dead_node_even_in_protected_mode() {
 }
 
 #[test]
+fn a_returning_node_whose_partitions_have_no_primary_replaces_nobody() {
+    let mut world = Cluster::with(ClusterConfig {
+        partition_count: 3,
+        replication_factor: 2,
+        ..ClusterConfig::default()
+    });
+    for number in 2..=6 {
+        world.join(&format!("node-{number}"));
+    }
+    world.run(Duration::from_secs(2));
+    let partitions = world.state.partitions().iter();
+    let rows = partitions.map(|partition| Vec::from_iter(partition.members()));
+    let rows = Vec::from_iter(rows.filter(|row| !row.contains(&world.nth(1))));
+    let (stale, last_holder, other) = (rows[0][0], rows[0][1], rows[1][0]);
+    for node in [stale, last_holder, other] {
+        world.kill(node);
+        world.run(Duration::from_secs(3));
+    }
+
+    world.restart(stale);
+    world.run(Duration::from_secs(3));
+    assert!(world.state.is_live(stale));
+    assert_eq!(world.state.nodes().filter(|node| node.evicted).count(), 0);
+}
+
+#[test]
 fn a_crashed_ephemeral_node_is_repaired_at_once_and_then_forgotten() {
     let mut world = patient(4);
     let node = world.nth(4);

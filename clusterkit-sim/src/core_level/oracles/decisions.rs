@@ -296,13 +296,10 @@ impl World {
 /// to take its place.
 fn need_no_delay(state: &ClusterState, nodes: &[RaftId], is_new: impl Fn(&Node) -> bool) -> bool {
     let is_successor = |other: &&Arc<Node>| {
-        let mut served = state
-            .partitions()
-            .iter()
-            .filter(|partition| partition.primary.is_some());
+        let mut partitions = state.partitions().iter();
         is_new(other)
             && !nodes.contains(&other.raft_id)
-            && !served.any(|partition| partition.is_member(other.raft_id))
+            && !partitions.any(|partition| partition.is_member(other.raft_id))
     };
     let stays = |node: &&RaftId| {
         state
