@@ -120,7 +120,7 @@ pub struct Status {
     /// Number of partitions that reject only writes: fewer than `min_in_sync` replicas are in sync, or have disk space.
     pub read_only: usize,
     /// How many arbitrary nodes may fail before some partition is unavailable, or has fewer than `min_in_sync` in-sync
-    /// replicas.
+    /// replicas with disk space.
     pub may_fail: usize,
     /// Whether the Raft quorum limits `may_fail`. Otherwise the replicas do.
     pub is_limited_by_voters: bool,
@@ -179,9 +179,12 @@ impl Status {
         let wanted = factor.min(takers + missed.count());
         let is_short = |copies: &&usize| !is_empty && **copies < wanted;
         let short = copies.iter().filter(is_short).count();
-        let available = state
-            .partitions_by_id()
-            .map(|(id, _)| state.available_replicas(id).count());
+        let available = state.partitions_by_id().map(|(id, _)| {
+            let replicas = state.available_replicas(id);
+            replicas
+                .filter(|&node| !outage::is_full(state, node))
+                .count()
+        });
         let least = available.min().unwrap_or_default();
         let up = votes.voters.iter().filter(|&&voter| state.is_live(voter));
         let spare_votes = up.count().saturating_sub(votes.voters.len() / 2 + 1);
@@ -296,6 +299,13 @@ impl Status {
             if takers < factor {
                 let nodes = counted(factor - takers, "more node");
                 notes.push(format!("replication factor {factor} needs {nodes}"));
+            }
+            let minimum = state.config().min_in_sync as usize;
+            if state.enforces_min_in_sync() && wanted < minimum {
+                notes.push(format!(
+                    "until then, {} can acknowledge a write, although min_in_sync is {minimum}",
+                    counted(wanted, "replica")
+                ));
             }
             status.next = (!notes.is_empty()).then(|| notes.join("; "));
         }

@@ -171,7 +171,7 @@ fn cause_among_links<'a>(
     links.find(|link| !is_full(state, link.replica))
 }
 
-fn is_full(state: &ClusterState, node: RaftId) -> bool {
+pub(super) fn is_full(state: &ClusterState, node: RaftId) -> bool {
     let report = state.unhealthy_report(node);
     report.is_some_and(|it| it.is_disk_full())
 }

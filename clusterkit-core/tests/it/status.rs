@@ -27,6 +27,16 @@ fn judge(world: &World, have_majority: bool, after: Duration) -> Status {
     status
 }
 
+fn report_full_disk(world: &mut World, node: RaftId) {
+    world.ok(Command::SetHealth {
+        node,
+        incarnation: world.state.node(node).unwrap().incarnation,
+        report: HealthReport::new(Health::Unhealthy, "disk full: 0 bytes").unwrap(),
+        promotions: Vec::new(),
+        at: AT,
+    });
+}
+
 #[test]
 fn the_verdict_names_the_worst_and_what_follows() {
     let mut world = World::placed(3, 4, &[1, 2, 3]);
@@ -201,6 +211,41 @@ fn the_status_counts_the_copies_that_writes_need() {
 }
 
 #[test]
+fn a_replica_on_a_full_disk_is_no_spare() {
+    let mut world = World::placed(3, 4, &[1, 2, 3]);
+    world.configure(ConfigChange {
+        min_in_sync: Some(2),
+        ..ConfigChange::default()
+    });
+    assert_eq!(judge(&world, true, Duration::ZERO).may_fail, 1);
+    report_full_disk(&mut world, RaftId(3));
+    assert_eq!(judge(&world, true, Duration::ZERO).may_fail, 0);
+}
+
+#[test]
+fn the_status_says_that_too_few_nodes_acknowledge_below_min_in_sync() {
+    let mut world = World::placed(1, 4, &[1]);
+    world.configure(ConfigChange {
+        replication_factor: Some(3),
+        min_in_sync: Some(2),
+        ..ConfigChange::default()
+    });
+    world.ok(Command::EnforceMinInSync { at: AT });
+    world.plan(&[]);
+    let votes = Votes {
+        standbys: Vec::new(),
+        voters: vec![RaftId(1)],
+        have_majority: true,
+    };
+    let next = "replication factor 3 needs 2 more nodes; \
+                until then, 1 replica can acknowledge a write, although min_in_sync is 2";
+    assert_eq!(
+        Status::of(&world.state, &votes, AT).next.as_deref(),
+        Some(next)
+    );
+}
+
+#[test]
 fn without_voters_only_the_replicas_limit_the_failures() {
     let mut world = World::placed(3, 4, &[1, 2, 3]);
     let status = |world: &World, have_majority, standbys: &[u64]| {
@@ -371,13 +416,7 @@ fn a_minimum_that_lets_no_replica_fail_is_a_warning() {
 #[test]
 fn a_dead_node_does_not_hide_a_full_disk() {
     let mut world = World::placed(3, 4, &[1, 2, 3]);
-    world.ok(Command::SetHealth {
-        node: RaftId(1),
-        incarnation: world.state.node(RaftId(1)).unwrap().incarnation,
-        report: HealthReport::new(Health::Unhealthy, "disk full: 0 bytes").unwrap(),
-        promotions: Vec::new(),
-        at: AT,
-    });
+    report_full_disk(&mut world, RaftId(1));
     world.down(&[3]);
     let warnings = judge(&world, true, Duration::ZERO).warnings.concat();
     assert!(
