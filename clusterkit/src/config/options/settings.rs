@@ -83,8 +83,7 @@ pub struct Settings {
     pub(crate) answerers: Answerers,
     pub(crate) program: Option<Program>,
     pub(crate) environment: Environment,
-    /// The network without the cluster's TLS, for the application's ports.
-    #[cfg(feature = "tower")]
+    /// The network without the cluster's TLS, for the application's ports and for greetings with the join token.
     pub(crate) open_network: Arc<dyn Network>,
     pub(crate) protection: Protection,
     pub(super) is_secured: bool,

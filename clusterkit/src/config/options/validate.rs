@@ -194,7 +194,6 @@ impl Options {
             store: self.store.clone(),
             answerers: self.answerers.clone(),
             program: self.program.clone(),
-            #[cfg(feature = "tower")]
             open_network: Arc::clone(&environment.network),
             environment,
             protection,
