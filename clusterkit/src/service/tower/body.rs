@@ -38,6 +38,13 @@ where
 }
 
 /// Returns whether the service responds with axum's body, which can carry any stream and its errors.
+#[cfg_attr(
+    not(feature = "axum"),
+    expect(
+        clippy::extra_unused_type_parameters,
+        reason = "without the feature, no service has that body"
+    )
+)]
 pub(super) fn is_axum<S, B>() -> bool
 where
     S: Service<Request<B>, Response: HasBody> + 'static,
