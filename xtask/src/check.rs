@@ -18,7 +18,7 @@ use crate::platforms::target::Target;
 use crate::platforms::{dist, emulated};
 use crate::skipped::Skipped;
 use crate::workspace::{self, run_command};
-use crate::{compat, dev, packages, tidy};
+use crate::{compat, dev, features, packages, tidy};
 
 /// Options of `cargo xtask test`.
 #[derive(Args)]
@@ -79,7 +79,7 @@ enum Step {
     Doctests,
     /// Clippy with warnings denied, for all targets.
     Clippy,
-    /// Clippy for the clients alone, which must build without the server.
+    /// Clippy for the clients alone, which must build without the server, and for the node without the features of the examples.
     ClippyClient,
     /// `cargo doc` with warnings denied.
     Docs,
@@ -113,6 +113,8 @@ enum Step {
     Book,
     /// The programs of the documentation in packages outside the workspace, which compile all dependencies again.
     Outside,
+    /// Clippy for each published crate alone, without features and with each one.
+    Features,
     /// An application and the CLI, built outside the checkout from the packages and from a git URL.
     Packages,
     /// `cargo xtask dist`, and a new Python project on its wheels.
@@ -169,7 +171,8 @@ impl Step {
             Self::Clippy => cargo("clippy --workspace --all-targets --locked -- -D warnings"),
             Self::ClippyClient => {
                 cargo("clippy -p clusterkit-client --locked -- -D warnings")?;
-                cargo("clippy -p clusterkit-etcd --no-default-features --locked -- -D warnings")
+                cargo("clippy -p clusterkit-etcd --no-default-features --locked -- -D warnings")?;
+                cargo("clippy -p clusterkit-replica --locked -- -D warnings")
             }
             Self::Migrate => {
                 cargo("fmt --manifest-path xtask/migrate/Cargo.toml --check")?;
@@ -246,6 +249,7 @@ impl Step {
                 run_command(command("mdbook build docs --dest-dir").arg(book.path()))
             }
             Self::Outside => cargo(&format!("test --workspace --tests --locked {OUTSIDE}")),
+            Self::Features => features::check(),
             Self::Packages => packages::check(),
             Self::Dist => dist::check(),
             Self::Macos => Target::named("aarch64-apple-darwin").check_workspace(),

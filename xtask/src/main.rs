@@ -20,6 +20,7 @@ mod demo;
 mod dev;
 mod draw;
 mod example;
+mod features;
 mod harness;
 mod kv;
 mod migrate;
