@@ -88,20 +88,38 @@ fn a_new_package_depends_on_the_clone_or_the_url_that_it_is_given() {
     }
 }
 
-#[test]
-fn a_command_that_was_installed_from_git_names_its_own_commit() {
+/// Returns the dependency on `clusterkit-replica` that a command writes which `cargo install` has fetched from `source`.
+fn dependency_when_installed_from(source: &str) -> Value {
     let root = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let installed = root.path().join("bin/clusterkit");
     fs::create_dir(root.path().join("bin")).unwrap();
     fs::hard_link(program(), &installed).unwrap();
-    let record = r#"[v1]
+    let record = format!(
+        r#"[v1]
 "another 1.0.0 (git+file:///another#1111111)" = ["another"]
-"clusterkit-cli 0.1.3 (git+file:///clusterkit?branch=main#0a1b2c3)" = ["clusterkit"]
-"#;
+"clusterkit-cli 0.1.3 ({source})" = ["clusterkit"]
+"#
+    );
     fs::write(root.path().join(".crates.toml"), record).unwrap();
     new(installed, root.path(), &["service"], 0);
-    let (_, replica) = package(&root.path().join("service"));
+    package(&root.path().join("service")).1
+}
+
+#[test]
+fn a_command_that_was_installed_from_git_names_its_own_commit() {
+    let replica = dependency_when_installed_from("git+file:///clusterkit?branch=main#0a1b2c3");
     assert_eq!(replica["source"], "git+file:///clusterkit?rev=0a1b2c3");
+}
+
+#[test]
+fn only_a_command_from_crates_io_names_a_version_there() {
+    let crates_io = "registry+https://github.com/rust-lang/crates.io-index";
+    let replica = dependency_when_installed_from(crates_io);
+    assert_eq!(replica["source"], crates_io);
+    assert_eq!(replica["req"], concat!("^", env!("CARGO_PKG_VERSION")));
+
+    let replica = dependency_when_installed_from("registry+https://example.com/index");
+    assert!(replica["path"].is_string(), "{replica}");
 }
 
 #[test]

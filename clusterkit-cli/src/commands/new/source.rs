@@ -1,4 +1,4 @@
-//! [`Source`]: where a new package gets ClusterKit from. The crates are not on crates.io.
+//! [`Source`]: where a new package gets ClusterKit from.
 
 use std::path::Path;
 use std::{env, fmt, fs};
@@ -14,6 +14,8 @@ pub(super) enum Source {
     },
     /// The absolute path of a clone.
     Clone(String),
+    /// The version of this command. Only a command that came from there knows that the names on crates.io are ours.
+    CratesIo,
 }
 
 impl Source {
@@ -38,10 +40,10 @@ impl Source {
         }
     }
 
-    /// Returns the commit that `cargo install --git` has built, or else the clone in which this command was built.
+    /// Returns the source from which `cargo install` has fetched this command, or else the clone in which it was built.
     pub(super) fn of_this_command() -> Result<Self, Failure> {
         let built_in = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-        let found = Self::installed_from_git().or_else(|| Self::clone_at(&built_in).ok());
+        let found = Self::installed_from().or_else(|| Self::clone_at(&built_in).ok());
         found.ok_or_else(|| {
             Failure::Usage(String::from(
                 "cannot find the source of ClusterKit: name its repository with --git URL, or a clone with --path DIR",
@@ -51,7 +53,7 @@ impl Source {
 
     /// Reads Cargo's record of installed packages, which is beside their directory `bin`. Cargo's own checkout would not
     /// do, because it is a cache.
-    fn installed_from_git() -> Option<Self> {
+    fn installed_from() -> Option<Self> {
         let record = env::current_exe()
             .ok()?
             .parent()?
@@ -61,6 +63,9 @@ impl Source {
         let line = record
             .lines()
             .find(|it| it.starts_with("\"clusterkit-cli "))?;
+        if line.contains(" (registry+") && line.contains("/rust-lang/crates.io-index)") {
+            return Some(Self::CratesIo);
+        }
         let (_, id) = line.split_once(" (git+")?;
         let (url, rev) = id.split_once(")\"")?.0.rsplit_once('#')?;
         Some(Self::Git {
@@ -83,13 +88,16 @@ impl Source {
                 let path = Path::new(root).join(name);
                 format!("path = {}", quoted(&path.to_string_lossy()))
             }
+            Self::CratesIo => format!("version = {}", quoted(env!("CARGO_PKG_VERSION"))),
         }
     }
 }
 
 impl fmt::Display for Source {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (Self::Git { url: place, .. } | Self::Clone(place)) = self;
-        f.write_str(place)
+        match self {
+            Self::Git { url: place, .. } | Self::Clone(place) => f.write_str(place),
+            Self::CratesIo => f.write_str("crates.io"),
+        }
     }
 }
