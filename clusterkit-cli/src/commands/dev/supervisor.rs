@@ -263,9 +263,9 @@ impl Dev {
                     note(format!("  dashboard  http://{address}/ui/"));
                 }
                 Err(Failure::Unreachable(_) | Failure::Unknown(_)) => {}
-                Err(_) => {
-                    note("  no dashboard: the application has turned off the feature `dashboard`")
-                }
+                Err(_) => note(
+                    "  no dashboard: it needs the crate `clusterkit` with its feature `dashboard`",
+                ),
             }
             if !USUAL.contains(&self.nodes[0].address().as_str()) {
                 let all: Vec<String> = self.nodes.iter().map(Node::address).collect();
