@@ -119,11 +119,11 @@ enum Step {
     Packages,
     /// `cargo xtask dist`, and a new Python project on its wheels.
     Dist,
-    /// Everything compiles for macOS on arm64. Needs its standard library.
+    /// Clippy for macOS on arm64. Needs its standard library.
     Macos,
-    /// Everything compiles for Windows, and `clusterkit dev` runs under Wine. Needs its standard library, MinGW and Wine.
+    /// Clippy for Windows, and `clusterkit dev` runs under Wine. Needs its standard library, MinGW and Wine.
     Windows,
-    /// Everything compiles for Linux on arm64, and a node runs under qemu. Needs its standard library and qemu-user.
+    /// Clippy for Linux on arm64, and a node runs under qemu. Needs its standard library and qemu-user.
     Arm64,
     /// The licences and sources of all dependencies. Needs cargo-deny.
     Licences,

@@ -43,17 +43,17 @@ impl Target {
         self.0.contains("-windows-")
     }
 
-    /// Checks that every package compiles, with its tests: all that the two commands of the README build.
+    /// Runs clippy on every package, with its tests: all that the two commands of the README build.
     pub(crate) fn check_workspace(&self) -> anyhow::Result<()> {
-        let mut check = self.cargo("check")?;
+        let mut clippy = self.cargo("clippy")?;
         if self.0.ends_with("-darwin") && !cfg!(target_os = "macos") {
             // This replaces the build script of mimalloc, whose C code needs headers that only Apple's SDK has.
-            check.arg(format!(
+            clippy.arg(format!(
                 "--config=target.{}.mimalloc.rustc-link-lib=[]",
                 self.0
             ));
         }
-        run_command(check.args(["--workspace", "--all-targets"]))
+        run_command(clippy.args(["--workspace", "--all-targets", "--", "-D", "warnings"]))
     }
 
     /// Builds `binaries`, each with its package, and returns their paths.
