@@ -42,6 +42,8 @@ mod claim;
 mod os;
 #[doc(hidden)]
 pub mod wal;
+#[cfg(not(unix))]
+mod windows;
 
 use std::fmt::Debug;
 use std::io;

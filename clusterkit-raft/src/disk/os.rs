@@ -1,6 +1,8 @@
 //! The [`Directory`] in the file system of the operating system. Its module explains when changes are durable.
 
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
+#[cfg(unix)]
+use std::fs::{remove_file, rename};
 use std::io;
 use std::path::{Path, PathBuf};
 #[cfg(unix)]
@@ -8,12 +10,16 @@ use std::sync::OnceLock;
 
 #[cfg(unix)]
 use super::claim::Claim;
+#[cfg(not(unix))]
+use super::windows::{OsFile, remove_file, rename};
 use super::{Directory, DirectoryLock, DiskFile};
 
 /// A directory of the operating system.
 ///
 /// On Unix, a handle that has changed or synced its file keeps other processes from changing, syncing or removing it,
 /// until it is dropped. They get [`io::ErrorKind::ResourceBusy`].
+///
+/// On Windows, replacing or removing a file may close its handles. Their methods then fail.
 #[derive(Clone, Debug)]
 pub struct OsDirectory {
     path: PathBuf,
@@ -86,7 +92,11 @@ impl Directory for OsDirectory {
 
     fn open(&self, name: &str) -> io::Result<Option<Box<dyn DiskFile>>> {
         match Self::options().open(self.path.join(name)) {
-            Ok(file) => Ok(Some(Box::new(OsFile::new(file)))),
+            Ok(file) => Ok(Some(Box::new(OsFile::new(
+                file,
+                #[cfg(not(unix))]
+                self.path.join(name),
+            )))),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
         }
@@ -105,7 +115,11 @@ impl Directory for OsDirectory {
             .create(true)
             .truncate(false)
             .open(self.path.join(name))?;
-        let file = OsFile::new(file);
+        let file = OsFile::new(
+            file,
+            #[cfg(not(unix))]
+            self.path.join(name),
+        );
         // Not by `open`: the file may be another process's.
         if file.len()? > 0 {
             file.set_len(0)?;
@@ -114,7 +128,7 @@ impl Directory for OsDirectory {
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        fs::rename(self.path.join(from), self.path.join(to))
+        rename(self.path.join(from), self.path.join(to))
     }
 
     fn remove(&self, name: &str) -> io::Result<bool> {
@@ -125,7 +139,7 @@ impl Directory for OsDirectory {
             .as_ref()
             .map(Claim::new)
             .transpose()?;
-        match fs::remove_file(path) {
+        match remove_file(path) {
             Ok(()) => Ok(true),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
             Err(error) => Err(error),
@@ -261,55 +275,6 @@ impl DiskFile for OsFile {
     }
 }
 
-/// Seeks under a lock, for systems without portable calls that read and write at offsets.
-#[cfg(not(unix))]
-#[derive(Debug)]
-struct OsFile {
-    file: std::sync::Mutex<File>,
-}
-
-#[cfg(not(unix))]
-impl OsFile {
-    const fn new(file: File) -> Self {
-        Self {
-            file: std::sync::Mutex::new(file),
-        }
-    }
-
-    fn lock(&self) -> std::sync::MutexGuard<'_, File> {
-        self.file
-            .lock()
-            .unwrap_or_else(std::sync::PoisonError::into_inner)
-    }
-}
-
-#[cfg(not(unix))]
-impl DiskFile for OsFile {
-    fn len(&self) -> io::Result<u64> {
-        Ok(self.lock().metadata()?.len())
-    }
-
-    fn set_len(&self, length: u64) -> io::Result<()> {
-        self.lock().set_len(length)
-    }
-
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        let mut file = self.lock();
-        io::Seek::seek(&mut *file, io::SeekFrom::Start(offset))?;
-        io::Read::read_exact(&mut *file, out)
-    }
-
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        let mut file = self.lock();
-        io::Seek::seek(&mut *file, io::SeekFrom::Start(offset))?;
-        io::Write::write_all(&mut *file, data)
-    }
-
-    fn sync(&self) -> io::Result<()> {
-        self.lock().sync_data()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -366,6 +331,22 @@ mod tests {
             let found = fs::metadata(directory.path().join(name)).unwrap();
             assert_eq!(found.permissions().mode() & 0o077, 0, "{name}");
         }
+    }
+
+    #[test]
+    fn an_open_file_is_replaced_as_in_repeated_compactions() {
+        let (_temporary, directory) = directory();
+        let other = directory.create("other").unwrap();
+        let mut handles = vec![directory.create("wal").unwrap()];
+        for round in 1..=3 {
+            handles.push(directory.open("wal").unwrap().unwrap());
+            let compacted = directory.create("wal.new").unwrap();
+            directory.rename("wal.new", "wal").unwrap();
+            compacted.write(0, &[round]).unwrap();
+            assert_eq!(directory.read("wal").unwrap().unwrap(), [round]);
+            handles.push(compacted);
+        }
+        other.write(0, b"still open").unwrap();
     }
 
     #[test]

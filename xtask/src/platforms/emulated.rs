@@ -34,7 +34,8 @@ const ARM64_ROOT: &str = "/usr/aarch64-linux-gnu";
 const RANDOM_SHIM: &str = "char SystemFunction036(void *, unsigned);\n\
     int ProcessPrng(void *to, unsigned long long bytes) { return SystemFunction036(to, bytes); }\n";
 
-/// Checks that `clusterkit dev` runs three nodes of `kv` under Wine, which take writes through a kill and a restart.
+/// Checks that `clusterkit dev` runs three nodes of `kv` under Wine, which take writes through WAL compactions, a kill
+/// and a restart. Also runs the tests of `OsDirectory`, which the simulator replaces.
 pub(crate) fn windows() -> anyhow::Result<()> {
     let target = Target::named("x86_64-pc-windows-gnu");
     target.check_workspace()?;
@@ -51,9 +52,10 @@ pub(crate) fn windows() -> anyhow::Result<()> {
             .arg("-ladvapi32"),
     )?;
 
-    let wine = |program: &str| {
-        let mut wine = Command::new(program);
+    let in_prefix = |mut wine: Command| {
         wine.env("WINEPREFIX", scratch.path().join("wine"));
+        // The tests are in another folder than the shim.
+        wine.env("WINEPATH", cli.with_file_name(""));
         // Without them, Wine offers to download Mono and Gecko, and writes menu entries.
         wine.envs([
             ("WINEDLLOVERRIDES", "mscoree=;mshtml=;winemenubuilder.exe="),
@@ -61,16 +63,20 @@ pub(crate) fn windows() -> anyhow::Result<()> {
         ]);
         wine
     };
+    let mut tests = in_prefix(target.cargo("test")?);
+    tests.env("CARGO_TARGET_X86_64_PC_WINDOWS_GNU_RUNNER", "wine");
+    tests.args(["--package", "clusterkit-raft", "--lib", "disk::"]);
     let native_cli = ProgramArgs::of(false, None).prepare_program(CLI.1)?;
     let checked = with_three_nodes(
         &native_cli,
-        wine("wine").arg(cli),
+        in_prefix(Command::new("wine")).arg(&cli),
         ControlPlane::Raft,
         Some(&kv),
         |input, seeds| {
             runtime::run(async {
                 let records = Records::connect(seeds).await?;
                 write(&records, "before").await?;
+                force_compactions(&records).await?;
                 writeln!(input, "k 1")?;
                 wait_for_primaries(&records, "node-1", false).await?;
                 write(&records, "during").await?;
@@ -80,8 +86,9 @@ pub(crate) fn windows() -> anyhow::Result<()> {
             })
         },
     );
+    let checked = checked.and_then(|()| run_command(&mut tests));
     // It ends the server of this prefix only, and fails if that has ended.
-    let _ = wine("wineserver").arg("--kill").status();
+    let _ = in_prefix(command("wineserver --kill")).status();
     checked
 }
 
@@ -153,6 +160,16 @@ fn keys(phase: &str) -> impl Iterator<Item = String> {
 async fn write(records: &Records, phase: &str) -> anyhow::Result<()> {
     for key in keys(phase) {
         records.put(&key, key.as_bytes(), TIMEOUT).await?;
+    }
+    Ok(())
+}
+
+/// Overwrites one record with several times the bytes after which a WAL is compacted.
+async fn force_compactions(records: &Records) -> anyhow::Result<()> {
+    const TOTAL_BYTES: usize = 32 << 20;
+    let value = vec![b'x'; 128 << 10];
+    for _ in 0..TOTAL_BYTES / value.len() {
+        records.put("large", &value, TIMEOUT).await?;
     }
     Ok(())
 }

@@ -73,7 +73,7 @@ impl Target {
         Ok(binaries.map(|(_, binary)| built.join(format!("{binary}{suffix}"))))
     }
 
-    fn cargo(&self, subcommand: &str) -> anyhow::Result<Command> {
+    pub(super) fn cargo(&self, subcommand: &str) -> anyhow::Result<Command> {
         let (mut triple, is_host) = (self.0.clone(), self.0 == Self::host()?.0);
         let has_std =
             Path::new(&rustc(&["--print", "target-libdir", "--target", &triple])?).is_dir();

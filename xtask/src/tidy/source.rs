@@ -167,6 +167,7 @@ fn may_touch_files(path: &str) -> bool {
     let modules = [
         "clusterkit-raft/src/disk/claim.rs",
         "clusterkit-raft/src/disk/os.rs",
+        "clusterkit-raft/src/disk/windows.rs",
         "clusterkit-client/src/backup/files.rs",
         "clusterkit-sim/src/full/restores/merge.rs",
     ];
