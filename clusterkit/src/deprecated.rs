@@ -13,11 +13,11 @@ use clusterkit_core::intent::DeclaredIntent;
 use clusterkit_core::operation::Operation;
 use clusterkit_core::pause::{Pause, Work};
 
-use crate::admin::placement::{Explained, RebalanceReport};
 use crate::config::options::Options;
 use crate::error::NodeError;
 use crate::node::ClusterKit;
 use crate::node::replica_handle::ReplicaHandle;
+use crate::planning::planner::{Explained, RebalanceReport};
 
 #[doc(hidden)]
 #[deprecated(note = "use `CopyState`")]

@@ -61,6 +61,8 @@ mod lifecycle;
 mod member;
 mod node;
 mod ownership;
+mod peers;
+mod planning;
 mod rt;
 mod security;
 mod service;
@@ -141,7 +143,6 @@ pub mod replica {
 
 pub use admin::Admin;
 pub use admin::custom_data::{Cas, DataValue, DataWatch};
-pub use admin::placement::{Explained, RebalanceReport};
 pub use clusterkit_client as client;
 pub use clusterkit_core::adjust::{Adjustment, MayStop, StopRisk};
 pub use clusterkit_core::alarm;
@@ -201,9 +202,10 @@ pub use hooks::{
     HookResult, Hooks, PartitionChange, Subscriber,
 };
 pub use lifecycle::shutdown::StopCause;
-pub use node::messaging::AskError;
 pub use node::{ClusterInfo, ClusterKit, Located, NodeMetrics};
 pub use ownership::work::Owned;
+pub use peers::messenger::AskError;
+pub use planning::planner::{Explained, RebalanceReport};
 pub use rt::clock::{Clock, SystemClock};
 pub use security::ca::Overlap;
 #[cfg(feature = "tower")]

@@ -1,53 +1,14 @@
-//! Operator commands about load, and the messages with which nodes exchange it. `driver/load.rs` takes the samples.
-//!
-//! The messages travel as those of applications do, so they never delay a heartbeat, and need nothing of a transport.
+//! Operator commands about load. `planning/balancer.rs` takes the samples.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
-use async_trait::async_trait;
-use bytes::Bytes;
-use clusterkit_core::command::{Applied, Command};
 use clusterkit_core::control::ProposeError;
-use clusterkit_core::id::{NodeId, PartitionId, PlanId, RaftId};
-use clusterkit_core::level::LOAD;
-use clusterkit_core::load::rules::{LoadBook, LoadReport, Round, manual_step};
-use clusterkit_core::load::{Balancing, LoadStep};
-use clusterkit_core::state::ClusterState;
-use clusterkit_core::text::describe;
-use clusterkit_core::time::UnixMillis;
-use clusterkit_http::api::load::{LoadDocument, LoadPlanDocument};
-use clusterkit_http::api::{Problem, ProblemCode};
-use clusterkit_http::backend::Balancer;
-use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport as _};
-use futures_util::future::join_all;
-use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
+use clusterkit_core::id::{NodeId, PartitionId};
+use clusterkit_core::load::Balancing;
+use clusterkit_core::load::rules::manual_step;
 
 use crate::admin::Admin;
 use crate::error::NodeError;
-use crate::member::codec::{decode, encode, write_message};
-use crate::node::inner::Inner;
-
-/// The name under which members exchange these messages.
-pub(crate) const PROTOCOL: &str = "clusterkit:load";
-
-/// The timeout of a request to the leader, and of one for the names of keys.
-const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
-const NAMES_TIMEOUT: Duration = Duration::from_secs(2);
-
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum LoadRequest {
-    /// The leader ends the interval of a node. The response is its [`LoadReport`].
-    Sample,
-    /// The response has the name of each of these keys, if the node keeps it.
-    Names(Vec<u64>),
-    /// The response of the leader is a [`LoadDocument`] with so many partitions.
-    Document(usize),
-    /// The response of the leader is the [`LoadPlanDocument`] of these steps, or of the next round.
-    Preview(Option<Vec<LoadStep>>),
-}
 
 impl Admin<'_> {
     /// Sets how the cluster balances by load: a [`BalanceMode`](crate::load::BalanceMode), or all settings. From then on,
@@ -62,6 +23,7 @@ impl Admin<'_> {
         let setting = self
             .node
             .inner
+            .balancer
             .set_balancing(balancing.into(), self.operator);
         Ok(setting.await.map(drop)?)
     }
@@ -81,186 +43,15 @@ impl Admin<'_> {
     ) -> Result<(), NodeError> {
         let inner = &self.node.inner;
         inner.raft.control().read_barrier().await?;
-        let (to, state) = (inner.find(to)?.raft_id, Arc::clone(&inner.view().state));
+        let (to, state) = (
+            inner.planner.find(to)?.raft_id,
+            Arc::clone(&inner.view().state),
+        );
         let step = manual_step(&state, partition, None, to).map_err(ProposeError::Rejected)?;
         if let Some(step) = step {
             let command = state.load_plan(vec![step], inner.clock.wall());
             inner.raft.propose_for(self.operator, command).await?;
         }
         Ok(())
-    }
-}
-
-impl Inner {
-    async fn set_balancing(
-        &self,
-        balancing: Balancing,
-        operator: Option<&str>,
-    ) -> Result<Applied, ProposeError> {
-        let command = Command::SetBalancing {
-            balancing,
-            is_chosen: true,
-            at: self.clock.wall(),
-            by: None,
-        };
-        self.raft.propose_for(operator, command).await
-    }
-
-    /// Sends `request` to the member `to`, which may be this node.
-    pub(crate) async fn ask_about_load<T: DeserializeOwned>(
-        &self,
-        to: RaftId,
-        request: LoadRequest,
-        limit: Duration,
-    ) -> Result<T, String> {
-        let (view, me) = (self.view(), self.raft.control().raft_id());
-        let response = match view.state.node(to) {
-            _ if to == me => self.handle_load_request(request).await,
-            None => return Err(String::from("it is no member")),
-            Some(node) => {
-                let peer = PeerAddress::member(to, node.peer_address());
-                let body = write_message(me, PROTOCOL, &encode(RpcKind::Program, &request));
-                let sending = self.transport.send(&peer, RpcKind::Program, body);
-                let sent = self.runtimes.timeout(limit, sending).await;
-                let sent = sent.map_err(|_| format!("no response within {limit:?}"))?;
-                sent.map_err(|error| describe(&error))?
-            }
-        };
-        decode(RpcKind::Program, &response).map_err(|error| error.to_string())
-    }
-
-    pub(crate) async fn handle_load_request(&self, request: LoadRequest) -> Bytes {
-        let kind = RpcKind::Program;
-        match request {
-            LoadRequest::Sample => encode(kind, &self.load_report()),
-            LoadRequest::Names(ids) => {
-                let sketch = self.meter.sketch();
-                let name = |id| sketch.name(id).map(String::from_utf8_lossy);
-                encode(kind, &ids.into_iter().map(name).collect::<Vec<_>>())
-            }
-            LoadRequest::Document(limit) => {
-                let document = self.with_round(None, move |state, book, round, now| {
-                    LoadDocument::new(state, book, round, limit, now)
-                });
-                encode(kind, &document.await)
-            }
-            LoadRequest::Preview(steps) => {
-                encode(kind, &self.with_round(steps, LoadPlanDocument::new).await)
-            }
-        }
-    }
-
-    fn load_report(&self) -> LoadReport {
-        let (view, me) = (self.view(), self.raft.control().raft_id());
-        let holds = |id| view.state.partition(id).is_some_and(|it| it.involves(me));
-        self.meter.report(self.clock.now(), holds)
-    }
-
-    /// Calls `read` with the next round, or with that of `steps`, on a thread of its own. Only on the leader.
-    async fn with_round<T: Send + 'static>(
-        &self,
-        steps: Option<Vec<LoadStep>>,
-        read: impl FnOnce(&ClusterState, &LoadBook, &Round, UnixMillis) -> T + Send + 'static,
-    ) -> Result<T, Problem> {
-        let (view, now) = (self.view(), self.clock.wall());
-        if !view.leadership.is_leader {
-            return Err(Problem::new(
-                ProblemCode::NoLeader,
-                "the leader has changed",
-            ));
-        }
-        let empty = || Arc::new(LoadBook::new(self.settings.load.interval));
-        let book = self.load_book.load_full().unwrap_or_else(empty);
-        let (state, strategy) = (Arc::clone(&view.state), Arc::clone(&self.settings.strategy));
-        let computed = self.settings.environment.execution.run(move || {
-            let round = match steps {
-                Some(steps) => Round::of_steps(&state, &book, &steps, now),
-                None => Round::new(&state, &book, &*strategy, now),
-            };
-            read(&state, &book, &round, now)
-        });
-        computed
-            .await
-            .map_err(|panic| Problem::new(ProblemCode::Internal, panic))
-    }
-
-    async fn ask_leader<T: DeserializeOwned>(&self, request: LoadRequest) -> Result<T, Problem> {
-        let view = self.view();
-        let current = view.state.feature_level();
-        if current < LOAD {
-            let message = format_args!(
-                "measuring load and moving one partition need feature level {LOAD}, the cluster is at level {current}: upgrade every node first"
-            );
-            return Err(Problem::new(ProblemCode::Rejected, message));
-        }
-        let response = match view.leadership.leader {
-            Some(leader) => self.ask_about_load(leader, request, LEADER_TIMEOUT).await,
-            None => Err(String::from("no leader is known")),
-        };
-        response.map_err(|reason| {
-            Problem::new(
-                ProblemCode::NoLeader,
-                format_args!("cannot ask the leader: {reason}"),
-            )
-        })?
-    }
-
-    /// Asks the nodes for the names of the keys in `document`. Those of a node that does not respond stay unknown.
-    async fn add_key_names(&self, document: &mut LoadDocument) {
-        let (view, keys) = (self.view(), document.keys.clone());
-        let nodes: BTreeSet<&str> = keys.iter().map(|it| &*it.node).collect();
-        let ask = async |node: &str| {
-            let places: Vec<usize> = (0..keys.len())
-                .filter(|it| keys[*it].node == node)
-                .collect();
-            let ids = places
-                .iter()
-                .map(|it| u64::from_str_radix(&keys[*it].id, 16).ok());
-            let request = LoadRequest::Names(ids.collect::<Option<_>>()?);
-            let node = view.state.node_by_id(node)?.raft_id;
-            let names: Vec<Option<String>> = self
-                .ask_about_load(node, request, NAMES_TIMEOUT)
-                .await
-                .ok()?;
-            Some(places.into_iter().zip(names))
-        };
-        let mut asking = Vec::new();
-        for node in nodes {
-            asking.push(ask(node));
-        }
-        for (place, name) in join_all(asking).await.into_iter().flatten().flatten() {
-            document.keys[place].name = name;
-        }
-    }
-}
-
-#[async_trait]
-impl Balancer for Inner {
-    async fn load(&self, limit: usize, has_names: bool) -> Result<LoadDocument, Problem> {
-        let mut document = self.ask_leader(LoadRequest::Document(limit)).await?;
-        if has_names {
-            self.add_key_names(&mut document).await;
-        }
-        Ok(document)
-    }
-
-    async fn preview(&self, steps: Option<Vec<LoadStep>>) -> Result<LoadPlanDocument, Problem> {
-        self.ask_leader(LoadRequest::Preview(steps)).await
-    }
-
-    async fn set(&self, balancing: Balancing, operator: Option<&str>) -> Result<Applied, Problem> {
-        Ok(self.set_balancing(balancing, operator).await?)
-    }
-
-    async fn take(
-        &self,
-        state: &ClusterState,
-        steps: Vec<LoadStep>,
-        operator: Option<&str>,
-    ) -> Result<PlanId, Problem> {
-        let command = state.load_plan(steps, self.clock.wall());
-        Ok(PlanId(
-            self.raft.propose_for(operator, command).await?.index.0,
-        ))
     }
 }

@@ -3,18 +3,17 @@
 pub(crate) mod custom_data;
 pub(crate) mod load;
 pub(crate) mod operations;
-pub(crate) mod placement;
-pub(crate) mod prestop;
 pub(crate) mod settings;
 
-use crate::admin::placement::{Explained, RebalanceReport};
 use crate::error::NodeError;
 use crate::node::ClusterKit;
+use crate::planning::planner::{Explained, RebalanceReport};
 use crate::security::ca::Overlap;
 use clusterkit_core::adjust::{Adjustment, MayStop};
 use clusterkit_core::config::{ConfigChange, WritePolicy};
 use clusterkit_core::explain::{PlanRecord, PreviewId};
 use clusterkit_core::id::{NodeId, PartitionId};
+use clusterkit_core::platform::DesiredSize;
 use clusterkit_core::security::Grant;
 use clusterkit_core::time::UnixMillis;
 use clusterkit_tls::Token;
@@ -31,6 +30,14 @@ pub struct Admin<'a> {
 }
 
 impl ClusterKit {
+    /// Takes the next step of `clusterkit prestop`. Returns what this node waits for, `None` when it may stop.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    pub async fn prestop(&self, desired: Option<DesiredSize>) -> Option<String> {
+        self.inner.prestop.step(desired).await
+    }
+
     /// Returns the operator commands: drain, remove and weigh nodes, rebalance, explain, pause.
     #[must_use]
     pub const fn admin(&self) -> Admin<'_> {
@@ -77,7 +84,11 @@ impl Admin<'_> {
     /// # Cancel safety
     /// Dropping the future leaves the outcome unknown.
     pub async fn drain(self, node: &NodeId) -> Result<(), NodeError> {
-        let drained = self.node.inner.drain(node, true, false, self.operator);
+        let drained = self
+            .node
+            .inner
+            .planner
+            .drain(node, true, false, self.operator);
         drained.await.map(|_| ())
     }
 
@@ -91,6 +102,7 @@ impl Admin<'_> {
     pub async fn undrain(self, node: &NodeId) -> Result<(), NodeError> {
         self.node
             .inner
+            .planner
             .drain(node, false, false, self.operator)
             .await
             .map(|_| ())
@@ -105,7 +117,7 @@ impl Admin<'_> {
     /// # Cancel safety
     /// Dropping the future leaves the outcome unknown.
     pub async fn remove(self, node: &NodeId, force: bool) -> Result<(), NodeError> {
-        let removed = self.node.inner.remove(node, force, self.operator);
+        let removed = self.node.inner.planner.remove(node, force, self.operator);
         removed.await.map(|_| ())
     }
 
@@ -119,6 +131,7 @@ impl Admin<'_> {
     pub async fn preview_rebalance(self) -> Result<RebalanceReport, NodeError> {
         self.node
             .inner
+            .planner
             .rebalance(true, self.operator)
             .await
             .map(|done| done.report)
@@ -134,6 +147,7 @@ impl Admin<'_> {
     pub async fn rebalance(self) -> Result<RebalanceReport, NodeError> {
         self.node
             .inner
+            .planner
             .rebalance(false, self.operator)
             .await
             .map(|done| done.report)
@@ -148,7 +162,12 @@ impl Admin<'_> {
     /// # Cancel safety
     /// Dropping the future leaves the outcome unknown.
     pub async fn apply_rebalance(self, id: PreviewId) -> Result<RebalanceReport, NodeError> {
-        let done = self.node.inner.apply_rebalance(id, self.operator).await?;
+        let done = self
+            .node
+            .inner
+            .planner
+            .apply_rebalance(id, self.operator)
+            .await?;
         Ok(done.report)
     }
 
@@ -160,7 +179,7 @@ impl Admin<'_> {
     /// # Cancel safety
     /// Dropping the future changes nothing.
     pub async fn preview(self, adjustment: &Adjustment) -> Result<RebalanceReport, NodeError> {
-        let done = self.node.inner.preview(adjustment).await?;
+        let done = self.node.inner.planner.preview(adjustment).await?;
         Ok(done.report)
     }
 
@@ -178,7 +197,7 @@ impl Admin<'_> {
             weight: Some(weight),
             zone: None,
         };
-        let adjusted = self.node.inner.adjust(&adjustment, self.operator);
+        let adjusted = self.node.inner.planner.adjust(&adjustment, self.operator);
         adjusted.await.map(|_| ())
     }
 
@@ -196,7 +215,7 @@ impl Admin<'_> {
             weight: None,
             zone: Some(Arc::from(zone)),
         };
-        let adjusted = self.node.inner.adjust(&adjustment, self.operator);
+        let adjusted = self.node.inner.planner.adjust(&adjustment, self.operator);
         adjusted.await.map(|_| ())
     }
 
@@ -249,7 +268,7 @@ impl Admin<'_> {
     /// Dropping the future leaves the outcome unknown.
     pub async fn configure(self, change: ConfigChange) -> Result<(), NodeError> {
         let adjustment = Adjustment::Config(change);
-        let adjusted = self.node.inner.adjust(&adjustment, self.operator);
+        let adjusted = self.node.inner.planner.adjust(&adjustment, self.operator);
         adjusted.await.map(|_| ())
     }
 
@@ -264,6 +283,7 @@ impl Admin<'_> {
         let adjustment = Adjustment::Policy(policy, ConfigChange::default());
         self.node
             .inner
+            .planner
             .adjust(&adjustment, self.operator)
             .await
             .map(drop)
@@ -346,7 +366,7 @@ impl Admin<'_> {
     /// # }
     /// ```
     pub async fn may_stop(self, nodes: &[NodeId]) -> Result<MayStop, NodeError> {
-        self.node.inner.may_stop(nodes).await
+        self.node.inner.planner.may_stop(nodes).await
     }
 
     /// Explains why `partition` is where it is. With `node`, explains why the partition is, or is
@@ -365,7 +385,7 @@ impl Admin<'_> {
         partition: PartitionId,
         node: Option<&NodeId>,
     ) -> Result<Explained, NodeError> {
-        self.node.inner.explain(Some(partition), node).await
+        self.node.inner.planner.explain(Some(partition), node).await
     }
 
     /// Explains why `node` holds the partitions that it holds, or holds none.
@@ -376,7 +396,7 @@ impl Admin<'_> {
     /// # Cancel safety
     /// Dropping the future changes nothing.
     pub async fn explain_node(self, node: &NodeId) -> Result<Explained, NodeError> {
-        self.node.inner.explain(None, Some(node)).await
+        self.node.inner.planner.explain(None, Some(node)).await
     }
 
     /// Returns the last plans in the Raft log that changed something, newest first, as far as this node
@@ -388,6 +408,6 @@ impl Admin<'_> {
     /// # Cancel safety
     /// Dropping the future changes nothing.
     pub async fn plans(self) -> Result<Vec<PlanRecord>, NodeError> {
-        self.node.inner.plans().await
+        self.node.inner.planner.plans().await
     }
 }

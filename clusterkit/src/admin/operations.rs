@@ -272,7 +272,12 @@ impl Admin<'_> {
 
     /// Carries out `adjustment`, and waits until this node has applied it.
     async fn switch(self, adjustment: &Adjustment) -> Result<(), NodeError> {
-        let applied = self.node.inner.adjust(adjustment, self.operator).await?;
+        let applied = self
+            .node
+            .inner
+            .planner
+            .adjust(adjustment, self.operator)
+            .await?;
         self.node.wait_applied(applied.index).await;
         Ok(())
     }

@@ -29,7 +29,7 @@ impl Inner {
                 weight: None,
                 zone: Some(Arc::clone(&self.local.spec.zone)),
             };
-            if let Err(error) = self.adjust(&adjustment, None).await {
+            if let Err(error) = self.planner.adjust(&adjustment, None).await {
                 tracing::debug!(%error, "could not commit the zone of this node yet");
             }
             tokio::time::sleep(RETRY_PAUSE).await;

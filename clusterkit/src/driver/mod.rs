@@ -2,14 +2,10 @@
 //!
 //! `Member` is a sans-IO state machine that decides everything: when to send a heartbeat, which node to admit, what to
 //! propose. This task feeds it inputs and executes its outputs. Other threads read the view that it publishes.
-//! The other files have the tasks that run beside it.
+//! The tasks of the other parts run beside it.
 
-pub(crate) mod clocks;
-mod deaths;
 pub(crate) mod hooks;
-mod load;
 mod notices;
-pub(crate) mod slow_nodes;
 pub(crate) mod watchdog;
 
 use std::collections::BTreeMap;
@@ -17,7 +13,6 @@ use std::error::Error;
 use std::io;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -42,6 +37,7 @@ use tokio::sync::{mpsc, oneshot};
 use tracing::{Instrument as _, Span};
 
 use crate::member::codec::{decode, encode};
+use crate::member::control::names;
 use crate::member::handle::Message;
 use crate::member::local::Phase;
 use crate::member::versions::VersionedJoin;
@@ -74,16 +70,16 @@ pub(crate) async fn run(inner: Arc<Inner>, member: Member, inbox: mpsc::Receiver
             );
             inner.local.fail(format!("the control plane has failed: {reason}"));
         }
-        () = inner.keep_process_record() => {}
+        () = inner.deaths.keep_process_record() => {}
         () = inner.watch_raft_disk() => {}
-        () = Box::pin(inner.compare_clocks()) => {}
+        () = Box::pin(inner.clocks.compare_clocks()) => {}
         () = Box::pin(inner.alarms.publish(&inner.raft, inner.local.spec.incarnation, inner.settings.application.clone(), &*inner.clock)) => {}
         () = Box::pin(inner.release_notices()) => {}
-        () = Box::pin(inner.maintain_routes()) => {}
-        () = Box::pin(inner.balance_load()) => {}
-        () = Box::pin(inner.measure_distances()) => {}
-        () = Box::pin(inner.report_delays()) => {}
-        () = Box::pin(inner.detect_outliers()) => {}
+        () = Box::pin(inner.relays.maintain_routes()) => {}
+        () = Box::pin(inner.balancer.balance_load()) => {}
+        () = Box::pin(inner.slow_nodes.measure_distances()) => {}
+        () = Box::pin(inner.slow_nodes.report_delays()) => {}
+        () = Box::pin(inner.slow_nodes.detect_outliers()) => {}
         () = Box::pin(inner.apply_options()) => {}
         () = inner.abdicate_on_disk_fault() => {}
         () = inner.local.stop.cancelled() => {}
@@ -190,13 +186,10 @@ impl<'a> Driver<'a> {
             }
             self.poll_outputs(time);
             self.publish_local_health(time.now);
-            if self.inner.recovery_ordered.load(Ordering::Relaxed)
-                && self.inner.ownership.has_lease()
-            {
-                self.inner.recovery_ordered.store(false, Ordering::Relaxed);
+            if self.inner.recovery.take_obsolete_order() {
                 let inner = Arc::clone(self.inner);
                 self.work.spawn(async move {
-                    inner.cancel_recovery().await;
+                    inner.recovery.cancel().await;
                     None
                 });
             }
@@ -276,7 +269,7 @@ impl<'a> Driver<'a> {
         }
         drop(nodes);
         if leadership.is_leader && state.live_slow_node().is_some() {
-            self.inner.round_due.notify_one();
+            self.inner.slow_nodes.start_rounds();
         }
         self.member.handle(Input::State { state, leadership }, time);
     }
@@ -379,7 +372,7 @@ impl<'a> Driver<'a> {
                 term,
             } => self.propose(ticket, command, term, view),
             Output::Place { ticket, request } => self.work(async move {
-                let placed = inner.compute(*request).await;
+                let placed = inner.planner.compute(*request).await;
                 if let Err(error) = &placed {
                     tracing::error!(%error, "could not compute a plan");
                 }
@@ -411,7 +404,7 @@ impl<'a> Driver<'a> {
                     self.heartbeats.clear();
                 }
                 if matches!(note, Note::Leads(_) | Note::LeadsNoMore) {
-                    inner.leads.notify_one();
+                    inner.balancer.leadership_changed();
                     show_unheard(&[], view, &inner);
                 }
                 if let Note::SeenByOthers(nodes) = &note {
@@ -464,12 +457,6 @@ fn is_connection_refused(error: &TransportError) -> bool {
     let causes = std::iter::successors(Some(first), |&error| error.source());
     let mut causes = causes.filter_map(|cause| cause.downcast_ref::<io::Error>());
     causes.any(|cause| cause.kind() == io::ErrorKind::ConnectionRefused)
-}
-
-fn names(view: &View, nodes: &[RaftId]) -> String {
-    let nodes = nodes.iter().filter_map(|id| view.state.node(*id));
-    let names: Vec<&str> = nodes.map(|node| node.id.as_str()).collect();
-    names.join(", ")
 }
 
 /// Shows the `nodes` that get no lease from this leader, although they are up.
@@ -619,7 +606,8 @@ impl Inner {
                 let reply = self.send(to, RpcKind::Probe, &probe, limit).await?;
                 let now = self.clock.now();
                 if let Some(node) = to.raft_id {
-                    self.round_trips
+                    self.clocks
+                        .round_trips
                         .record(node, now.saturating_since(begun_at), now);
                 }
                 Ok(PeerReply::Probe(reply))

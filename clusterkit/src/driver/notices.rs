@@ -36,10 +36,11 @@ impl Inner {
         let settings = self
             .ignored_options(state)
             .into_iter()
-            .chain(self.periods.warning(state));
+            .chain(self.clocks.periods.warning(state));
         notices.extend(settings.map(|text| Notice::new("setting", text)));
         notices.extend(
-            self.round_trips
+            self.clocks
+                .round_trips
                 .warning(state, now)
                 .map(|text| Notice::new("latency", text)),
         );

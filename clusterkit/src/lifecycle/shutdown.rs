@@ -163,7 +163,9 @@ impl Inner {
             if !others || self.local.phase() != Phase::Member {
                 return Ok(());
             }
-            self.drain(&self.local.spec.id, true, true, None).await?;
+            self.planner
+                .drain(&self.local.spec.id, true, true, None)
+                .await?;
             if let Err(error) = self.raft.control().transfer_leadership().await {
                 tracing::debug!(%error, "could not transfer leadership before leaving the cluster");
             }
@@ -192,7 +194,7 @@ impl Inner {
     async fn leave_before_stop(&self) {
         let leaving = async {
             let mut log_at = self.clock.now();
-            while let Some(progress) = self.prestop(None).await {
+            while let Some(progress) = self.prestop.step(None).await {
                 if self.clock.now() >= log_at {
                     tracing::info!("stopping: {progress}");
                     log_at = self.clock.now() + PROGRESS_INTERVAL;

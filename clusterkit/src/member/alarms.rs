@@ -36,6 +36,11 @@ pub(crate) struct OwnAlarms {
 }
 
 impl OwnAlarms {
+    /// Returns whether this node was asked to stop, and has not been left running for long since.
+    pub(crate) fn is_asked_to_stop(&self, now: UnixMillis) -> bool {
+        self.stop_request.borrow().is_some_and(|until| now < until)
+    }
+
     /// Raises `alarm`, in place of an earlier one of its kind.
     pub(crate) fn raise(&self, mut alarm: Alarm) {
         self.raised.send_if_modified(|raised| {

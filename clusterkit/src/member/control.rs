@@ -85,3 +85,10 @@ impl Control {
         }
     }
 }
+
+/// Returns the ids of those `nodes` that are members, separated by commas.
+pub(crate) fn names(view: &View, nodes: &[RaftId]) -> String {
+    let nodes = nodes.iter().filter_map(|id| view.state.node(*id));
+    let names: Vec<&str> = nodes.map(|node| node.id.as_str()).collect();
+    names.join(", ")
+}

@@ -1,4 +1,4 @@
-//! [`Delays`]: what this node knows about the speed of its peers and of its own disk. `driver/slow_nodes.rs` reports it.
+//! [`Delays`]: what this node knows about the speed of its peers and of its own disk. `peers/slow_nodes.rs` reports it.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,5 +1,5 @@
 //! [`PeriodTable`]: the periods that each node sets itself, and of which the longest in the cluster is the safe one.
-//! `driver/clocks.rs` exchanges them.
+//! `peers/clocks.rs` exchanges them.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -1,25 +1,19 @@
 //! [`Inner`]: the parts of a running node, wired together.
 //!
-//! `lifecycle/start.rs` creates it. Code that spans the parts holds all of it: the driver, the HTTP backend, admin
-//! commands, readiness and shutdown. Security, ownership and discovery never see it, only the handles that they need.
+//! `lifecycle/start.rs` creates it. Code that spans the parts holds all of it: the driver, the HTTP backend,
+//! readiness and shutdown. A part owns its state, and holds only the parts that it uses. It never sees `Inner`.
 
-use std::collections::BTreeMap;
 use std::fmt;
-use std::net::IpAddr;
-use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use arc_swap::ArcSwapOption;
 use clusterkit_core::control::View;
-use clusterkit_core::load::rules::{LoadBook, Sketch};
 use clusterkit_core::member::joining::ClusterSearch;
 use clusterkit_core::node::NodeSpec;
-use clusterkit_core::platform::DesiredSize;
-use clusterkit_core::slowness::OutlierDetector;
-use clusterkit_core::time::Instant;
 use clusterkit_http::server::Handler;
 use clusterkit_raft::storage::{Identity, Storage};
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 
 use crate::config::options::Settings;
 use crate::discovery::Discovery;
@@ -29,12 +23,19 @@ use crate::member::delays::Delays;
 use crate::member::handle::MemberHandle;
 use crate::member::health::OwnHealth;
 use crate::member::local::LocalNode;
+use crate::member::parts::SharedParts;
 use crate::member::peer_addresses::Routes;
-use crate::member::periods::{PeriodTable, Periods};
 use crate::member::raft::RaftHandle;
-use crate::member::relay_table::Relays;
-use crate::member::round_trips::RoundTrips;
 use crate::ownership::lease::OwnershipManager;
+use crate::peers::clocks::ClockCheck;
+use crate::peers::deaths::Deaths;
+use crate::peers::messenger::Messenger;
+use crate::peers::relays::Relays;
+use crate::peers::slow_nodes::SlowNodes;
+use crate::planning::balancer::LoadBalancer;
+use crate::planning::planner::Planner;
+use crate::planning::prestop::StopPreparation;
+use crate::planning::recovery::Recovery;
 use crate::rt::clock::Clock;
 use crate::rt::cluster_clock::ClusterClock;
 use crate::rt::run_queue::RunQueue;
@@ -42,9 +43,9 @@ use crate::rt::runtime::Runtimes;
 use crate::rt::signals::SignalGate;
 use crate::security::credentials::Credentials;
 use crate::security::manager::SecurityManager;
-use crate::telemetry::meter::Meter;
 use crate::telemetry::metrics::Measured;
 use crate::telemetry::notices::Notices;
+use crate::telemetry::requests::Requests;
 
 /// The parts of a running node.
 pub(crate) struct Inner {
@@ -53,12 +54,7 @@ pub(crate) struct Inner {
     /// The time of the cluster. `cluster_clock` is the same value.
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) cluster_clock: Arc<ClusterClock>,
-    pub(crate) periods: PeriodTable,
-    pub(crate) round_trips: RoundTrips,
-    pub(crate) delays: Delays,
-    /// The search for a slow node, while this node is the leader.
-    pub(crate) outliers: Mutex<OutlierDetector>,
-    pub(crate) round_due: Notify,
+    pub(crate) delays: Arc<Delays>,
     pub(crate) transport: Arc<Routes>,
     pub(crate) local: Arc<LocalNode>,
     pub(crate) raft: Arc<RaftHandle>,
@@ -71,28 +67,23 @@ pub(crate) struct Inner {
     pub(crate) copies: Arc<Copies>,
     /// The health of this node, as the node itself knows it.
     pub(crate) health: watch::Sender<OwnHealth>,
-    pub(crate) alarms: OwnAlarms,
+    pub(crate) alarms: Arc<OwnAlarms>,
     pub(crate) notices: Arc<Notices>,
+    pub(crate) messenger: Arc<Messenger>,
     pub(crate) relays: Relays,
-    /// How many requests have failed because of the cluster.
-    pub(crate) failed_requests: AtomicU64,
-    /// How many requests of each client's address are waiting.
-    pub(crate) waiting: Mutex<BTreeMap<IpAddr, usize>>,
+    pub(crate) slow_nodes: Arc<SlowNodes>,
+    pub(crate) clocks: ClockCheck,
+    pub(crate) deaths: Deaths,
+    pub(crate) planner: Arc<Planner>,
+    pub(crate) balancer: Arc<LoadBalancer>,
+    pub(crate) recovery: Arc<Recovery>,
+    pub(crate) prestop: StopPreparation,
+    pub(crate) requests: Requests,
     /// Whether this process has had all its replicas in sync.
     pub(crate) was_synced: AtomicBool,
-    pub(crate) pending_stop: Mutex<Option<PendingStop>>,
     pub(crate) run_queue: Arc<RunQueue>,
-    /// Whether the next start of this node is ordered to recover from a lost quorum.
-    pub(crate) recovery_ordered: AtomicBool,
-    /// How often the systematic layout was used instead of a computed placement.
-    pub(crate) fallbacks: AtomicU64,
     pub(crate) signals: SignalGate,
     pub(crate) measured: Arc<Measured>,
-    pub(crate) meter: Meter,
-    /// The load of the whole cluster, while this node is the leader.
-    pub(crate) load_book: ArcSwapOption<LoadBook>,
-    /// Notifies the balancer that this node has become the leader, or is no longer.
-    pub(crate) leads: Notify,
     /// The application's handler for paths that are not the cluster's.
     pub(crate) program: ArcSwapOption<Arc<dyn Handler>>,
 }
@@ -104,13 +95,6 @@ impl fmt::Debug for Inner {
             .field("phase", &self.local.phase())
             .finish_non_exhaustive()
     }
-}
-
-/// The stop that a platform has asked for: see `admin/prestop.rs`.
-#[derive(Clone)]
-pub(crate) struct PendingStop {
-    pub(crate) since: Instant,
-    pub(crate) desired: Option<DesiredSize>,
 }
 
 impl Inner {
@@ -136,7 +120,7 @@ impl Inner {
         let measured = Arc::<Measured>::default();
         let raft = Arc::new(RaftHandle::new(Arc::clone(&clock), Arc::clone(&measured)));
         let member = Arc::<MemberHandle>::default();
-        let discovery = Discovery::new(
+        let discovery = Arc::new(Discovery::new(
             joining,
             Arc::clone(&settings),
             Arc::clone(&local),
@@ -144,67 +128,72 @@ impl Inner {
             Arc::clone(&member),
             Arc::clone(&transport),
             credentials.clone(),
-        );
+        ));
         let notices = Arc::clone(&discovery.notices);
-        let security = SecurityManager::new(
+        let security = Arc::new(SecurityManager::new(
             credentials,
             Arc::clone(&settings),
             Arc::clone(&raft),
             Arc::clone(&transport),
             Arc::clone(&notices),
             local.stop.clone(),
-        );
-        let ownership = OwnershipManager::new(
+        ));
+        let ownership = Arc::new(OwnershipManager::new(
             Arc::clone(&settings),
             Arc::clone(&cluster_clock),
             runtimes.clone(),
             Arc::clone(&local),
             Arc::clone(&raft),
             Arc::clone(&member),
-        );
-        let sketch = Sketch::new(
-            settings.environment.entropy.number(),
-            settings.load.hot_key_names,
-        );
-        Self {
-            meter: Meter::new(sketch, clock.now()),
-            load_book: ArcSwapOption::empty(),
-            leads: Notify::new(),
-            cluster_clock,
-            periods: PeriodTable::new(Periods {
-                lease: settings.timing.leases.lease,
-                lock_grace: settings.lock_grace,
-                request_ids: settings.request_id_window,
-            }),
-            round_trips: RoundTrips::new(settings.timing.raft_heartbeat),
-            delays: Delays::default(),
-            outliers: Mutex::default(),
-            round_due: Notify::new(),
+        ));
+        let shared = SharedParts {
             settings,
             runtimes,
             clock,
-            transport,
             local,
             raft,
+            transport,
+            notices,
+            measured,
+            alarms: Arc::default(),
             member,
-            discovery: Arc::new(discovery),
-            security: Arc::new(security),
-            ownership: Arc::new(ownership),
+        };
+        let delays = Arc::default();
+        let messenger = Arc::new(Messenger::new(&shared));
+        let planner = Arc::new(Planner::new(&shared));
+        let recovery = Arc::new(Recovery::new(&shared, &ownership, &discovery));
+        Self {
+            relays: Relays::new(&shared, &messenger),
+            slow_nodes: Arc::new(SlowNodes::new(&shared, &messenger, &delays)),
+            clocks: ClockCheck::new(&shared, &cluster_clock, &ownership, &delays),
+            deaths: Deaths::new(&shared, &ownership, &security),
+            balancer: Arc::new(LoadBalancer::new(&shared)),
+            prestop: StopPreparation::new(&shared, &ownership, &planner, &recovery),
+            messenger,
+            planner,
+            recovery,
+            delays,
+            cluster_clock,
+            discovery,
+            security,
+            ownership,
+            settings: shared.settings,
+            runtimes: shared.runtimes,
+            clock: shared.clock,
+            local: shared.local,
+            raft: shared.raft,
+            transport: shared.transport,
+            notices: shared.notices,
+            measured: shared.measured,
+            alarms: shared.alarms,
+            member: shared.member,
             hook_counters: Arc::default(),
             copies: Arc::default(),
             health: watch::Sender::default(),
-            alarms: OwnAlarms::default(),
-            notices,
-            relays: Relays::default(),
-            failed_requests: AtomicU64::new(0),
-            waiting: Mutex::default(),
+            requests: Requests::default(),
             was_synced: AtomicBool::new(false),
             run_queue: Arc::default(),
-            pending_stop: Mutex::default(),
-            recovery_ordered: AtomicBool::new(false),
-            fallbacks: AtomicU64::new(0),
             signals: SignalGate::default(),
-            measured,
             program: ArcSwapOption::from_pointee(program),
         }
     }

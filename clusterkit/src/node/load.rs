@@ -31,7 +31,7 @@ impl Load<'_> {
     /// Adds `units` to the load of `partition`: tokens, rows, bytes or whatever costs the application most. The balancer
     /// uses them with [`LoadMeasure::Units`](crate::load::LoadMeasure::Units).
     pub fn add(self, partition: PartitionId, units: u64) {
-        if let Some(counters) = self.0.inner.meter.of(partition) {
+        if let Some(counters) = self.0.inner.balancer.meter.of(partition) {
             counters.units.fetch_add(units, Relaxed);
         }
     }
@@ -41,18 +41,24 @@ impl Load<'_> {
     pub fn add_key(self, key: &[u8], units: u64) {
         let partition = self.0.partition(key);
         self.add(partition, units);
-        self.0.inner.meter.add_key(partition, key);
+        self.0.inner.balancer.meter.add_key(partition, key);
     }
 
     /// Sets the size of this node's replica of `partition`. It is forgotten when the replica leaves the node.
     pub fn set_size(self, partition: PartitionId, bytes: u64) {
-        self.0.inner.meter.stored().sizes.insert(partition, bytes);
+        self.0
+            .inner
+            .balancer
+            .meter
+            .stored()
+            .sizes
+            .insert(partition, bytes);
     }
 
     /// Sets how many bytes of replicas this node can hold. From 90 % of that, it gets no replica that another node has
     /// room for.
     pub fn set_capacity(self, bytes: u64) {
-        self.0.inner.meter.stored().capacity = Some(bytes);
+        self.0.inner.balancer.meter.stored().capacity = Some(bytes);
     }
 
     /// Returns the time between two samples.
@@ -67,10 +73,10 @@ impl Load<'_> {
     pub fn add_read(self, partition: PartitionId, latency: Duration, is_error: bool) {
         let inner = &self.0.inner;
         let is_outermost = |_: &_| !inner.ownership.is_within_work(partition);
-        if let Some(counters) = inner.meter.of(partition).filter(is_outermost) {
+        if let Some(counters) = inner.balancer.meter.of(partition).filter(is_outermost) {
             counters.reads.fetch_add(1, Relaxed);
             counters.errors.fetch_add(is_error.into(), Relaxed);
-            inner.meter.add_latency(latency);
+            inner.balancer.meter.add_latency(latency);
         }
     }
 }
@@ -94,7 +100,7 @@ impl<'a> Call<'a> {
         partition: Option<PartitionId>,
         begun_at: Option<Instant>,
     ) -> Self {
-        let counters = partition.and_then(|it| node.meter.of(it));
+        let counters = partition.and_then(|it| node.balancer.meter.of(it));
         let weight = counters.map_or(0, |it| begun_at.map_or(1, |_| it.begin()));
         Self {
             node,
@@ -126,7 +132,7 @@ impl Drop for Call<'_> {
     fn drop(&mut self) {
         if let Some((counters, begun_at)) = self.counters.zip(self.begun_at) {
             let latency = self.node.clock.now().saturating_since(begun_at);
-            self.node.meter.add_latency(latency);
+            self.node.balancer.meter.add_latency(latency);
             if !self.has_succeeded {
                 counters.errors.fetch_add(1, Relaxed);
             }

@@ -1,36 +1,12 @@
-//! Request/response messaging between the application's instances, over the connections of the cluster.
-//!
-//! The application needs no port and no connections of its own, and only members can send. The receiving side is in
-//! `service/peer_handler.rs`.
+//! The methods with which an application sends messages to other members. `peers/` sends them.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use clusterkit_core::id::RaftId;
-use clusterkit_core::text::{clean, describe};
-use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport, TransportError};
 
-use crate::member::codec::write_message;
-use crate::member::delays::distance;
-use crate::member::local::Phase;
 use crate::node::ClusterKit;
-use crate::node::inner::Inner;
-
-/// The longest name of a protocol, in bytes.
-const PROTOCOL_MAX_BYTES: usize = 64;
-
-/// The reason why [`ClusterKit::ask`] got no response.
-#[doc(alias = "RpcError")]
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum AskError {
-    /// The message was not delivered. A retry can help.
-    #[error("the message was not delivered: {0}")]
-    NotDelivered(String),
-    /// The message may have been delivered, but no response arrived.
-    #[error("no response to the message: {0}")]
-    Unanswered(String),
-}
+use crate::peers::messenger::AskError;
 
 impl ClusterKit {
     /// Sends `message` to the member `to`, where the application has set an [`Answerer`](crate::Answerer) for
@@ -49,68 +25,31 @@ impl ClusterKit {
         message: Bytes,
         limit: Duration,
     ) -> Result<Bytes, AskError> {
-        let response = self.inner.ask(to, protocol, &message, limit).await?;
+        let response = self
+            .inner
+            .messenger
+            .ask(to, protocol, &message, limit)
+            .await?;
         self.inner
             .delays
             .count_bytes(message.len() + response.len());
         Ok(response)
     }
-}
 
-impl Inner {
-    /// Returns how much longer a request to `peer` `took` than the distance explains. Between two zones, a round trip up to
-    /// `tolerated` always counts as distance.
-    pub(crate) fn delay_beyond_distance(
-        &self,
-        peer: RaftId,
-        took: Duration,
-        tolerated: Duration,
-    ) -> Option<Duration> {
-        let view = self.view();
-        let (me, peer) = (
-            view.state.node(self.local.raft_id()?)?,
-            view.state.node(peer)?,
-        );
-        let shortest = self.delays.record_round_trip(peer, took);
-        let zones = [clean(&me.zone), clean(&peer.zone)];
-        Some(took.saturating_sub(distance(zones, shortest, tolerated)))
-    }
-
-    pub(crate) async fn ask(
+    /// As [`Self::ask`], but through another member while the link is broken.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    ///
+    /// # Errors
+    /// [`AskError`], which says whether the message may have been delivered.
+    #[doc(hidden)]
+    pub async fn ask_or_relay(
         &self,
         to: RaftId,
         protocol: &str,
-        message: &[u8],
-        limit: Duration,
+        message: Bytes,
+        timeout: Duration,
     ) -> Result<Bytes, AskError> {
-        let me = self
-            .local
-            .raft_id()
-            .filter(|_| self.local.phase() == Phase::Member);
-        let me = me.ok_or_else(|| AskError::NotDelivered("this node is not a member".into()))?;
-        let view = self.view();
-        let Some(node) = view.state.node(to) else {
-            return Err(AskError::NotDelivered(format!(
-                "no member has Raft id {to}"
-            )));
-        };
-        let peer = PeerAddress::member(to, node.peer_address());
-        if protocol.len() > PROTOCOL_MAX_BYTES {
-            return Err(AskError::NotDelivered(format!(
-                "protocol is `{protocol}`, must be at most {PROTOCOL_MAX_BYTES} bytes"
-            )));
-        }
-        let body = write_message(me, protocol, message);
-        let sent = self.transport.send(&peer, RpcKind::Program, body);
-        match self.runtimes.timeout(limit, sent).await {
-            Ok(Ok(answer)) => Ok(answer),
-            Ok(Err(
-                error @ (TransportError::Unreachable { .. } | TransportError::Refused { .. }),
-            )) => Err(AskError::NotDelivered(describe(&error))),
-            Ok(Err(error)) => Err(AskError::Unanswered(describe(&error))),
-            Err(_) => Err(AskError::Unanswered(format!(
-                "no response within {limit:?}"
-            ))),
-        }
+        self.inner.relays.ask(to, protocol, message, timeout).await
     }
 }

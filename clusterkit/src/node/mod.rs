@@ -7,16 +7,14 @@ pub(crate) mod delegation;
 pub(crate) mod inner;
 mod jobs;
 pub(crate) mod load;
-pub(crate) mod messaging;
+mod messaging;
 mod readiness;
-pub(crate) mod relays;
 pub(crate) mod replica_handle;
 pub(crate) mod requests;
 mod versions;
 mod work;
 
 use std::fmt;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -452,7 +450,7 @@ impl ClusterKit {
         NodeMetrics {
             log: self.inner.raft.control().stats(),
             hooks: self.inner.hook_counters.figures(),
-            placement_fallbacks: self.inner.fallbacks.load(Ordering::Relaxed),
+            placement_fallbacks: self.inner.planner.fallbacks(),
         }
     }
 

@@ -13,8 +13,8 @@ use clusterkit_core::notice::Notice;
 use clusterkit_core::time::{Instant, UnixMillis};
 
 use crate::node::ClusterKit;
-use crate::node::messaging::AskError;
 use crate::node::requests::Attempt;
+use crate::peers::messenger::AskError;
 
 /// What `clusterkit-replica` needs from its node beyond the released methods.
 ///
@@ -95,14 +95,17 @@ impl ReplicaHandle {
     where
         F: Future<Output = Result<Bytes, AskError>>,
     {
-        self.0.inner.on_route(to, send).await
+        self.0.inner.relays.on_route(to, send).await
     }
 
     /// Records how long `peer` took to accept entries.
     pub fn record_append(&self, peer: RaftId, took: Duration) {
         let inner = &self.0.inner;
         // The cause may be another one than the network.
-        if let Some(delay) = inner.delay_beyond_distance(peer, took, Duration::ZERO) {
+        if let Some(delay) = inner
+            .slow_nodes
+            .delay_beyond_distance(peer, took, Duration::ZERO)
+        {
             inner.delays.record_delay(peer, delay);
         }
     }
@@ -185,12 +188,20 @@ impl ReplicaHandle {
     /// Returns the longest `Options::lock_grace` among the nodes.
     #[must_use]
     pub fn lock_grace(&self) -> Duration {
-        self.0.inner.periods.longest(|periods| periods.lock_grace)
+        self.0
+            .inner
+            .clocks
+            .periods
+            .longest(|periods| periods.lock_grace)
     }
 
     /// Returns the longest window of request ids among the nodes.
     #[must_use]
     pub fn request_id_window(&self) -> Duration {
-        self.0.inner.periods.longest(|periods| periods.request_ids)
+        self.0
+            .inner
+            .clocks
+            .periods
+            .longest(|periods| periods.request_ids)
     }
 }

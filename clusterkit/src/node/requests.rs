@@ -4,8 +4,6 @@
 use std::borrow::Cow;
 use std::fmt::Display;
 use std::net::IpAddr;
-use std::sync::PoisonError;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use clusterkit_core::notice::{Notice, Severity};
@@ -59,7 +57,7 @@ impl<'a> Attempt<'a> {
     pub fn fail(&mut self, error: &dyn Display) {
         self.end();
         planted!(StatusIgnoresRequests => return);
-        self.node.failed_requests.fetch_add(1, Ordering::Relaxed);
+        self.node.requests.count_failure();
         let notice = Notice::new("requests", "requests keep failing")
             .with_severity(Severity::Degraded)
             .with_error(error)
@@ -104,11 +102,7 @@ impl ClusterKit {
         let share = ServerLimits::default().within(open_files).connections / 2;
         let limit = share - KEPT_SLOTS_MAX.min(share / 4);
         let site = site(caller.address.ip());
-        let mut waiting = self
-            .inner
-            .waiting
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut waiting = self.inner.requests.waiting();
         if waiting.get(&site).is_none_or(|count| *count < limit)
             && waiting.values().sum::<usize>() < 2 * limit
         {
@@ -130,12 +124,7 @@ impl ClusterKit {
 
 impl Drop for WaitPermit {
     fn drop(&mut self) {
-        let mut waiting = self
-            .node
-            .inner
-            .waiting
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut waiting = self.node.inner.requests.waiting();
         if let Some(count @ 2..) = waiting.remove(&self.site) {
             waiting.insert(self.site, count - 1);
         }

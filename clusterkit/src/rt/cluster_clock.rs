@@ -1,5 +1,5 @@
 //! [`ClusterClock`]: the wall clock of the machine while the other nodes agree with it, and otherwise theirs.
-//! `driver/clocks.rs` asks them.
+//! `peers/clocks.rs` asks them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};

@@ -35,11 +35,12 @@ use clusterkit_http::backend::{
 use clusterkit_http::server::{Handler, Request};
 use clusterkit_raft::transport::PeerHandler;
 
-use crate::admin::placement::{Explained, Rebalance};
 use crate::config::address::HostPort;
 use crate::error::NodeError;
 use crate::member::local::Phase;
 use crate::node::inner::Inner;
+use crate::planning::balancer::LoadBalancer;
+use crate::planning::planner::{Explained, Rebalance};
 use crate::security::ca::Overlap;
 use crate::service::peer_handler::Peers;
 use crate::service::status::RESTORING;
@@ -159,7 +160,7 @@ impl Backend for NodeBackend {
     }
 
     fn report_death(&self, notice: &DeathNotice) -> Result<(), Problem> {
-        self.inner.handle_death_notice(notice)
+        self.inner.deaths.handle_notice(notice)
     }
 
     fn identity(&self) -> PeerIdentity {
@@ -186,7 +187,8 @@ impl Backend for NodeBackend {
         // A load balancer must drop a leaving node before that stops responding.
         let stopping = || {
             self.inner
-                .is_asked_to_stop()
+                .alarms
+                .is_asked_to_stop(self.inner.clock.wall())
                 .then_some("this node is about to stop")
         };
         self.inner
@@ -199,7 +201,7 @@ impl Backend for NodeBackend {
     }
 
     async fn prestop(&self, desired: Option<DesiredSize>) -> Result<Option<String>, Problem> {
-        Ok(self.inner.prestop(desired).await)
+        Ok(self.inner.prestop.step(desired).await)
     }
 
     fn unhealthy_because(&self) -> Option<String> {
@@ -244,7 +246,7 @@ impl Backend for NodeBackend {
             counter(
                 "requests_failed",
                 "Requests of clients that failed because of the cluster",
-                self.inner.failed_requests.load(Ordering::Relaxed),
+                self.inner.requests.failed(),
             ),
             counter(
                 "hooks_succeeded",
@@ -270,7 +272,7 @@ impl Backend for NodeBackend {
             counter(
                 "placement_fallbacks",
                 "Placements replaced by the systematic layout",
-                self.inner.fallbacks.load(Ordering::Relaxed),
+                self.inner.planner.fallbacks(),
             ),
             counter(
                 "copies",
@@ -308,13 +310,13 @@ impl Backend for NodeBackend {
 
     fn registered_metrics(&self) -> Vec<clusterkit_http::metrics::Metric> {
         let registered = self.inner.measured.registered.lock();
-        let mut metrics = self.inner.measured.load.all(&self.inner.meter);
+        let mut metrics = self.inner.measured.load.all(&self.inner.balancer.meter);
         metrics.extend(registered.iter().flat_map(|it| it.iter().cloned()));
         metrics
     }
 
     fn balancer(&self) -> Option<Arc<dyn Balancer>> {
-        Some(Arc::<Inner>::clone(&self.inner))
+        Some(Arc::<LoadBalancer>::clone(&self.inner.balancer))
     }
 
     fn snapshots(&self) -> Option<Arc<dyn Snapshots>> {
@@ -388,6 +390,7 @@ impl Backend for NodeBackend {
         operator: Option<&str>,
     ) -> Result<Applied, Problem> {
         self.inner
+            .planner
             .drain(node, on, leave, operator)
             .await
             .map_err(|error| problem(&error))
@@ -400,6 +403,7 @@ impl Backend for NodeBackend {
         operator: Option<&str>,
     ) -> Result<Applied, Problem> {
         self.inner
+            .planner
             .remove(node, force, operator)
             .await
             .map_err(|error| problem(&error))
@@ -410,7 +414,7 @@ impl Backend for NodeBackend {
         dry_run: bool,
         operator: Option<&str>,
     ) -> Result<RebalanceDocument, Problem> {
-        let done = self.inner.rebalance(dry_run, operator).await;
+        let done = self.inner.planner.rebalance(dry_run, operator).await;
         Ok(document(done.map_err(|error| problem(&error))?, dry_run))
     }
 
@@ -419,12 +423,12 @@ impl Backend for NodeBackend {
         id: PreviewId,
         operator: Option<&str>,
     ) -> Result<RebalanceDocument, Problem> {
-        let done = self.inner.apply_rebalance(id, operator).await;
+        let done = self.inner.planner.apply_rebalance(id, operator).await;
         Ok(document(done.map_err(|error| problem(&error))?, false))
     }
 
     async fn preview(&self, adjustment: &Adjustment) -> Result<RebalanceDocument, Problem> {
-        let done = self.inner.preview(adjustment).await;
+        let done = self.inner.planner.preview(adjustment).await;
         Ok(document(done.map_err(|error| problem(&error))?, true))
     }
 
@@ -433,7 +437,7 @@ impl Backend for NodeBackend {
         adjustment: &Adjustment,
         operator: Option<&str>,
     ) -> Result<Applied, Problem> {
-        let applied = self.inner.adjust(adjustment, operator).await;
+        let applied = self.inner.planner.adjust(adjustment, operator).await;
         applied.map_err(|error| problem(&error))
     }
 
@@ -452,12 +456,12 @@ impl Backend for NodeBackend {
     }
 
     async fn give_up(&self, lost: &[NodeId], dry_run: bool) -> Result<Vec<PartitionId>, Problem> {
-        let ordered = self.inner.give_up(lost, dry_run).await;
+        let ordered = self.inner.recovery.give_up(lost, dry_run).await;
         ordered.map_err(|error| problem(&error))
     }
 
     async fn may_stop(&self, nodes: &[NodeId]) -> Result<MayStop, Problem> {
-        let answer = self.inner.may_stop(nodes).await;
+        let answer = self.inner.planner.may_stop(nodes).await;
         answer.map_err(|error| problem(&error))
     }
 
@@ -466,7 +470,7 @@ impl Backend for NodeBackend {
         partition: Option<PartitionId>,
         node: Option<&NodeId>,
     ) -> Result<ExplainDocument, Problem> {
-        let explained = self.inner.explain(partition, node).await;
+        let explained = self.inner.planner.explain(partition, node).await;
         let Explained {
             present,
             recorded,
@@ -480,7 +484,12 @@ impl Backend for NodeBackend {
 
     async fn plans(&self) -> Result<PlansDocument, Problem> {
         let after = self.inner.view().plans.after();
-        let plans = self.inner.plans().await.map_err(|error| problem(&error))?;
+        let plans = self
+            .inner
+            .planner
+            .plans()
+            .await
+            .map_err(|error| problem(&error))?;
         let checked = move || plans.iter().map(PlanDocument::from).collect();
         let checked = self.inner.settings.environment.execution.run(checked).await;
         let checked = checked.map_err(|panic| Problem::new(ProblemCode::Internal, panic))?;

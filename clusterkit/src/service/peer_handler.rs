@@ -14,15 +14,15 @@ use clusterkit_core::notice::Notice;
 use clusterkit_core::security::{Proof, Standing};
 use clusterkit_raft::transport::{PeerError, PeerHandler, RpcKind};
 
-use crate::admin::load;
-use crate::driver::{clocks, slow_nodes};
 use crate::member::codec::{decode, encode, read_message, unavailable};
 use crate::member::control::Control;
 use crate::member::local::Phase;
 use crate::member::takeover;
 use crate::member::versions::{JoinVersions, check_versions};
 use crate::node::inner::Inner;
-use crate::node::relays::{self, RelayRequest};
+use crate::peers::relays::{self, RelayRequest};
+use crate::peers::{clocks, slow_nodes};
+use crate::planning::balancer;
 use crate::rt::runtime::run_on;
 
 /// The pause in which a supervisor usually restarts a node that was refused.
@@ -104,15 +104,19 @@ impl PeerHandler for Peers {
                 if protocol == clocks::PROTOCOL {
                     return Ok(encode(
                         kind,
-                        &self.0.handle_clock_request(from, decode(kind, &message)?),
+                        &self.0.clocks.handle_request(from, decode(kind, &message)?),
                     ));
                 }
-                if protocol == load::PROTOCOL && self.0.local.phase() == Phase::Member {
-                    return Ok(self.0.handle_load_request(decode(kind, &message)?).await);
+                if protocol == balancer::PROTOCOL && self.0.local.phase() == Phase::Member {
+                    return Ok(self
+                        .0
+                        .balancer
+                        .handle_request(decode(kind, &message)?)
+                        .await);
                 }
                 if protocol == slow_nodes::PROTOCOL && self.0.local.phase() == Phase::Member {
                     let request = decode(kind, &message)?;
-                    let response = Box::pin(self.0.handle_slowness_request(from, request));
+                    let response = Box::pin(self.0.slow_nodes.handle_request(from, request));
                     return self.unless_stopped(response).await;
                 }
                 if protocol == relays::PROTOCOL {
@@ -156,7 +160,7 @@ impl Peers {
                 Err(unavailable("this node is not a member"))
             }
             RelayRequest::Probe(to) => {
-                let reaches = self.unless_stopped(inner.reaches(to)).await?;
+                let reaches = self.unless_stopped(inner.relays.reaches(to)).await?;
                 Ok(encode(kind, &reaches))
             }
             RelayRequest::Relay {
@@ -170,7 +174,10 @@ impl Peers {
                     protocol,
                     message,
                 };
-                Ok(encode(kind, &inner.relay(to, &relayed, timeout).await))
+                Ok(encode(
+                    kind,
+                    &inner.relays.relay(to, &relayed, timeout).await,
+                ))
             }
             RelayRequest::Relayed {
                 from,

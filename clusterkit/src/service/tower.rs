@@ -2,9 +2,12 @@
 //! that owns its key, and [`ClusterKit::serve`] serves requests on the port of the cluster.
 
 mod body;
+mod by_owner;
+mod classify;
 mod forward;
 mod key;
 mod origin;
+mod owner;
 #[cfg(feature = "axum")]
 mod router;
 mod serve;
@@ -15,34 +18,25 @@ use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
-use bytes::Bytes;
 use clusterkit_core::id::PartitionId;
 use clusterkit_core::node::Node;
 use clusterkit_http::api::{Problem, ProblemCode};
 use clusterkit_http::headers::{FORWARDED, OWNER, RELAY, UNSEEN};
 use clusterkit_http::query::unescape;
-use clusterkit_http::tower::proxy::{self, Proxy};
-use clusterkit_http::tower::rules::{self, EventSource, FromNode, HEAD_MAX_BYTES};
-use clusterkit_http::tower::{Body, BodyError, WholeBody, continue_trace, is_grpc, refusal};
-use futures_util::FutureExt;
-use futures_util::future::BoxFuture;
+use clusterkit_http::tower::proxy::Proxy;
+use clusterkit_http::tower::rules::FromNode;
+use clusterkit_http::tower::{WholeBody, refusal};
 use http::header::LOCATION;
 use http::request::Parts;
-use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri};
-use http_body_util::{BodyExt as _, Either, Full, Limited};
-use tower_layer::Layer;
-use tower_service::Service;
-use tracing::{Instrument as _, Span};
+use http::{HeaderName, HeaderValue, Response, StatusCode, Uri};
 
 use crate::node::ClusterKit;
-use crate::rt::tasks::Task;
+pub use by_owner::ByOwner;
 pub use key::OwnedKey;
-use key::{Overdue, Streams};
+use key::Streams;
 
-const STREAMS_OUTLIVE: &str = "responses of unknown length do not end with the ownership, because this build has `panic = \"abort\"`: use axum's body, or watch `OwnedKey::lost`";
 const PORT_IS_OPEN: &str = "the port of `OwnerLayer::service` is not secured: a client can forge the forwarding headers there";
 
 /// The maximum body of a request to the service of [`ClusterKit::serve`].
@@ -54,19 +48,6 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// A lookup by a string would parse the name for each request.
 static FORWARDED_NAME: HeaderName = HeaderName::from_static(FORWARDED);
 static RELAY_NAME: HeaderName = HeaderName::from_static(RELAY);
-static GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
-
-/// The value of [`UNSEEN`] for a read whose handler was dropped for a handover.
-const INTERRUPTED: &str = "interrupted";
-
-/// Where a request is on its way.
-#[derive(Clone, Copy)]
-struct Hop {
-    /// This node makes one attempt: the node that the client has reached does the retries.
-    is_relay: bool,
-    /// A handover has interrupted the request. The next owner gets the time for which the handover could have waited.
-    is_repeated: bool,
-}
 
 type KeyOf = dyn Fn(&Parts) -> Option<Vec<u8>> + Send + Sync;
 
@@ -232,27 +213,6 @@ impl OwnerLayer {
             && (self.service.is_some() || origin::is_from_member(&self.node.inner.security, head))
     }
 
-    /// Returns the response to a client's request that is too large to be forwarded. The owner refuses it too.
-    fn refuse_oversized(&self, head: &Parts, buffered_bytes: u64) -> Option<Response<WholeBody>> {
-        let (head_bytes, is_grpc) = (rules::head_bytes(head), is_grpc(&head.headers));
-        if head_bytes > HEAD_MAX_BYTES {
-            let message = format!(
-                "the target and the headers have {head_bytes} bytes, the limit is {HEAD_MAX_BYTES}"
-            );
-            let mut response = self.refuse(is_grpc, ProblemCode::BadRequest, &message);
-            if !is_grpc {
-                *response.status_mut() = StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE;
-            }
-            return Some(response);
-        }
-        (buffered_bytes > BODY_MAX_BYTES as u64).then(|| {
-            let message = format!(
-                "the body has {buffered_bytes} bytes, the limit of `ClusterKit::serve` is {BODY_MAX_BYTES}: `serve_streaming` has none"
-            );
-            self.refuse(false, ProblemCode::BodyTooLarge, &message)
-        })
-    }
-
     /// Returns whether the service that gets forwarded requests takes at most [`BODY_MAX_BYTES`].
     fn limits_bodies(&self) -> bool {
         self.service.is_none() && self.streams.limits_bodies.load(Ordering::Relaxed)
@@ -329,22 +289,6 @@ impl OwnerLayer {
     }
 }
 
-/// Returns whether `response` is a node's temporary refusal, and will reach the client.
-fn is_temporary_refusal<B>(response: &Response<B>, is_forwarded: bool) -> bool {
-    let is_retried = is_forwarded && response.headers().contains_key(UNSEEN);
-    matches!(response.status().as_u16(), 421 | 429 | 503 | 504)
-        && response.extensions().get::<FromNode>().is_some()
-        && !is_retried
-}
-
-/// Returns whether `response` reports a fault of the server. A gRPC status counts only if it is in the head.
-fn is_server_error<B>(response: &Response<B>) -> bool {
-    // Unknown, DeadlineExceeded, Internal, Unavailable and DataLoss.
-    let is_fault = |it: &HeaderValue| matches!(it.as_bytes(), b"2" | b"4" | b"13" | b"14" | b"15");
-    response.status().is_server_error()
-        || response.headers().get(&GRPC_STATUS).is_some_and(is_fault)
-}
-
 /// Restores the prefix that a router has removed for a nested service: the owner's router will remove it again. Other
 /// changes of the target stay, because a middleware may have changed the body with it.
 fn restore_prefix(head: &mut Parts, received: Option<Uri>) {
@@ -384,218 +328,4 @@ fn client_address(head: &Parts) -> Option<IpAddr> {
 #[cfg(not(feature = "axum"))]
 const fn client_address(_: &Parts) -> Option<IpAddr> {
     None
-}
-
-impl<S> Layer<S> for OwnerLayer {
-    type Service = ByOwner<S>;
-
-    fn layer(&self, inner: S) -> ByOwner<S> {
-        let layer = Arc::new(self.clone());
-        ByOwner { inner, layer }
-    }
-}
-
-/// The service of an [`OwnerLayer`].
-#[derive(Clone, Debug)]
-pub struct ByOwner<S> {
-    inner: S,
-    /// Servers clone a service several times for each request.
-    layer: Arc<OwnerLayer>,
-}
-
-impl<S, B, R> Service<Request<B>> for ByOwner<S>
-where
-    S: Service<Request<B>, Response = Response<R>> + Clone + Send + 'static,
-    S::Future: Send,
-    S::Error: Send,
-    B: Body + Send + 'static,
-    B::Data: Send,
-    B::Error: Into<BodyError>,
-    R: Body<Data = Bytes> + Send,
-    R::Error: Into<BodyError>,
-{
-    type Response = Response<Either<R, WholeBody>>;
-    type Error = S::Error;
-    type Future = BoxFuture<'static, Result<Self::Response, Self::Error>>;
-
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
-        self.inner.poll_ready(context)
-    }
-
-    fn call(&mut self, request: Request<B>) -> Self::Future {
-        // The clone may not be ready yet.
-        let clone = self.inner.clone();
-        let mut inner = std::mem::replace(&mut self.inner, clone);
-        let layer = Arc::clone(&self.layer);
-        let mut span = Span::current();
-        if span.is_none() {
-            // A server of the application that makes no spans itself.
-            span = tracing::info_span!("request");
-            continue_trace(&span, request.headers());
-        }
-        let (mut head, body) = request.into_parts();
-        rules::clean_request(&mut head.headers);
-        let is_forwarded = layer.is_forwarded(&head);
-        if !is_forwarded {
-            head.headers.remove(&FORWARDED_NAME);
-        }
-        let is_relay = head.headers.remove(&RELAY_NAME).is_some() && is_forwarded;
-        let event_source = EventSource::of(&head.method, &head.headers);
-        let routing = async move {
-            let (node, arrived_at) = (&layer.node.inner, layer.node.now());
-            // As a forwarding node does, so that the last element is never the client's own.
-            let record_client = |head: &mut Parts| {
-                if !is_forwarded {
-                    proxy::append_forwarded(head, client_address(head));
-                }
-            };
-            let Some(key) = (layer.key)(&head) else {
-                record_client(&mut head);
-                let response = inner.call(Request::from_parts(head, body)).await?;
-                return Ok(proxy::mark_own(response).map(Either::Left));
-            };
-            let partition = layer.node.partition(&key);
-            let is_grpc = is_grpc(&head.headers);
-            // Whether the client can tell an aborted response of unknown length from a complete one.
-            let can_abort = layer.unwinds || is_grpc || body::is_axum::<S, B>();
-            let length = body.size_hint();
-            let is_limited = layer.limits_bodies() && !is_forwarded && !is_grpc;
-            let buffered_bytes = if is_limited { length.lower() } else { 0 };
-            if !is_forwarded && let Some(refusal) = layer.refuse_oversized(&head, buffered_bytes) {
-                return Ok(refusal.map(Either::Right));
-            }
-            let is_bounded = length.upper().is_some_and(|it| it <= BODY_MAX_BYTES as u64);
-            let mut waiting = Some((head, body));
-            // The head of a read whose handler was dropped for a handover.
-            let mut interrupted = None;
-            let handle = async |token| {
-                // No limit can be put on a body of the caller's type, so the owner forwards it to itself.
-                let (mut head, body) = waiting.take_if(|_| is_bounded || !is_limited)?;
-                node.meter.add_key(partition, &key);
-                let is_connect = head.method == Method::CONNECT;
-                let only_reads = matches!(head.method, Method::GET | Method::HEAD);
-                let can_repeat = only_reads && body.is_end_stream() && !proxy::can_upgrade(&head);
-                let repetition = can_repeat.then(|| head.clone());
-                record_client(&mut head);
-                head.extensions.insert(layer.streams.key(token));
-                let tunnel = match proxy::can_upgrade(&head) {
-                    true => Box::pin(proxy::intercept_upgrade(&mut head)).await,
-                    false => None,
-                };
-                let handling = inner.call(Request::from_parts(head, body));
-                let response = tokio::select! {
-                    biased;
-                    response = handling => response,
-                    cause = key::overdue(&node.ownership, token, only_reads) => {
-                        interrupted = repetition.filter(|_| cause == Overdue::Handover);
-                        return None;
-                    }
-                    // The request is a stream, which must not outlive the lease either.
-                    () = async { Box::pin(key::superseded(&node.ownership, token)).await }, if !is_bounded => return None,
-                };
-                Some(response.map(|mut response| {
-                    rules::clean_response(&mut response);
-                    let is_upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS
-                        || (is_connect && response.status().is_success());
-                    let body = response.body();
-                    let is_stream = body.size_hint().exact().is_none() && !body.is_end_stream();
-                    if is_stream && !can_abort {
-                        node.notices.warn(STREAMS_OUTLIVE);
-                    }
-                    // A handover must not complete between the guard and the stream.
-                    let running = (is_upgraded || (is_stream && can_abort))
-                        .then(|| node.ownership.guards.begin(&token));
-                    (
-                        response,
-                        tunnel.filter(|_| is_upgraded),
-                        running.map(|it| (token, it)),
-                    )
-                }))
-            };
-            let guarded = layer
-                .node
-                .guard_checked(partition, handle, |handled| match handled {
-                    Some(Ok((response, ..))) => is_server_error(response),
-                    Some(Err(_)) => true,
-                    None => false,
-                });
-            let guarded = guarded.await;
-            let hop = Hop {
-                is_relay,
-                is_repeated: interrupted.is_some(),
-            };
-            let waiting = waiting.map(|(head, body)| {
-                if is_limited && !is_bounded {
-                    (head, proxy::streamed(Limited::new(body, BODY_MAX_BYTES)))
-                } else {
-                    (head, proxy::streamed(body))
-                }
-            });
-            let repeated = interrupted.map(|head| (head, proxy::streamed(WholeBody::default())));
-            let response = match (guarded, waiting.or(repeated)) {
-                (Ok(Some(handled)), _) => {
-                    let (response, tunnel, stream) = handled?;
-                    let response = proxy::mark_own(response);
-                    let Some((token, _running)) = stream else {
-                        return Ok(response.map(Either::Left));
-                    };
-                    let holding = key::hold(&node.ownership, token);
-                    if let Some(tunnel) = tunnel {
-                        layer.streams.spawn_tunnel(tunnel.run(), holding);
-                        return Ok(response.map(Either::Left));
-                    }
-                    // In a task, because nothing polls the body while the client does not read.
-                    let mut holding = Task::spawn(holding);
-                    let end = async move {
-                        holding.join().await;
-                        "the ownership of the key has ended"
-                    };
-                    response.map(|it| Either::Left(proxy::until(body::erase::<S, B>(it), end)))
-                }
-                (_, None) => {
-                    let message = "this node lost the partition, or had to hand it over, while it handled the request";
-                    let refusal = layer.refuse(is_grpc, ProblemCode::OutcomeUnknown, &message);
-                    refusal.map(Either::Right)
-                }
-                // A gRPC server of the application may not speak HTTP/1.1, as the connections between nodes do.
-                (_, Some(_))
-                    if (is_forwarded && !is_relay) || (layer.service.is_some() && is_grpc) =>
-                {
-                    let mut refusal = layer.misdirected(partition, is_grpc);
-                    if hop.is_repeated {
-                        refusal
-                            .headers_mut()
-                            .insert(UNSEEN, HeaderValue::from_static(INTERRUPTED));
-                    }
-                    refusal.map(Either::Right)
-                }
-                (_, Some((mut head, body))) => {
-                    let waited = layer.node.now().saturating_since(arrived_at);
-                    proxy::deduct_timeout(&mut head, waited);
-                    let forwarding = layer.forward(partition, head, body, hop);
-                    let response = Box::pin(forwarding).await;
-                    match can_abort {
-                        true => response,
-                        false => Box::pin(body::buffer(response)).await.unwrap_or_else(|it| {
-                            let refusal = layer.refuse(false, ProblemCode::OutcomeUnknown, &it);
-                            refusal.map(Either::Right)
-                        }),
-                    }
-                }
-            };
-            Ok(response.map(|it| match it {
-                Either::Left(stream) => body::restore::<S, B>(stream, is_grpc),
-                Either::Right(whole) => Either::Right(whole),
-            }))
-        };
-        let finish = move |result: Result<Self::Response, S::Error>| match (result, event_source) {
-            (Ok(response), Some(source)) if is_temporary_refusal(&response, is_forwarded) => {
-                Ok(source
-                    .retry()
-                    .map(|text| Either::Right(Full::from(text).boxed_unsync())))
-            }
-            (result, _) => result,
-        };
-        routing.map(finish).instrument(span).boxed()
-    }
 }

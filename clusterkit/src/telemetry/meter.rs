@@ -1,5 +1,5 @@
 //! [`Meter`]: counts the work of this node by partition. `node/work.rs` and `node/load.rs` feed it, and the leader takes
-//! its reports through `admin/load.rs`.
+//! its reports through `planning/balancer.rs`.
 //!
 //! A request costs three atomic additions. Whatever costs more is done for every request only until there are many.
 

@@ -5,3 +5,4 @@ pub(crate) mod logging;
 pub(crate) mod meter;
 pub(crate) mod metrics;
 pub(crate) mod notices;
+pub(crate) mod requests;

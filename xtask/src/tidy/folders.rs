@@ -10,8 +10,8 @@ use super::uses;
 const LAYERS: [(&str, &str); 2] = [
     (
         "clusterkit/src/",
-        "error telemetry rt hooks config member security ownership discovery node admin driver \
-         service lifecycle testing deprecated lib",
+        "error telemetry rt hooks config member security ownership discovery peers planning node \
+         admin driver service lifecycle testing deprecated lib",
     ),
     (
         "clusterkit-replica/src/",

@@ -46,6 +46,7 @@ const FOREIGN: &[&str] = &[
 /// The ends of the paths of files that connect our crates with `tower`. All its services have the types of `http`.
 const INTEROP: &[&str] = &[
     "/tower.rs",
+    "/tower/by_owner.rs",
     "/tower/event_source.rs",
     "/tower/proxy.rs",
     "/tower/rules.rs",

@@ -13,16 +13,16 @@ use clusterkit_http::api::ProblemCode;
 use clusterkit_http::client::HttpError;
 use clusterkit_http::headers::UNSEEN;
 use clusterkit_http::tower::proxy::{self, Outgoing, Reply};
-use clusterkit_http::tower::{ReceivedUri, StreamedBody, WholeBody, is_grpc};
+use clusterkit_http::tower::{ReceivedUri, StreamedBody, WholeBody};
 use futures_util::FutureExt as _;
-use http::Response;
 use http::request::Parts;
+use http::{HeaderValue, Response};
 use http_body_util::Either;
 use tokio::time::{sleep, timeout};
 
+use super::classify::{Classified, Sender};
 use super::{
-    Hop, INTERRUPTED, OwnerLayer, RELAY_NAME, RETRY_PAUSE, client_address, original_uri,
-    restore_prefix,
+    OwnerLayer, RELAY_NAME, RETRY_PAUSE, body, client_address, original_uri, restore_prefix,
 };
 use crate::node::requests::Attempt;
 
@@ -39,7 +39,45 @@ const RETRY_PAUSE_MIN: Duration = Duration::from_millis(5);
 /// After how many leases without a renewal a node stops waiting for forwarded requests.
 const CUT_OFF_LEASES: u32 = 3;
 
+/// The value of [`UNSEEN`] for a read whose handler was dropped for a handover.
+const INTERRUPTED: &str = "interrupted";
+
+/// A request that this node has not served.
+pub(super) struct Unserved {
+    pub(super) head: Parts,
+    pub(super) body: StreamedBody,
+    /// A handover has interrupted the request. The next owner gets the time for which the handover could have waited.
+    pub(super) is_repeated: bool,
+}
+
 impl OwnerLayer {
+    /// Forwards a request to the owner of its key, or refuses it if the sender must do that.
+    pub(super) async fn forward(
+        self: &Arc<Self>,
+        request: &Classified,
+        mut unserved: Unserved,
+    ) -> Response<Either<StreamedBody, WholeBody>> {
+        // A gRPC server of the application may not speak HTTP/1.1, as the connections between nodes do.
+        if request.sender == Sender::Forwarder || (self.service.is_some() && request.is_grpc) {
+            let mut refusal = self.misdirected(request.partition, request.is_grpc);
+            if unserved.is_repeated {
+                let interrupted = HeaderValue::from_static(INTERRUPTED);
+                refusal.headers_mut().insert(UNSEEN, interrupted);
+            }
+            return refusal.map(Either::Right);
+        }
+        let waited = self.node.now().saturating_since(request.arrived_at);
+        proxy::deduct_timeout(&mut unserved.head, waited);
+        let response = self.forward_until_seen(request, unserved).await;
+        if request.can_abort {
+            return response;
+        }
+        body::buffer(response).await.unwrap_or_else(|reason| {
+            let refusal = self.refuse(false, ProblemCode::OutcomeUnknown, &reason);
+            refusal.map(Either::Right)
+        })
+    }
+
     fn handover_deadline(&self) -> Duration {
         Duration::from_millis(self.node.inner.view().state.config().handover_deadline_ms)
     }
@@ -99,18 +137,22 @@ impl OwnerLayer {
         reason
     }
 
-    /// Forwards a request to the owner of `partition`. Looks for another owner while no handler has seen it.
-    pub(super) async fn forward(
+    /// Sends a request to the owner of its partition. Looks for another owner while no handler has seen it.
+    async fn forward_until_seen(
         self: &Arc<Self>,
-        partition: PartitionId,
-        mut head: Parts,
-        body: StreamedBody,
-        Hop {
-            is_relay,
+        &Classified {
+            partition,
+            sender,
+            is_grpc,
+            ..
+        }: &Classified,
+        Unserved {
+            mut head,
+            body,
             mut is_repeated,
-        }: Hop,
+        }: Unserved,
     ) -> Response<Either<StreamedBody, WholeBody>> {
-        let is_grpc = is_grpc(&head.headers);
+        let is_relay = sender == Sender::RelayUser;
         let refuse = |code, message: &dyn fmt::Display| {
             self.refuse(is_grpc, code, message).map(Either::Right)
         };

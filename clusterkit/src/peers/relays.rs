@@ -1,11 +1,13 @@
-//! Finds relays around broken links, and sends messages through them. `member/relay_table.rs` has the routes.
+//! [`Relays`]: finds relays around broken links, and sends messages through them. Forwarding, replication and the messages
+//! of the agent share these routes.
 //!
 //! Both ends of such a link stay up as long as the leader reaches them, so a path exists. A request that fails or is slow
 //! starts a search for one. The direct link is preferred, and probed until it works again.
 //!
 //! The target trusts the relay about who the sender is, so each [`Answerer`](crate::Answerer) says whether it accepts that.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,21 +16,30 @@ use clusterkit_core::id::RaftId;
 use clusterkit_core::level::{ELIGIBLE_REPLICAS, LIVENESS};
 use clusterkit_core::notice::Notice;
 use clusterkit_core::planted;
+use clusterkit_core::time::UnixMillis;
 use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport as _, TransportError};
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesOrdered;
 use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::member::codec::{decode, encode, write_message};
-use crate::member::relay_table::{Route, SUSPECT_AFTER};
-use crate::node::ClusterKit;
-use crate::node::inner::Inner;
-use crate::node::messaging::AskError;
+use crate::member::local::LocalNode;
+use crate::member::parts::SharedParts;
+use crate::member::peer_addresses::Routes;
+use crate::member::raft::RaftHandle;
+use crate::peers::messenger::AskError;
+use crate::peers::messenger::Messenger;
+use crate::rt::clock::Clock;
+use crate::telemetry::notices::Notices;
 
 pub(crate) const PROTOCOL: &str = "clusterkit-relay-1";
 const KIND: RpcKind = RpcKind::Program;
+
+/// How long a request may take before its route is probed.
+const SUSPECT_AFTER: Duration = Duration::from_millis(400);
 
 /// How long a probe may take.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -70,26 +81,79 @@ pub(crate) enum Outcome {
     Unanswered(String),
 }
 
-impl ClusterKit {
-    /// As [`Self::ask`], but through another member while the link is broken.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    ///
-    /// # Errors
-    /// [`AskError`], which says whether the message may have been delivered.
-    #[doc(hidden)]
-    pub async fn ask_or_relay(
+#[derive(Clone, Copy, Debug)]
+struct Route {
+    through: RaftId,
+    since: UnixMillis,
+}
+
+/// The third member through which this node reaches another one while their link is broken.
+pub(crate) struct Relays {
+    /// The route to each member that is not reached directly.
+    routes: watch::Sender<BTreeMap<RaftId, Route>>,
+    /// The members whose routes are to be probed.
+    suspected: watch::Sender<BTreeSet<RaftId>>,
+    clock: Arc<dyn Clock>,
+    local: Arc<LocalNode>,
+    raft: Arc<RaftHandle>,
+    transport: Arc<Routes>,
+    notices: Arc<Notices>,
+    messenger: Arc<Messenger>,
+}
+
+impl Relays {
+    pub(crate) fn new(shared: &SharedParts, messenger: &Arc<Messenger>) -> Self {
+        Self {
+            routes: watch::Sender::default(),
+            suspected: watch::Sender::default(),
+            clock: Arc::clone(&shared.clock),
+            local: Arc::clone(&shared.local),
+            raft: Arc::clone(&shared.raft),
+            transport: Arc::clone(&shared.transport),
+            notices: Arc::clone(&shared.notices),
+            messenger: Arc::clone(messenger),
+        }
+    }
+
+    /// Returns the relay for `to`, `None` for the direct link.
+    pub(crate) fn get(&self, to: RaftId) -> Option<RaftId> {
+        Some(self.routes.borrow().get(&to)?.through)
+    }
+
+    pub(crate) fn suspect(&self, member: RaftId) {
+        self.suspected
+            .send_if_modified(|suspected| suspected.insert(member));
+    }
+
+    /// Runs beside a request to `to` over `relay`. Completes when that route has proven broken, and another one works.
+    pub(crate) async fn bypassed(&self, to: RaftId, relay: Option<RaftId>) {
+        sleep(SUSPECT_AFTER).await;
+        self.suspect(to);
+        let mut routes = self.routes.subscribe();
+        // A relay keeps working when the direct link is repaired. The sender lives as long as `self`.
+        drop(
+            routes
+                .wait_for(|routes| {
+                    routes
+                        .get(&to)
+                        .is_some_and(|route| Some(route.through) != relay)
+                })
+                .await,
+        );
+    }
+
+    /// Sends `message` to the member `to`, through a relay while the link is broken.
+    pub(crate) async fn ask(
         &self,
         to: RaftId,
         protocol: &str,
         message: Bytes,
         timeout: Duration,
     ) -> Result<Bytes, AskError> {
-        let inner = &self.inner;
         let send = |relay: Option<RaftId>| async move {
-            let Some(relay) = relay.filter(|_| inner.view().state.feature_level() >= LIVENESS)
+            let Some(relay) = relay.filter(|_| self.raft.view().state.feature_level() >= LIVENESS)
             else {
-                return inner.ask(to, protocol, &message, timeout).await;
+                return self.messenger.ask(to, protocol, &message, timeout).await;
             };
             let protocol = protocol.to_owned();
             let request = encode(
@@ -101,20 +165,24 @@ impl ClusterKit {
                     timeout,
                 },
             );
-            match decode(KIND, &inner.ask(relay, PROTOCOL, &request, timeout).await?) {
+            match decode(
+                KIND,
+                &self
+                    .messenger
+                    .ask(relay, PROTOCOL, &request, timeout)
+                    .await?,
+            ) {
                 Ok(Outcome::Answered(response)) => Ok(response),
                 Ok(Outcome::NotDelivered(reason)) => Err(AskError::NotDelivered(reason)),
                 Ok(Outcome::Unanswered(reason)) => Err(AskError::Unanswered(reason)),
                 Err(error) => Err(AskError::Unanswered(error.to_string())),
             }
         };
-        inner.on_route(to, send).await
+        self.on_route(to, send).await
     }
-}
 
-impl Inner {
     /// Runs `send` with the relay for `to`. Fails as soon as a better route is found.
-    pub(super) async fn on_route<F>(
+    pub(crate) async fn on_route<F>(
         &self,
         to: RaftId,
         send: impl FnOnce(Option<RaftId>) -> F,
@@ -122,11 +190,11 @@ impl Inner {
     where
         F: Future<Output = Result<Bytes, AskError>>,
     {
-        let relay = self.relays.get(to);
+        let relay = self.get(to);
         tokio::select! {
             biased;
-            response = send(relay) => response.inspect_err(|_| self.relays.suspect(to)),
-            () = self.relays.bypassed(to, relay) => Err(AskError::Unanswered("the route has changed".into())),
+            response = send(relay) => response.inspect_err(|_| self.suspect(to)),
+            () = self.bypassed(to, relay) => Err(AskError::Unanswered("the route has changed".into())),
         }
     }
 
@@ -138,6 +206,7 @@ impl Inner {
         timeout: Duration,
     ) -> Outcome {
         match self
+            .messenger
             .ask(to, PROTOCOL, &encode(KIND, request), timeout)
             .await
         {
@@ -152,7 +221,7 @@ impl Inner {
         let Some((me, node)) = self
             .local
             .raft_id()
-            .zip(self.view().state.node(to).cloned())
+            .zip(self.raft.view().state.node(to).cloned())
         else {
             return false;
         };
@@ -165,16 +234,14 @@ impl Inner {
 
     /// Probes the suspected routes, and those through relays. Never returns.
     pub(crate) async fn maintain_routes(&self) {
-        let relays = &self.relays;
         for round in 0.. {
             drop(
-                relays
-                    .suspected
+                self.suspected
                     .subscribe()
                     .wait_for(|suspected| !suspected.is_empty())
                     .await,
             );
-            let suspected = relays.suspected.send_replace(BTreeSet::new());
+            let suspected = self.suspected.send_replace(BTreeSet::new());
             join_all(suspected.into_iter().map(|to| self.revise_route(to, round))).await;
             self.show_routes();
             sleep(PROBE_INTERVAL).await;
@@ -182,7 +249,7 @@ impl Inner {
     }
 
     async fn revise_route(&self, to: RaftId, round: usize) {
-        let (view, known) = (self.view(), self.relays.get(to));
+        let (view, known) = (self.raft.view(), self.get(to));
         // Builds below this feature level do not relay.
         let can_relay = view.state.is_live(to)
             && view.state.feature_level() >= ELIGIBLE_REPLICAS
@@ -199,13 +266,13 @@ impl Inner {
             return;
         }
         if relay.is_some() {
-            self.relays.suspect(to);
+            self.suspect(to);
         }
         if relay == known {
             return;
         }
         let (peer, since) = (view.state.name_of(to), self.clock.wall());
-        self.relays.routes.send_modify(|routes| match relay {
+        self.routes.send_modify(|routes| match relay {
             Some(through) => {
                 tracing::warn!(
                     peer,
@@ -223,11 +290,7 @@ impl Inner {
 
     /// Returns a member that this node reaches, and that reaches `to`.
     async fn find_relay(&self, view: &View, to: RaftId, round: usize) -> Option<RaftId> {
-        let (me, known, leader) = (
-            self.local.raft_id(),
-            self.relays.get(to),
-            view.leadership.leader,
-        );
+        let (me, known, leader) = (self.local.raft_id(), self.get(to), view.leadership.leader);
         let others = view
             .state
             .nodes()
@@ -242,7 +305,10 @@ impl Inner {
             let (relay, can_probe) = (node.raft_id, node.feature_level >= LIVENESS);
             probes.push_back(async move {
                 let works = if can_probe {
-                    let response = self.ask(relay, PROTOCOL, probe, PROBE_TIMEOUT).await;
+                    let response = self
+                        .messenger
+                        .ask(relay, PROTOCOL, probe, PROBE_TIMEOUT)
+                        .await;
                     response.is_ok_and(|response| matches!(decode(KIND, &response), Ok(true)))
                 } else {
                     // The leader reaches every member that is up.
@@ -255,7 +321,7 @@ impl Inner {
     }
 
     fn show_routes(&self) {
-        let (view, routes) = (self.view(), self.relays.routes.borrow().clone());
+        let (view, routes) = (self.raft.view(), self.routes.borrow().clone());
         planted!(NoticeStays if routes.is_empty() => return);
         let notices = routes.into_iter().take(SHOWN_MAX).map(|(to, route)| {
             let [to, through] = [to, route.through].map(|node| view.state.name_of(node));

@@ -1,12 +1,11 @@
-//! Operator commands for a running cluster: explain a placement, preview a change, and make the
-//! change.
+//! [`Planner`]: explains a placement, previews a change, and makes the change.
 //!
 //! `clusterkit_core::explain` makes explanations and previews from a newly computed plan and from
 //! the plans in the Raft log, which every node remembers. To apply a preview, this file computes the
 //! plan again, compares its id, and proposes the plan against the epoch on which it was computed.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use clusterkit_core::adjust::{Adjustment, MayStop, may_stop, what_if};
 use clusterkit_core::command::{Applied, Command, Rejected};
@@ -17,15 +16,16 @@ use clusterkit_core::event::LeaveReason;
 use clusterkit_core::event::PlanTrigger;
 use clusterkit_core::explain::{ExplainError, Explanation, PlanRecord, Preview, PreviewId};
 use clusterkit_core::id::{Epoch, LogIndex, NodeId, PartitionId, PlanId, RaftId};
-use clusterkit_core::member::joining::Greeting;
 use clusterkit_core::node::Node;
 use clusterkit_core::placement::{Placement, Rows};
 use clusterkit_core::state::ClusterState;
-use clusterkit_raft::{Execution, order_recovery, withdraw_recovery};
+use clusterkit_raft::Execution;
 
+use crate::config::options::Settings;
 use crate::error::NodeError;
-use crate::member::control::Control;
-use crate::node::inner::Inner;
+use crate::member::parts::SharedParts;
+use crate::member::raft::RaftHandle;
+use crate::rt::clock::Clock;
 
 /// The result of a rebalance, or of a preview.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -79,7 +79,29 @@ pub(crate) struct Rebalance {
     pub(crate) record: Arc<PlanRecord>,
 }
 
-impl Inner {
+/// Computes plans, and proposes the changes that operators request.
+pub(crate) struct Planner {
+    fallbacks: AtomicU64,
+    settings: Arc<Settings>,
+    clock: Arc<dyn Clock>,
+    raft: Arc<RaftHandle>,
+}
+
+impl Planner {
+    pub(crate) fn new(shared: &SharedParts) -> Self {
+        Self {
+            fallbacks: AtomicU64::new(0),
+            settings: Arc::clone(&shared.settings),
+            clock: Arc::clone(&shared.clock),
+            raft: Arc::clone(&shared.raft),
+        }
+    }
+
+    /// Returns how often the systematic layout was used instead of a computed placement.
+    pub(crate) fn fallbacks(&self) -> u64 {
+        self.fallbacks.load(Ordering::Relaxed)
+    }
+
     pub(crate) async fn drain(
         &self,
         node: &NodeId,
@@ -115,8 +137,8 @@ impl Inner {
         Ok(self.raft.propose_for(operator, command).await?)
     }
 
-    pub(super) fn find(&self, node: &NodeId) -> Result<Arc<Node>, NodeError> {
-        let view = self.view();
+    pub(crate) fn find(&self, node: &NodeId) -> Result<Arc<Node>, NodeError> {
+        let view = self.raft.view();
         let found = view.state.node_by_id(node.as_str()).cloned();
         found.ok_or_else(|| NodeError::UnknownNode {
             node: node.to_string(),
@@ -179,7 +201,7 @@ impl Inner {
         dry_run: bool,
         operator: Option<&str>,
     ) -> Result<Rebalance, NodeError> {
-        let (request, record) = self.plan(&self.view().state).await?;
+        let (request, record) = self.plan(&self.raft.view().state).await?;
         let mut done = report(self.settings.environment.execution, record).await?;
         if !dry_run {
             self.propose_plan(request, &mut done, operator).await?;
@@ -192,11 +214,11 @@ impl Inner {
         id: PreviewId,
         operator: Option<&str>,
     ) -> Result<Rebalance, NodeError> {
-        let mut view = self.view();
+        let mut view = self.raft.view();
         if view.state.epoch() < id.epoch {
             // The preview may come from a node that has applied more of the Raft log.
             self.raft.control().read_barrier().await?;
-            view = self.view();
+            view = self.raft.view();
         }
         let stale = || NodeError::StalePreview {
             id,
@@ -245,7 +267,7 @@ impl Inner {
     }
 
     pub(crate) async fn preview(&self, adjustment: &Adjustment) -> Result<Rebalance, NodeError> {
-        let view = self.view();
+        let view = self.raft.view();
         let command = self.command(adjustment, &view.state)?;
         let then = what_if(&view.state, &command).map_err(ProposeError::Rejected)?;
         let record = match command {
@@ -271,7 +293,7 @@ impl Inner {
         adjustment: &Adjustment,
         operator: Option<&str>,
     ) -> Result<Applied, NodeError> {
-        let command = self.command(adjustment, &self.view().state)?;
+        let command = self.command(adjustment, &self.raft.view().state)?;
         Ok(self.raft.propose_for(operator, command).await?)
     }
 
@@ -297,106 +319,11 @@ impl Inner {
         Ok(command)
     }
 
-    /// Orders a recovery: this node continues without the nodes `lost`, on Raft at its next start. Returns the partitions
-    /// whose last writes are lost then. With `dry_run`, orders nothing.
-    pub(crate) async fn give_up(
-        &self,
-        lost: &[NodeId],
-        dry_run: bool,
-    ) -> Result<Vec<PartitionId>, NodeError> {
-        let external = self.raft.try_control().and_then(Control::external);
-        match external {
-            Some(log) if log.is_halted() => {}
-            // Any surviving node can lead, so only a log that has lost entries needs a recovery.
-            Some(log) if let Some(reason) = log.outage() => {
-                return Err(ProposeError::NoLeader { reason }.into());
-            }
-            None if !self.ownership.has_lease() => {}
-            _ => return Err(NodeError::HasMajority),
-        }
-        let state = Arc::clone(&self.view().state);
-        let mut members = Vec::new();
-        for id in lost {
-            let node = state.node_by_id(id.as_str());
-            let node = node.filter(|node| Some(node.raft_id) != self.local.raft_id());
-            let unknown = || NodeError::UnknownNode {
-                node: id.to_string(),
-            };
-            members.push(node.ok_or_else(unknown)?.raft_id);
-        }
-        let checks = members
-            .iter()
-            .map(|&member| self.check_unreachable(&state, member));
-        futures_util::future::try_join_all(checks).await?;
-        let without = state.without_complete_copy(|node| !members.contains(&node));
-        if dry_run {
-            return Ok(without);
-        }
-        if let Some(log) = external {
-            log.recover(&members).await?;
-            return Ok(without);
-        }
-        let (storage, at) = (Arc::clone(&self.local.storage), self.clock.wall());
-        let ordering = move || order_recovery(&*storage, &members, at);
-        let ordered = self.settings.environment.execution.run(ordering).await;
-        let failed =
-            |source: Box<dyn std::error::Error + Send + Sync>| NodeError::Storage { source };
-        ordered
-            .map_err(|panic| failed(panic.into()))?
-            .map_err(|error| failed(Box::new(error)))?;
-        self.recovery_ordered.store(true, Ordering::Relaxed);
-        // `kubectl` cannot restart a container, and Kubernetes restarts none in a pod that is being deleted.
-        let is_restarted = self.settings.is_on_kubernetes && !self.is_asked_to_stop();
-        if lost.is_empty() || is_restarted {
-            // The other nodes wait for this one, and a supervisor can do the rest.
-            self.local.fail(String::from(
-                "a recovery was ordered: start this node again to complete it",
-            ));
-        }
-        Ok(without)
-    }
-
-    /// Cancels the recovery that [`Self::give_up`] has ordered, because the cluster has a quorum again.
-    pub(crate) async fn cancel_recovery(&self) {
-        let storage = Arc::clone(&self.local.storage);
-        let withdrawing = move || withdraw_recovery(&*storage);
-        let withdrawn = self.settings.environment.execution.run(withdrawing).await;
-        match withdrawn {
-            Ok(Ok(())) => {
-                tracing::warn!("the cluster has a quorum again: the recovery order is dropped")
-            }
-            // The storage reports its failures itself. The next start checks the order, too.
-            _ => self.recovery_ordered.store(true, Ordering::Relaxed),
-        }
-    }
-
-    /// Fails if `member` is reachable at its last known address.
-    async fn check_unreachable(
-        &self,
-        state: &ClusterState,
-        member: RaftId,
-    ) -> Result<(), NodeError> {
-        let Some(node) = state.node(member) else {
-            return Ok(());
-        };
-        let address = self.transport.peer(node).address;
-        let answer = self.discovery.identify(&address).await.ok();
-        let is_it =
-            |it: &Greeting| (it.from.raft_id, it.cluster) == (Some(member), state.cluster());
-        match answer.filter(is_it) {
-            Some(_) => Err(NodeError::StillRuns {
-                node: node.id.to_string(),
-                address: address.to_string(),
-            }),
-            None => Ok(()),
-        }
-    }
-
     pub(crate) async fn may_stop(&self, nodes: &[NodeId]) -> Result<MayStop, NodeError> {
         let control = self.raft.control();
         control.read_barrier().await?;
         let voters = control.stats().voters;
-        may_stop(&self.view().state, nodes, &voters).map_err(|error| NodeError::UnknownNode {
+        may_stop(&self.raft.view().state, nodes, &voters).map_err(|error| NodeError::UnknownNode {
             node: error.node.to_string(),
         })
     }
@@ -406,7 +333,7 @@ impl Inner {
         partition: Option<PartitionId>,
         node: Option<&NodeId>,
     ) -> Result<Explained, NodeError> {
-        let view = self.view();
+        let view = self.raft.view();
         // Unknown partitions and nodes are refused before a plan is computed.
         let count = view.state.config().partition_count;
         if let Some(partition) = partition
@@ -443,7 +370,7 @@ impl Inner {
 
     pub(crate) async fn plans(&self) -> Result<Vec<PlanRecord>, NodeError> {
         let (plans, strategy) = (
-            self.view().plans.clone(),
+            self.raft.view().plans.clone(),
             Arc::clone(&self.settings.strategy),
         );
         let proven = self.settings.environment.execution.run(move || {

@@ -1,20 +1,33 @@
-//! The leader's task that samples the load of all nodes, and proposes what `clusterkit_core::load` decides on it.
+//! [`LoadBalancer`]: the leader's task that samples the load of all nodes, and proposes what `clusterkit_core::load` decides on it.
 //!
 //! The leader asks and the nodes respond. So the reports of one sample cover the same time, and a follower needs no timer.
+
+mod messages;
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use arc_swap::ArcSwapOption;
 use clusterkit_core::command::Command;
 use clusterkit_core::id::RaftId;
 use clusterkit_core::level::LOAD;
-use clusterkit_core::load::rules::{LoadBook, LoadReport, Summary};
+use clusterkit_core::load::rules::{LoadBook, LoadReport, Sketch, Summary};
 use clusterkit_core::state::ClusterState;
 use futures_util::{StreamExt as _, stream};
+use tokio::sync::Notify;
 use tokio::time::sleep;
 
-use crate::admin::load::LoadRequest;
-use crate::node::inner::Inner;
+use crate::config::options::Settings;
+use crate::member::control::names;
+use crate::member::parts::SharedParts;
+use crate::member::peer_addresses::Routes;
+use crate::member::raft::RaftHandle;
+use crate::rt::clock::Clock;
+use crate::rt::runtime::Runtimes;
+use crate::telemetry::meter::Meter;
+use crate::telemetry::metrics::Measured;
+use messages::LoadRequest;
+pub(crate) use messages::PROTOCOL;
 
 /// The timeout for a report is the interval, within these limits. A report is never requested twice.
 const REPORT_TIMEOUTS: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(5));
@@ -25,23 +38,61 @@ const REPORTS_AT_ONCE: usize = 128;
 /// How often a new leader looks whether the Raft log names it.
 const NAMED_POLL: Duration = Duration::from_millis(50);
 
-impl Inner {
+/// The load of this node and, on the leader, the balancing of all nodes.
+pub(crate) struct LoadBalancer {
+    pub(crate) meter: Meter,
+    /// The load of the whole cluster, while this node is the leader.
+    book: ArcSwapOption<LoadBook>,
+    leads: Notify,
+    settings: Arc<Settings>,
+    runtimes: Runtimes,
+    clock: Arc<dyn Clock>,
+    raft: Arc<RaftHandle>,
+    transport: Arc<Routes>,
+    measured: Arc<Measured>,
+}
+
+impl LoadBalancer {
+    pub(crate) fn new(shared: &SharedParts) -> Self {
+        let settings = &shared.settings;
+        let sketch = Sketch::new(
+            settings.environment.entropy.number(),
+            settings.load.hot_key_names,
+        );
+        Self {
+            meter: Meter::new(sketch, shared.clock.now()),
+            book: ArcSwapOption::empty(),
+            leads: Notify::new(),
+            settings: Arc::clone(&shared.settings),
+            runtimes: shared.runtimes.clone(),
+            clock: Arc::clone(&shared.clock),
+            raft: Arc::clone(&shared.raft),
+            transport: Arc::clone(&shared.transport),
+            measured: Arc::clone(&shared.measured),
+        }
+    }
+
+    /// Notifies the task that this node has become the leader, or is no longer.
+    pub(crate) fn leadership_changed(&self) {
+        self.leads.notify_one();
+    }
+
     /// Samples and balances the load whenever this node is the leader. Never returns.
-    pub(super) async fn balance_load(&self) {
+    pub(crate) async fn balance_load(&self) {
         loop {
-            let leadership = self.view().leadership;
+            let leadership = self.raft.view().leadership;
             match leadership.is_leader {
                 true => self.lead_load(leadership.term).await,
                 false => self.leads.notified().await,
             }
-            self.load_book.store(None);
+            self.book.store(None);
             self.measured.load.set_imbalance(None);
         }
     }
 
     /// Returns the state, unless the leadership of `term` has ended.
     fn state_in(&self, term: u64) -> Option<Arc<ClusterState>> {
-        let view = self.view();
+        let view = self.raft.view();
         let leads = view.leadership.is_leader && view.leadership.term == term;
         leads.then(|| Arc::clone(&view.state))
     }
@@ -97,7 +148,7 @@ impl Inner {
             tracing::error!(%panic, "could not evaluate a load sample");
         });
         let (book, command, imbalance) = decided.ok()?;
-        self.load_book.store(Some(Arc::new(book.clone())));
+        self.book.store(Some(Arc::new(book.clone())));
         self.measured.load.set_imbalance(Some(imbalance));
         if let Some(command) = command {
             self.propose_about_load(term, command).await;
@@ -141,7 +192,7 @@ impl Inner {
                 tracing::info!("no node is nearly full any more");
             }
             Command::SetNearlyFull { nodes, .. } => tracing::warn!(
-                nodes = super::names(&self.view(), &nodes),
+                nodes = names(&self.raft.view(), &nodes),
                 "nearly full: new replicas go to other nodes"
             ),
             _ => {}

@@ -1,8 +1,7 @@
-//! Prepares the stop of this node. `clusterkit_core::platform` decides the steps; `clusterkit prestop` and the shutdown of an
+//! [`StopPreparation`]: prepares the stop of this node. `clusterkit_core::platform` decides the steps; `clusterkit prestop` and the shutdown of an
 //! ephemeral node repeat them until the cluster can spare the node.
 
-use std::sync::PoisonError;
-use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use clusterkit_core::adjust::Adjustment;
@@ -11,11 +10,21 @@ use clusterkit_core::intent::Intent;
 use clusterkit_core::level::ALARMS;
 use clusterkit_core::notice::Notice;
 use clusterkit_core::platform::{DesiredSize, Prestop, STOP_REQUEST_TTL, StopFacts, prestop};
+use clusterkit_core::time::Instant;
 
+use crate::config::options::Settings;
 use crate::error::NodeError;
+use crate::member::alarms::OwnAlarms;
+use crate::member::local::LocalNode;
 use crate::member::local::Phase;
-use crate::node::ClusterKit;
-use crate::node::inner::{Inner, PendingStop};
+use crate::member::parts::SharedParts;
+use crate::member::raft::RaftHandle;
+use crate::ownership::lease::OwnershipManager;
+use crate::planning::planner::Planner;
+use crate::planning::recovery::Recovery;
+use crate::rt::clock::Clock;
+use crate::rt::runtime::Runtimes;
+use crate::telemetry::notices::Notices;
 
 /// How long one step waits for the commit of the request to stop.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -30,19 +39,52 @@ const SUCCESSOR_TIMEOUT: Duration = Duration::from_mins(5);
 /// Pods that are deleted together learn of it within this time. A node that left sooner would move all its data to the last one.
 const STOP_SPREAD: Duration = Duration::from_secs(1);
 
-impl ClusterKit {
-    /// Takes the next step of `clusterkit prestop`. Returns what this node waits for, `None` when it may stop.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
-    pub async fn prestop(&self, desired: Option<DesiredSize>) -> Option<String> {
-        self.inner.prestop(desired).await
-    }
+/// The stop that a platform has asked for.
+#[derive(Clone)]
+struct PendingStop {
+    since: Instant,
+    desired: Option<DesiredSize>,
 }
 
-impl Inner {
+/// The steps that precede a stop of this node.
+pub(crate) struct StopPreparation {
+    pending: Mutex<Option<PendingStop>>,
+    settings: Arc<Settings>,
+    runtimes: Runtimes,
+    clock: Arc<dyn Clock>,
+    local: Arc<LocalNode>,
+    raft: Arc<RaftHandle>,
+    notices: Arc<Notices>,
+    alarms: Arc<OwnAlarms>,
+    ownership: Arc<OwnershipManager>,
+    planner: Arc<Planner>,
+    recovery: Arc<Recovery>,
+}
+
+impl StopPreparation {
+    pub(crate) fn new(
+        shared: &SharedParts,
+        ownership: &Arc<OwnershipManager>,
+        planner: &Arc<Planner>,
+        recovery: &Arc<Recovery>,
+    ) -> Self {
+        Self {
+            pending: Mutex::default(),
+            settings: Arc::clone(&shared.settings),
+            runtimes: shared.runtimes.clone(),
+            clock: Arc::clone(&shared.clock),
+            local: Arc::clone(&shared.local),
+            raft: Arc::clone(&shared.raft),
+            notices: Arc::clone(&shared.notices),
+            alarms: Arc::clone(&shared.alarms),
+            ownership: Arc::clone(ownership),
+            planner: Arc::clone(planner),
+            recovery: Arc::clone(recovery),
+        }
+    }
+
     /// Takes the next step towards the stop of this node. Returns what it waits for, `None` when it may stop.
-    pub(crate) async fn prestop(&self, desired: Option<DesiredSize>) -> Option<String> {
+    pub(crate) async fn step(&self, desired: Option<DesiredSize>) -> Option<String> {
         let begun = self.clock.now();
         let stop = self.pending_stop(desired);
         let reason = self.step_towards_stop(&stop).await?;
@@ -58,11 +100,10 @@ impl Inner {
 
     /// Returns what all steps of this stop have said. The shutdown continues with the size that `clusterkit prestop` has read.
     fn pending_stop(&self, desired: Option<DesiredSize>) -> PendingStop {
-        let mut pending = self
-            .pending_stop
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        let known = pending.take().filter(|_| self.is_asked_to_stop());
+        let mut pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = pending
+            .take()
+            .filter(|_| self.alarms.is_asked_to_stop(self.clock.wall()));
         let stop = PendingStop {
             since: known
                 .as_ref()
@@ -79,7 +120,7 @@ impl Inner {
             .filter(|_| self.local.phase() == Phase::Member)?;
         let is_requested = self.request_stop(me).await;
         let is_ephemeral = self.settings.application.is_ephemeral;
-        let (view, voters) = (self.view(), self.raft.control().stats().voters);
+        let (view, voters) = (self.raft.view(), self.raft.control().stats().voters);
         let isolated_for = self
             .clock
             .now()
@@ -94,7 +135,7 @@ impl Inner {
             voters: &voters,
         };
         // An ephemeral node may have the last copy, and gives the quorum more time to return.
-        let gives_up = self.recovery_ordered.load(Ordering::Relaxed)
+        let gives_up = self.recovery.is_ordered()
             || (isolated_for > ISOLATION_TIMEOUT && !(is_ephemeral && is_recent));
         let adjustment = match prestop(&view.state, me, facts, self.clock.wall()) {
             Prestop::Stop => return None,
@@ -113,7 +154,7 @@ impl Inner {
             }
             Prestop::Leave(nodes) => {
                 for leaving in nodes.iter().filter_map(|id| view.state.node(*id)) {
-                    if let Err(error) = self.drain(&leaving.id, true, true, None).await {
+                    if let Err(error) = self.planner.drain(&leaving.id, true, true, None).await {
                         return Some(error.to_string());
                     }
                 }
@@ -137,19 +178,12 @@ impl Inner {
                 }
             }
         };
-        self.adjust(&adjustment, None)
+        self.planner
+            .adjust(&adjustment, None)
             .await
             .err()
             .as_ref()
             .map(NodeError::to_string)
-    }
-
-    /// Returns whether this node was asked to stop, and has not been left running for long since.
-    pub(crate) fn is_asked_to_stop(&self) -> bool {
-        self.alarms
-            .stop_request
-            .borrow()
-            .is_some_and(|until| self.clock.wall() < until)
     }
 
     /// Makes or renews the request of this process to stop. Returns whether the other nodes can see it, or never will.
@@ -163,7 +197,7 @@ impl Inner {
             is_due
         });
         let committed = async {
-            let mut view = self.view();
+            let mut view = self.raft.view();
             while view.state.feature_level() >= ALARMS
                 && view
                     .state

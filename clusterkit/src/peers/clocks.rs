@@ -1,4 +1,4 @@
-//! The task that compares the wall clock of this node with those of the other members. `rt/cluster_clock.rs` decides
+//! [`ClockCheck`]: the task that compares the wall clock of this node with those of the other members. `rt/cluster_clock.rs` decides
 //! whose time is valid. The same messages carry the [`Periods`].
 
 use std::sync::Arc;
@@ -16,9 +16,20 @@ use futures_util::stream::FuturesUnordered;
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
+use crate::config::options::Settings;
+use crate::member::alarms::OwnAlarms;
 use crate::member::codec::{decode, encode, write_message};
-use crate::member::periods::Periods;
-use crate::node::inner::Inner;
+use crate::member::delays::Delays;
+use crate::member::handle::MemberHandle;
+use crate::member::local::LocalNode;
+use crate::member::parts::SharedParts;
+use crate::member::peer_addresses::Routes;
+use crate::member::periods::{PeriodTable, Periods};
+use crate::member::raft::RaftHandle;
+use crate::member::round_trips::RoundTrips;
+use crate::ownership::lease::OwnershipManager;
+use crate::rt::clock::Clock;
+use crate::rt::cluster_clock::ClusterClock;
 use crate::rt::cluster_clock::{Offset, Reading, vote};
 
 /// The name under which members exchange these messages. The request is the sender's [`Periods`].
@@ -53,8 +64,52 @@ enum NoReading {
     Silent,
 }
 
-impl Inner {
-    pub(crate) fn handle_clock_request(&self, from: RaftId, periods: Periods) -> ClockReply {
+/// The comparison of clocks, and what its messages show about the other members.
+pub(crate) struct ClockCheck {
+    pub(crate) periods: PeriodTable,
+    pub(crate) round_trips: RoundTrips,
+    settings: Arc<Settings>,
+    clock: Arc<dyn Clock>,
+    local: Arc<LocalNode>,
+    raft: Arc<RaftHandle>,
+    transport: Arc<Routes>,
+    alarms: Arc<OwnAlarms>,
+    member: Arc<MemberHandle>,
+    cluster_clock: Arc<ClusterClock>,
+    ownership: Arc<OwnershipManager>,
+    delays: Arc<Delays>,
+}
+
+impl ClockCheck {
+    pub(crate) fn new(
+        shared: &SharedParts,
+        cluster_clock: &Arc<ClusterClock>,
+        ownership: &Arc<OwnershipManager>,
+        delays: &Arc<Delays>,
+    ) -> Self {
+        let settings = &shared.settings;
+        let own = Periods {
+            lease: settings.timing.leases.lease,
+            lock_grace: settings.lock_grace,
+            request_ids: settings.request_id_window,
+        };
+        Self {
+            periods: PeriodTable::new(own),
+            round_trips: RoundTrips::new(settings.timing.raft_heartbeat),
+            settings: Arc::clone(&shared.settings),
+            clock: Arc::clone(&shared.clock),
+            local: Arc::clone(&shared.local),
+            raft: Arc::clone(&shared.raft),
+            transport: Arc::clone(&shared.transport),
+            alarms: Arc::clone(&shared.alarms),
+            member: Arc::clone(&shared.member),
+            cluster_clock: Arc::clone(cluster_clock),
+            ownership: Arc::clone(ownership),
+            delays: Arc::clone(delays),
+        }
+    }
+
+    pub(crate) fn handle_request(&self, from: RaftId, periods: Periods) -> ClockReply {
         if let Some(control) = self.raft.try_control() {
             self.periods.record(from, periods, &control.view().state);
         }
@@ -66,11 +121,11 @@ impl Inner {
     }
 
     /// Keeps the time of this node that of the cluster. Never returns.
-    pub(super) async fn compare_clocks(&self) {
+    pub(crate) async fn compare_clocks(&self) {
         let (clock, control) = (&self.cluster_clock, self.raft.control());
         let (mut due, mut turn, mut members) = (Instant::ZERO, 0, 0);
         loop {
-            let (view, was_checked) = (self.view(), clock.is_checked());
+            let (view, was_checked) = (self.raft.view(), clock.is_checked());
             let is_right = clock
                 .anchor()
                 .is_some_and(|anchor| anchor.agrees(clock.reading().system));
@@ -221,7 +276,7 @@ impl Inner {
                 _ => return Err(NoReading::Silent),
             };
         self.periods
-            .record(node.raft_id, reply.periods, &self.view().state);
+            .record(node.raft_id, reply.periods, &self.raft.view().state);
         // The process may have been paused, which no timeout prevents.
         let took = self.clock.now().saturating_since(sent);
         // Probes time out on a very slow network.

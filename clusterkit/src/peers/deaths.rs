@@ -1,4 +1,4 @@
-//! The record by which this process can be proven dead, and the death notices of other nodes.
+//! [`Deaths`]: the record by which this process can be proven dead, and the death notices of other nodes.
 //!
 //! `clusterkit_core::lease` has the proof. The next process reads the record in `ownership/lease.rs`, and
 //! `clusterkit run` sends its notice. A notice carries the signature of its node, so its sender needs no credentials.
@@ -15,9 +15,15 @@ use clusterkit_http::transport::PeerTransport;
 use clusterkit_raft::disk::Directory;
 use clusterkit_tls::{key_id, verify_signature};
 
+use crate::config::options::Settings;
+use crate::member::handle::MemberHandle;
 use crate::member::handle::Message;
+use crate::member::local::LocalNode;
 use crate::member::local::Phase;
-use crate::node::inner::Inner;
+use crate::member::parts::SharedParts;
+use crate::member::raft::RaftHandle;
+use crate::ownership::lease::OwnershipManager;
+use crate::security::manager::SecurityManager;
 
 /// The most members in a record: more than a cluster has voters and standbys.
 const PEERS_MAX: usize = 16;
@@ -25,9 +31,34 @@ const PEERS_MAX: usize = 16;
 /// The minimum interval between two updates of the record.
 const UPDATE_INTERVAL_MIN: Duration = Duration::from_millis(200);
 
-impl Inner {
+/// Writes the record of this process, and authenticates death notices.
+pub(crate) struct Deaths {
+    settings: Arc<Settings>,
+    local: Arc<LocalNode>,
+    raft: Arc<RaftHandle>,
+    member: Arc<MemberHandle>,
+    ownership: Arc<OwnershipManager>,
+    security: Arc<SecurityManager>,
+}
+
+impl Deaths {
+    pub(crate) fn new(
+        shared: &SharedParts,
+        ownership: &Arc<OwnershipManager>,
+        security: &Arc<SecurityManager>,
+    ) -> Self {
+        Self {
+            settings: Arc::clone(&shared.settings),
+            local: Arc::clone(&shared.local),
+            raft: Arc::clone(&shared.raft),
+            member: Arc::clone(&shared.member),
+            ownership: Arc::clone(ownership),
+            security: Arc::clone(security),
+        }
+    }
+
     /// Keeps the record of this process in the data directory up to date. Never returns.
-    pub(super) async fn keep_process_record(&self) {
+    pub(crate) async fn keep_process_record(&self) {
         // Until the cluster knows this process, the record of the previous one is the useful one.
         let mut phase = self.local.phase.subscribe();
         let _ = phase.wait_for(|phase| *phase >= Phase::Member).await;
@@ -36,7 +67,7 @@ impl Inner {
         };
         let (mut is_saved, mut has_warned) = (false, false);
         loop {
-            let view = self.view();
+            let view = self.raft.view();
             let (version, peers) = (view.version, self.possible_leaders(&view));
             drop(view);
             if !is_saved || peers != record.peers {
@@ -96,7 +127,7 @@ impl Inner {
     }
 
     /// Passes `notice` to the member, if it is about the current process of a node, and that node has signed it.
-    pub(crate) fn handle_death_notice(&self, notice: &DeathNotice) -> Result<(), Problem> {
+    pub(crate) fn handle_notice(&self, notice: &DeathNotice) -> Result<(), Problem> {
         let not_ready = || Problem::new(ProblemCode::NotReady, "this node cannot take the notice");
         let view = self.raft.try_control().ok_or_else(not_ready)?.view();
         let is_authentic = |node: &Node| {

@@ -1,7 +1,7 @@
-//! The tasks and messages that find a slow node: reports to the leader, its rounds of probes, and the measurements for that.
+//! [`SlowNodes`]: the tasks and messages that find a slow node: reports to the leader, its rounds of probes, and the measurements for that.
 //! `clusterkit_core::slowness` decides, and `member/delays.rs` collects what `clusterkit-replica` measures.
 
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,17 +11,27 @@ use clusterkit_core::id::RaftId;
 use clusterkit_core::slowness::{
     DELAY_MIN, GroupSamples, OutlierDetector, ProbeGroup, ROUND, Sample,
 };
+use clusterkit_core::text::clean;
 use clusterkit_core::time::Instant;
 use clusterkit_raft::transport::RpcKind;
 use futures_util::StreamExt as _;
 use futures_util::future::{join, join_all};
 use futures_util::stream::FuturesUnordered;
 use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
+use crate::config::options::Settings;
 use crate::member::codec::{decode, encode};
-use crate::node::inner::Inner;
-use crate::node::relays::{self, RelayRequest};
+use crate::member::delays::Delays;
+use crate::member::delays::distance;
+use crate::member::local::LocalNode;
+use crate::member::parts::SharedParts;
+use crate::member::raft::RaftHandle;
+use crate::peers::messenger::Messenger;
+use crate::peers::relays::{self, RelayRequest};
+use crate::rt::clock::Clock;
+use crate::rt::runtime::Runtimes;
 use crate::rt::runtime::run_on;
 
 pub(crate) const PROTOCOL: &str = "clusterkit-slowness-1";
@@ -57,13 +67,68 @@ pub(crate) enum SlownessRequest {
     Measure(ProbeGroup),
 }
 
-impl Inner {
+/// The search for a slow node.
+pub(crate) struct SlowNodes {
+    /// Has state only while this node is the leader.
+    outliers: Mutex<OutlierDetector>,
+    round_due: Notify,
+    settings: Arc<Settings>,
+    runtimes: Runtimes,
+    clock: Arc<dyn Clock>,
+    local: Arc<LocalNode>,
+    raft: Arc<RaftHandle>,
+    messenger: Arc<Messenger>,
+    delays: Arc<Delays>,
+}
+
+impl SlowNodes {
+    pub(crate) fn new(
+        shared: &SharedParts,
+        messenger: &Arc<Messenger>,
+        delays: &Arc<Delays>,
+    ) -> Self {
+        Self {
+            outliers: Mutex::default(),
+            round_due: Notify::new(),
+            settings: Arc::clone(&shared.settings),
+            runtimes: shared.runtimes.clone(),
+            clock: Arc::clone(&shared.clock),
+            local: Arc::clone(&shared.local),
+            raft: Arc::clone(&shared.raft),
+            messenger: Arc::clone(messenger),
+            delays: Arc::clone(delays),
+        }
+    }
+
+    /// Starts the rounds of probes on the leader, unless they run already.
+    pub(crate) fn start_rounds(&self) {
+        self.round_due.notify_one();
+    }
+
+    /// Returns how much longer a request to `peer` `took` than the distance explains. Between two zones, a round trip up to
+    /// `tolerated` always counts as distance.
+    pub(crate) fn delay_beyond_distance(
+        &self,
+        peer: RaftId,
+        took: Duration,
+        tolerated: Duration,
+    ) -> Option<Duration> {
+        let view = self.raft.view();
+        let (me, peer) = (
+            view.state.node(self.local.raft_id()?)?,
+            view.state.node(peer)?,
+        );
+        let shortest = self.delays.record_round_trip(peer, took);
+        let zones = [clean(&me.zone), clean(&peer.zone)];
+        Some(took.saturating_sub(distance(zones, shortest, tolerated)))
+    }
+
     /// Measures the distance to each new member, before its network can turn slow. Never returns.
-    pub(super) async fn measure_distances(&self) {
+    pub(crate) async fn measure_distances(&self) {
         loop {
-            let view = self.view();
+            let view = self.raft.view();
             let (version, mut peers) = (view.version, Vec::new());
-            // `clusterkit-replica` does that, and no other application reports delays.
+            // Only clusterkit-replica reports write delays, and it enforces min_in_sync. Other applications need no pings.
             if view.state.enforces_min_in_sync() && view.state.finds_slow_nodes() {
                 peers = self.delays.unmeasured(&view.state);
                 peers.retain(|peer| Some(peer.raft_id) != self.local.raft_id());
@@ -86,18 +151,25 @@ impl Inner {
     /// Returns the time until the response, or until the failure.
     async fn ping(&self, peer: RaftId, limit: Duration) -> Result<Duration, Duration> {
         let (sent_at, ping) = (self.clock.now(), encode(KIND, &RelayRequest::Ping));
-        let response = self.ask(peer, relays::PROTOCOL, &ping, limit).await;
+        let response = self
+            .messenger
+            .ask(peer, relays::PROTOCOL, &ping, limit)
+            .await;
         let took = self.clock.now().saturating_since(sent_at);
         response.map(|_| took).map_err(|_| took)
     }
 
     /// Tells the leader about repeated delays. Never returns.
-    pub(super) async fn report_delays(self: &Arc<Self>) {
+    pub(crate) async fn report_delays(self: &Arc<Self>) {
         let mut repeated_until = Instant::ZERO;
         loop {
             self.delays.noticed.notified().await;
             sleep(INCIDENT).await;
-            let (delays, view, now) = (self.delays.take_delays(), self.view(), self.clock.now());
+            let (delays, view, now) = (
+                self.delays.take_delays(),
+                self.raft.view(),
+                self.clock.now(),
+            );
             if !delays.is_empty()
                 && now < std::mem::replace(&mut repeated_until, now + REPEATED_WITHIN)
                 && let Some(leader) = view
@@ -105,7 +177,7 @@ impl Inner {
                     .leader
                     .filter(|_| view.state.finds_slow_nodes())
             {
-                self.send_slowness_request(leader, SlownessRequest::Report(delays))
+                self.send_request(leader, SlownessRequest::Report(delays))
                     .await;
                 sleep(REPORT_INTERVAL).await;
             }
@@ -113,7 +185,7 @@ impl Inner {
     }
 
     /// Runs rounds while this node is the leader, and has a suspect or a slow node. Never returns.
-    pub(super) async fn detect_outliers(self: &Arc<Self>) {
+    pub(crate) async fn detect_outliers(self: &Arc<Self>) {
         loop {
             self.round_due.notified().await;
             while let Some(pause) = self.run_round().await {
@@ -129,14 +201,14 @@ impl Inner {
 
     /// Returns the pause before the next round, or `None` if none is due.
     async fn run_round(self: &Arc<Self>) -> Option<Duration> {
-        let view = Some(self.view()).filter(|view| view.leadership.is_leader)?;
+        let view = Some(self.raft.view()).filter(|view| view.leadership.is_leader)?;
         let group = self.outliers().next_group(&view.state, self.clock.now());
         let round = match group {
             Some(group) => self.collect_samples(group).await,
             None => view.state.live_slow_node().map(|_| GroupSamples::new())?,
         };
         tracing::trace!(?group, ?round, "probed for a slow node");
-        let view = self.view();
+        let view = self.raft.view();
         let command = self.outliers().handle_round(
             &view.state,
             &*self.settings.strategy,
@@ -181,7 +253,7 @@ impl Inner {
     async fn collect_samples(self: &Arc<Self>, group: ProbeGroup) -> GroupSamples {
         let samples = group.map(|node| async move {
             let response = self
-                .send_slowness_request(node, SlownessRequest::Measure(group))
+                .send_request(node, SlownessRequest::Measure(group))
                 .await?;
             Some((node, decode(KIND, &response).ok()?))
         });
@@ -204,23 +276,24 @@ impl Inner {
         round
     }
 
-    async fn send_slowness_request(
+    async fn send_request(
         self: &Arc<Self>,
         node: RaftId,
         request: SlownessRequest,
     ) -> Option<Bytes> {
         let limit = ROUND * 2;
         if self.local.raft_id() == Some(node) {
-            return timeout(limit, self.handle_slowness_request(node, request))
+            return timeout(limit, self.handle_request(node, request))
                 .await
                 .ok();
         }
-        self.ask(node, PROTOCOL, &encode(KIND, &request), limit)
+        self.messenger
+            .ask(node, PROTOCOL, &encode(KIND, &request), limit)
             .await
             .ok()
     }
 
-    pub(crate) async fn handle_slowness_request(
+    pub(crate) async fn handle_request(
         self: &Arc<Self>,
         from: RaftId,
         request: SlownessRequest,
@@ -232,7 +305,7 @@ impl Inner {
                     self.outliers()
                         .handle_report(from, accused, delay, self.clock.now());
                 }
-                self.round_due.notify_one();
+                self.start_rounds();
                 Bytes::new()
             }
             SlownessRequest::Measure(group) => {
