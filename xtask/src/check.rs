@@ -12,7 +12,7 @@ use xtask_launcher::{command, works};
 
 use crate::clippy_build::cargo_as_clippy;
 use crate::clock::{Stopwatch, human};
-use crate::harness::{ControlPlane, Etcd, ProgramArgs};
+use crate::harness::{ControlPlane, Etcd, ProgramArgs, RELEASES};
 use crate::migrate::converter_cargo;
 use crate::platforms::target::Target;
 use crate::platforms::{dist, emulated};
@@ -131,9 +131,11 @@ enum Step {
     Workflows,
     /// The fuzz targets compile.
     Fuzz,
+    /// The programs of the releases before the latest one compile. Needs the git history.
+    OldPrograms,
     /// Rolling upgrades from older builds, which are compiled first.
     Upgrade,
-    /// The Python tests of 0.1.3 and 0.1.4 on the current package and binaries. Needs what `agent` and `go` do, and the git history.
+    /// The Python tests of the releases since 0.1.3 on the current package and binaries. Needs what `agent` and `go` do, and the git history.
     OldPython,
     /// Six nodes balance a skewed load, also in the dashboard. Only a release build sustains that load on two cores.
     Balancing,
@@ -273,9 +275,12 @@ impl Step {
                 "rolling-upgrade-012-db",
                 "rolling-upgrade-013",
                 "rolling-upgrade-013-db",
+                "rolling-upgrade-014",
+                "rolling-upgrade-014-db",
                 "rolling-upgrade-latest",
                 "rolling-upgrade-database",
             ]),
+            Self::OldPrograms => compat::check_programs(&RELEASES[..RELEASES.len() - 1]),
             Self::OldPython => old_python(),
             Self::Balancing => {
                 xtask("cluster-test --release --scenario balancing --scenario dashboard-load")

@@ -2,7 +2,7 @@
 //!
 //! `listing` compares today's public interface with the checked-in one; `rust`, `external`, `served` and `python`
 //! collect it. `programs` generates the programs of the releases for the package `compat`, which is compiled here.
-//! `python_tests` takes much longer, and is a separate step of `cargo xtask test`.
+//! The programs of older releases, and `python_tests`, are separate steps of `cargo xtask test --full`.
 
 mod external;
 mod listing;
@@ -23,18 +23,23 @@ use crate::workspace::{root, run_command};
 /// The checked-in listing, relative to the root of the workspace.
 const LISTING: &str = "compat/interface.txt";
 
-/// Compiles the frozen programs and compares the interface with the listing. Additions are written
-/// to the listing.
-pub(crate) fn run() -> anyhow::Result<()> {
-    let root = root()?;
-    let programs = programs::generate(&root)?;
-    // First, because the listing may be skipped.
+/// Compiles the frozen programs of `releases` against the current crates.
+pub(crate) fn check_programs(releases: &[&str]) -> anyhow::Result<()> {
+    let programs = programs::generate(&root()?, releases)?;
     run_command(
         cargo_as_clippy("check")?
             .arg("--lib")
             .env("FROZEN_PROGRAMS", programs),
     )
-    .context("the programs of the releases do not compile against the current crates")?;
+    .context("the programs of the releases do not compile against the current crates")
+}
+
+/// Compiles the programs of the latest release, and compares the interface with the listing. Additions are written
+/// to the listing.
+pub(crate) fn run() -> anyhow::Result<()> {
+    // First, because the listing may be skipped.
+    check_programs(&[LATEST_RELEASE])?;
+    let root = root()?;
     let mut current = rust::items(&root)?;
     current.extend(external::items(&root)?);
     current.extend(served::items(&root)?);

@@ -10,30 +10,33 @@ use anyhow::{Context, anyhow, ensure};
 use crate::harness::{RELEASES, check_out};
 use crate::workspace::walk;
 
+/// The changes that the programs of the first release need.
 const PATCH: &str = "compat/upgrade.patch";
 /// The library that the example binaries share.
 const LIBRARY: &str = "clusterkit-examples/src/";
 /// The service that `clusterkit new` writes.
 const TEMPLATE: &str = "clusterkit-cli/src/commands/new/template.rs";
 
-/// Writes the programs of all releases to `target/compat`. Returns the file that declares their modules.
-pub(super) fn generate(root: &Path) -> anyhow::Result<PathBuf> {
+/// Writes the programs of `releases` to `target/compat`. Returns the file that declares their modules.
+pub(super) fn generate(root: &Path, releases: &[&str]) -> anyhow::Result<PathBuf> {
     let folder = root.join("target/compat");
     if folder.exists() {
         std::fs::remove_dir_all(&folder)
             .with_context(|| format!("cannot remove {}", folder.display()))?;
     }
     let mut modules = String::new();
-    for commit in RELEASES {
+    for commit in releases {
         // A new error, because `Skipped` would let a clone without the history pass.
         let checkout = check_out(root, commit)
             .map_err(|error| anyhow!("the compatibility check needs the git history: {error:#}"))?;
         writeln!(modules, "mod {};", freeze(commit, &checkout, &folder)?)?;
     }
-    let mut git = Command::new("git");
-    git.arg("apply").arg(root.join(PATCH)).current_dir(&folder);
-    let status = git.status().context("cannot run git")?;
-    ensure!(status.success(), "`git apply {PATCH}` ended with {status}");
+    if releases.contains(&RELEASES[0]) {
+        let mut git = Command::new("git");
+        git.arg("apply").arg(root.join(PATCH)).current_dir(&folder);
+        let status = git.status().context("cannot run git")?;
+        ensure!(status.success(), "`git apply {PATCH}` ended with {status}");
+    }
     let index = folder.join("releases.rs");
     write(&index, &modules)?;
     Ok(index)
@@ -164,7 +167,7 @@ mod tests {
         let clone = tempfile::tempdir().unwrap();
         // Keeps git from finding a repository above this directory.
         write(&clone.path().join(".git"), "").unwrap();
-        let error = generate(clone.path()).unwrap_err();
+        let error = generate(clone.path(), RELEASES).unwrap_err();
         assert!(!error.is::<Skipped>());
         assert!(error.to_string().contains("needs the git history"));
     }

@@ -5,7 +5,7 @@
 use anyhow::ensure;
 use xtask_launcher::command;
 
-use crate::harness::{LOCKS_RELEASE, OBJECTS_RELEASE, ProgramArgs, check_out};
+use crate::harness::{LOCKS_RELEASE, OBJECTS_RELEASE, ProgramArgs, RELEASES, check_out};
 use crate::ui::headline;
 use crate::workspace::{root, run_command};
 
@@ -34,7 +34,10 @@ pub(crate) fn run(pytest: &str) -> anyhow::Result<()> {
         ("CLI", build("clusterkit")?),
     ];
     let mut failed = Vec::new();
-    for release in [LOCKS_RELEASE, OBJECTS_RELEASE] {
+    for &release in RELEASES
+        .iter()
+        .skip_while(|release| **release != LOCKS_RELEASE)
+    {
         let checkout = check_out(&root()?, release)?;
         for suite in SUITES {
             let title = format!("{suite} of {release}");

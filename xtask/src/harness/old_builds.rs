@@ -24,6 +24,8 @@ pub(crate) const ON_DISK_RELEASE: &str = "92b8cec7";
 pub(crate) const LOCKS_RELEASE: &str = "62fdec41";
 /// The first release with durable objects: 0.1.4.
 pub(crate) const OBJECTS_RELEASE: &str = "56d6c244";
+/// The first release with feature level 10: 0.1.5.
+const LEVEL_10_RELEASE: &str = "6dd951df";
 /// The commits of all releases, oldest first.
 pub(crate) const RELEASES: &[&str] = &[
     "f3c2f78",
@@ -31,6 +33,7 @@ pub(crate) const RELEASES: &[&str] = &[
     ON_DISK_RELEASE,
     LOCKS_RELEASE,
     OBJECTS_RELEASE,
+    LEVEL_10_RELEASE,
 ];
 /// The newest release.
 pub(crate) const LATEST_RELEASE: &str = RELEASES[RELEASES.len() - 1];

@@ -45,7 +45,7 @@ use crate::clock::human;
 use crate::convergence;
 use crate::harness::{
     Cluster, FORMAT_2_RELEASE, LATEST_RELEASE, LOCKS_RELEASE, Mark, Network, NetworkArg, NodeArgs,
-    ON_DISK_RELEASE, Store,
+    OBJECTS_RELEASE, ON_DISK_RELEASE, Store,
 };
 use crate::kv::Records;
 
@@ -238,6 +238,14 @@ impl Test {
             Scenario::RollingUpgrade013Database => {
                 return self
                     .rolling_upgrade_kv(LOCKS_RELEASE, Store::Database)
+                    .await;
+            }
+            Scenario::RollingUpgrade014 => {
+                return self.rolling_upgrade_kv(OBJECTS_RELEASE, Store::Disk).await;
+            }
+            Scenario::RollingUpgrade014Database => {
+                return self
+                    .rolling_upgrade_kv(OBJECTS_RELEASE, Store::Database)
                     .await;
             }
             Scenario::RollingUpgradeLatest => {

@@ -32,6 +32,9 @@ pub(crate) struct ClusterTestArgs {
     /// Run only this scenario (repeatable).
     #[arg(long = "scenario", value_enum, value_name = "NAME")]
     scenarios: Vec<Scenario>,
+    /// Also upgrade from the releases before the latest one. Each is compiled first.
+    #[arg(long, conflicts_with = "scenarios")]
+    older_releases: bool,
     /// Seed that determines the affected nodes and the written data (default: from the clock;
     /// always printed).
     #[arg(long)]
@@ -79,7 +82,9 @@ pub(crate) fn run(args: &ClusterTestArgs) -> anyhow::Result<()> {
     }
     let mut scenarios = if args.scenarios.is_empty() {
         let all = Scenario::value_variants().iter().copied();
-        all.filter(|scenario| scenario.is_default()).collect()
+        all.filter(|scenario| scenario.is_default())
+            .filter(|scenario| args.older_releases || !scenario.builds_older_release())
+            .collect()
     } else {
         args.scenarios.clone()
     };

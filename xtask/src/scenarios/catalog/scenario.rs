@@ -80,6 +80,10 @@ pub(in crate::scenarios) enum Scenario {
     RollingUpgrade013,
     #[value(name = "rolling-upgrade-013-db")]
     RollingUpgrade013Database,
+    #[value(name = "rolling-upgrade-014")]
+    RollingUpgrade014,
+    #[value(name = "rolling-upgrade-014-db")]
+    RollingUpgrade014Database,
     RollingUpgradeLatest,
     RollingUpgradeDatabase,
     Strangers,
@@ -248,6 +252,8 @@ impl Scenario {
             Self::RollingUpgrade012Database => "as rolling-upgrade-012, with STORE=database",
             Self::RollingUpgrade013 => "as rolling-upgrade-kv, from 0.1.3",
             Self::RollingUpgrade013Database => "as rolling-upgrade-013, with STORE=database",
+            Self::RollingUpgrade014 => "as rolling-upgrade-kv, from 0.1.4",
+            Self::RollingUpgrade014Database => "as rolling-upgrade-014, with STORE=database",
             Self::RollingUpgradeLatest => "as rolling-upgrade-kv, from the latest release",
             Self::RollingUpgradeDatabase => "as rolling-upgrade-latest, with STORE=database",
             Self::RollingUpgrade => {
@@ -391,6 +397,8 @@ impl Scenario {
             | Self::RollingUpgrade012Database
             | Self::RollingUpgrade013
             | Self::RollingUpgrade013Database
+            | Self::RollingUpgrade014
+            | Self::RollingUpgrade014Database
             | Self::RollingUpgradeLatest
             | Self::RollingUpgradeDatabase
             | Self::Strangers
@@ -415,9 +423,9 @@ impl Scenario {
         )
     }
 
-    /// Returns true if the nodes run `kv`. Otherwise the scenario builds its own programs.
-    pub(in crate::scenarios) const fn needs_kv(self) -> bool {
-        !matches!(
+    /// Returns true if the scenario compiles a release before the latest one.
+    pub(in crate::scenarios) const fn builds_older_release(self) -> bool {
+        matches!(
             self,
             Self::RollingUpgrade
                 | Self::RollingUpgradeKv
@@ -425,10 +433,18 @@ impl Scenario {
                 | Self::RollingUpgrade012Database
                 | Self::RollingUpgrade013
                 | Self::RollingUpgrade013Database
-                | Self::RollingUpgradeLatest
-                | Self::RollingUpgradeDatabase
-                | Self::Containers
+                | Self::RollingUpgrade014
+                | Self::RollingUpgrade014Database
         )
+    }
+
+    /// Returns true if the nodes run `kv`. Otherwise the scenario builds its own programs.
+    pub(in crate::scenarios) const fn needs_kv(self) -> bool {
+        !self.builds_older_release()
+            && !matches!(
+                self,
+                Self::RollingUpgradeLatest | Self::RollingUpgradeDatabase | Self::Containers
+            )
     }
 
     /// Returns true if every node needs its own host, because all nodes listen on the same ports.
