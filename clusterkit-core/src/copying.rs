@@ -12,6 +12,7 @@ use core::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::collections::SharedSort as _;
 use crate::config::ConfigError;
 use crate::id::{PartitionId, RaftId, StageId};
 use crate::state::ClusterState;
@@ -193,7 +194,7 @@ impl CopyBook {
     pub fn after(&self, seen: u64) -> (Vec<CopyReport>, u64) {
         let entries = self.reports.values();
         let mut newer: Vec<&Entry> = entries.filter(|entry| entry.number > seen).collect();
-        newer.sort_unstable_by_key(|entry| entry.number);
+        newer.order_by_key(|entry| entry.number);
         newer.truncate(COPY_REPORTS_PER_MESSAGE);
         let upto = newer.last().map_or(seen, |entry| entry.number);
         let reports = newer.into_iter().map(|entry| entry.report.clone());

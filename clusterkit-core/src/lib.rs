@@ -65,6 +65,9 @@ extern crate alloc;
 pub mod adjust;
 pub mod alarm;
 mod bytes;
+/// Unstable: only for the crates of ClusterKit.
+#[doc(hidden)]
+pub mod collections;
 pub mod command;
 pub mod config;
 pub mod control;

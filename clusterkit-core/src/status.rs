@@ -17,6 +17,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use crate::alarm::{Alarm, AlarmKind};
+use crate::collections::CollectTree as _;
 use crate::copying::CopyBook;
 use crate::event::PlanTrigger;
 use crate::id::{NodeId, PartitionId, RaftId};
@@ -362,7 +363,7 @@ fn departures(state: &ClusterState, now: UnixMillis) -> BTreeMap<String, Vec<Str
         let reasons = Vec::from_iter(names.map(String::from));
         (!reasons.is_empty()).then(|| (node.id.to_string(), reasons))
     });
-    departing.collect()
+    departing.collect_tree()
 }
 
 /// Returns a clause that counts the partitions below `min_in_sync`. `copies` has the ISR size of each partition.

@@ -10,6 +10,7 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
+use crate::collections::SharedSort as _;
 use crate::config::ConfigError;
 use crate::hash::{CustomHash, HashConfig, Partitioner};
 use crate::id::{ClusterId, Epoch, NodeId, PartitionId, RaftId};
@@ -314,7 +315,7 @@ impl Topology {
         let mut by_id: Vec<u16> = (0..parts.nodes.len())
             .map(|at| u16::try_from(at).expect("invariant: node count checked above"))
             .collect();
-        by_id.sort_by(|&a, &b| {
+        by_id.order_by(|&a, &b| {
             parts.nodes[usize::from(a)]
                 .id
                 .cmp(&parts.nodes[usize::from(b)].id)

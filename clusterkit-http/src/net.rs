@@ -20,6 +20,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket}
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use clusterkit_core::collections::SharedSort as _;
 use clusterkit_core::id::{KeyId, RaftId};
 pub use clusterkit_core::security::Proof;
 use futures_util::future::BoxFuture;
@@ -296,7 +297,7 @@ impl Network for TcpNetwork {
 
     fn address_toward(&self, host: &str, port: u16) -> Option<IpAddr> {
         let mut targets: Vec<_> = (host, port).to_socket_addrs().ok()?.collect();
-        targets.sort_by_key(SocketAddr::is_ipv6);
+        targets.order_by_key(SocketAddr::is_ipv6);
         targets.into_iter().find_map(|target| {
             let any: IpAddr = match target {
                 SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),

@@ -10,6 +10,7 @@ use clusterkit_raft::codec;
 
 use crate::position::{Position, Write};
 use crate::store::{PAGE_BYTES, Snapshot, Store, StoreError};
+use clusterkit_core::collections::CollectTree as _;
 
 /// The partition under test, and one that must not change with it.
 const TESTED: PartitionId = PartitionId(1);
@@ -296,7 +297,7 @@ impl<S: Store<Answer: PartialEq + Debug>, V: PartialEq + Debug> Check<'_, S, V> 
             return Ok(());
         };
         for first in [0, 1] {
-            let own: BTreeSet<_> = keys.iter().skip(first).step_by(2).cloned().collect();
+            let own: BTreeSet<_> = keys.iter().skip(first).step_by(2).cloned().collect_tree();
             let (part, _) = called(RULE, "retain", split(&pages, &|key| own.contains(key)))?;
             let (_, left) = called(RULE, "retain", split(&part, &|_| true))?;
             equal(RULE, "the keys of a part", &left, &own)?;

@@ -20,6 +20,7 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use super::decision::{BATCH, LeaderDecision};
+use crate::collections::CollectTree as _;
 use crate::command::Command;
 use crate::id::{EventSeq, LogIndex, PartitionId, StageId};
 use crate::partition::Stage;
@@ -234,13 +235,13 @@ impl Deadlines {
         self.open = open;
         let handovers = state.handovers().map(|(id, open)| (id, open.asked_at));
         let first_seen = |key| (key, self.handovers.get(&key).copied().unwrap_or(now));
-        self.handovers = handovers.map(first_seen).collect();
+        self.handovers = handovers.map(first_seen).collect_tree();
         let seen =
             |(id, cancelled): (PartitionId, CancelledMoves)| match self.cancelled_moves.get(&id) {
                 Some(&known) if known.0 == cancelled => (id, known),
                 Some(_) | None => (id, (cancelled, now)),
             };
-        self.cancelled_moves = state.cancelled_moves().map(seen).collect();
+        self.cancelled_moves = state.cancelled_moves().map(seen).collect_tree();
     }
 }
 

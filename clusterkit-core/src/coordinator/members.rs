@@ -9,6 +9,7 @@ use core::time::Duration;
 
 use super::replacement::replaced_by_new_nodes;
 use super::{Coordinator, LeaderDecision};
+use crate::collections::CollectTree as _;
 use crate::command::Command;
 use crate::detector::Liveness;
 use crate::event::LeaveReason;
@@ -327,7 +328,9 @@ fn members_of_scarce(state: &ClusterState) -> BTreeSet<RaftId> {
     }
     let unsettled = state.partitions().unsettled().map(|(_, it)| it);
     let scarce = unsettled.filter(|it| too_few.contains(&state.usable_replicas(it)));
-    scarce.flat_map(|partition| partition.members()).collect()
+    scarce
+        .flat_map(|partition| partition.members())
+        .collect_tree()
 }
 
 /// Returns whether evicting `node` besides `evicted` would leave fewer nodes than `min_in_sync`. The partitions would

@@ -7,6 +7,7 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use super::{Coordinator, LeaderDecision};
+use crate::collections::SharedSort as _;
 use crate::command::Command;
 use crate::event::LeaveReason;
 use crate::id::RaftId;
@@ -21,7 +22,7 @@ const EPHEMERAL_FORGET_DELAY: Duration = Duration::from_secs(10);
 /// Returns the down nodes whose replicas go to new, empty nodes at once: one for each, the longest absent first.
 pub(super) fn replaced_by_new_nodes(state: &ClusterState) -> Vec<RaftId> {
     let mut down = Vec::from_iter(state.awaited_nodes());
-    down.sort_by_key(|node| node.status_since);
+    down.order_by_key(|node| node.status_since);
     let Some(since) = down.first().map(|node| node.status_since) else {
         return Vec::new();
     };

@@ -12,6 +12,7 @@ use super::kept_primaries::keep_primaries;
 use super::node_index::NodeIndex;
 use super::paused_balance::keep_members;
 use super::primary_zones::fall_back_by_zone;
+use crate::collections::CollectTree as _;
 use crate::command::Command;
 use crate::event::PlanTrigger;
 use crate::id::{Epoch, LogIndex, PartitionId, RaftId};
@@ -136,7 +137,7 @@ pub fn fair_shares(state: &ClusterState) -> BTreeMap<RaftId, NodeShare> {
     let members = request.members.into_iter().zip(shares);
     members
         .filter_map(|(node, share)| Some((node, share?)))
-        .collect()
+        .collect_tree()
 }
 
 impl PlanRequest {
@@ -173,13 +174,15 @@ impl PlanRequest {
             let empty = self.input.current.members(partition).next().is_none();
             empty && !rows.row(partition).is_empty() && !rows.members(partition).any(is_live)
         };
-        let mut stand_ins: BTreeMap<usize, u16> =
-            (0..rows.len()).filter(unserved).map(|it| (it, 0)).collect();
+        let mut stand_ins: BTreeMap<usize, u16> = (0..rows.len())
+            .filter(unserved)
+            .map(|it| (it, 0))
+            .collect_tree();
         if stand_ins.is_empty() {
             return stand_ins;
         }
         let live = (0u16..).take(nodes.len()).filter(|&node| is_live(node));
-        let mut given: BTreeMap<u16, usize> = live.map(|node| (node, 0)).collect();
+        let mut given: BTreeMap<u16, usize> = live.map(|node| (node, 0)).collect_tree();
         for node in (0..rows.len()).flat_map(|partition| rows.members(partition)) {
             if let Some(given) = given.get_mut(&node) {
                 *given += 1;

@@ -15,6 +15,7 @@ use super::node_index::NodeIndex;
 use super::request::placement_node;
 use super::window::Windows;
 use crate::alarm::AlarmKind;
+use crate::collections::SharedSort as _;
 use crate::command::MoveStart;
 use crate::id::{PartitionId, PlanId, RaftId};
 use crate::partition::Partition;
@@ -184,7 +185,7 @@ impl<'a> Load<'a> {
         holders.retain(|&node| state.is_live(node));
         // Prefer holders that the move removes, then replicas; the primary has the most other work.
         let rank = |&node: &RaftId| (row.contains(&node), partition.primary == Some(node));
-        holders.sort_by_key(rank);
+        holders.order_by_key(rank);
         let mut sources: Vec<RaftId> = Vec::new();
         for _ in newcomers {
             let free = |node: &&RaftId| {

@@ -13,6 +13,7 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use super::{Detector, Heard};
+use crate::collections::SharedSort as _;
 use crate::id::{Incarnation, RaftId};
 use crate::planted;
 use crate::time::Instant;
@@ -122,7 +123,7 @@ impl Detector {
                 }
             }
         }
-        hearers.sort_unstable_by_key(|&(by, hears)| (core::cmp::Reverse(hears), by));
+        hearers.order_by_key(|&(by, hears)| (core::cmp::Reverse(hears), by));
         hearers.into_iter().map(|(by, _)| by).collect()
     }
 }

@@ -9,6 +9,7 @@ use alloc::vec::Vec;
 
 use super::loads::Loads;
 use super::{Outcome, Placed, PlanRecord, Reason};
+use crate::collections::SharedSort as _;
 use crate::event::Role;
 use crate::id::PartitionId;
 use crate::placement::Rows;
@@ -250,7 +251,7 @@ impl Pair<'_> {
             .filter(|&at| !self.is_spared(at))
             .map(cost)
             .collect();
-        others.sort_unstable();
+        others.order();
         let width = (self.loads.shares.factor as usize).saturating_sub(1);
         let forced = cost(self.at) + others.iter().take(width).sum::<i64>();
         u32::try_from((forced - chosen).max(0)).ok()

@@ -24,6 +24,7 @@ use core::time::Duration;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use crate::collections::CollectTree as _;
 use crate::event::{Event, EventKind, NodeRejoined, PartitionChanged};
 use crate::id::{Epoch, EventSeq, LogIndex, PartitionId, RaftId};
 use crate::state::{ClusterState, Dropped};
@@ -747,7 +748,7 @@ impl Rejoin {
         Self {
             seq,
             node: rejoined.node,
-            partitions: held.chain(judged).collect(),
+            partitions: held.chain(judged).collect_tree(),
         }
     }
 

@@ -8,6 +8,7 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use super::{Farewell, LeadershipProof, LeaseGrant, LeaseRequest, LeaseTiming};
+use crate::collections::CollectTree as _;
 use crate::id::{Epoch, Incarnation, LogIndex, RaftId};
 use crate::node::NodeStatus;
 use crate::planted;
@@ -103,7 +104,9 @@ impl Inherited {
     fn of(state: &ClusterState) -> Self {
         let live = state.nodes().filter(|node| node.status.is_live());
         Self {
-            processes: live.map(|node| (node.raft_id, node.incarnation)).collect(),
+            processes: live
+                .map(|node| (node.raft_id, node.incarnation))
+                .collect_tree(),
             replaced_at: state.last_replacement(),
         }
     }

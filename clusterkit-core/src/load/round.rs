@@ -13,6 +13,7 @@ use super::book::{LoadBook, WINDOW};
 use super::obstacle::Obstacle;
 use super::table::{Series, Table};
 use super::{BalanceMode, LoadStep, PARTITIONS_PER_NODE_MIN, StepCause, permille, scaled};
+use crate::collections::CollectTree as _;
 use crate::command::Command;
 use crate::id::{PartitionId, RaftId};
 use crate::node::NodeStatus;
@@ -159,7 +160,7 @@ impl<'a> Balancer<'a> {
             book,
             table: Table::new(state, book, WINDOW, at),
             steps: Vec::new(),
-            resting: resting.collect(),
+            resting: resting.collect_tree(),
             budget: vec![budget; state.nodes().len()],
             swapped: BTreeSet::new(),
             without_room: BTreeSet::new(),
@@ -199,7 +200,7 @@ impl<'a> Balancer<'a> {
         let goes_on = shedding
             .iter()
             .filter(|it| self.is_above(**it, self.marks.1));
-        round.shedding = goes_on.map(|it| self.table.nodes[*it].id).collect();
+        round.shedding = goes_on.map(|it| self.table.nodes[*it].id).collect_tree();
         round
     }
 
@@ -214,7 +215,7 @@ impl<'a> Balancer<'a> {
             let goes_on = self.book.shedding.contains(&holder.id) && self.is_above(*node, warm);
             goes_on || holder.load.samples.iter().all(|it| *it > limit)
         };
-        let shedding: BTreeSet<usize> = self.members().filter(sheds).collect();
+        let shedding: BTreeSet<usize> = self.members().filter(sheds).collect_tree();
         let mut open = shedding.clone();
         while let Some(from) = self.busiest(open.iter().copied()) {
             let best = self.best_handover(from, |it, _| !self.resting.contains(&it));
@@ -423,7 +424,7 @@ impl<'a> Balancer<'a> {
         Round {
             steps: self.steps.clone(),
             waits,
-            nodes: before.iter().enumerate().map(outlook).collect(),
+            nodes: before.iter().enumerate().map(outlook).collect_tree(),
             shedding: BTreeSet::new(),
         }
     }

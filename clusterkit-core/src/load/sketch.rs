@@ -6,6 +6,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::permille;
 use super::report::HotKey;
+use crate::collections::SharedSort as _;
 use crate::id::PartitionId;
 
 /// Every key with more than one part in this many has a counter.
@@ -80,7 +81,7 @@ impl Sketch {
             share: permille(it.count - it.inherited, all),
         });
         let mut hot: Vec<HotKey> = hot.filter(|it| it.share >= SHARE_MIN).collect();
-        hot.sort_by_key(|it| core::cmp::Reverse(it.share));
+        hot.order_by_key(|it| core::cmp::Reverse(it.share));
         hot.truncate(REPORTED);
         self.counters.retain_mut(|it| {
             (it.count, it.inherited) = (it.count / 2, it.inherited / 2);

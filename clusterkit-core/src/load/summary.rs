@@ -10,6 +10,7 @@ use super::report::{Counts, HotKey, Latencies};
 use super::round::Round;
 use super::table::Table;
 use super::{permille, scaled};
+use crate::collections::SharedSort as _;
 use crate::id::{PartitionId, RaftId};
 use crate::state::ClusterState;
 use crate::time::UnixMillis;
@@ -105,7 +106,7 @@ impl Summary {
             }
         };
         let mut partitions: Vec<_> = state.partitions_by_id().map(partition).collect();
-        partitions.sort_by_key(|it| Reverse((it.share, it.rates.served())));
+        partitions.order_by_key(|it| Reverse((it.share, it.rates.served())));
 
         let mut keys = Vec::new();
         let newest = book.samples.back().into_iter().flat_map(|it| &it.nodes);
@@ -123,7 +124,7 @@ impl Summary {
             }));
         }
         keys.retain(|it| it.share > 0);
-        keys.sort_by_key(|it| Reverse(it.share));
+        keys.order_by_key(|it| Reverse(it.share));
 
         let limit = state.balancing().hot_limit();
         let obstacle = |node: usize| {

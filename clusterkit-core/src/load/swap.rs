@@ -7,6 +7,7 @@ use core::cmp::Reverse;
 
 use super::round::Balancer;
 use super::{LoadStep, StepCause, permille};
+use crate::collections::SharedSort as _;
 use crate::coordinator::{compute, plan_request};
 use crate::id::{PartitionId, RaftId};
 use crate::partition::{Partition, Stage};
@@ -50,11 +51,11 @@ impl Balancer<'_> {
         let fill = |it: &Self, node: usize| it.book.fill(it.table.nodes[node].id, 0);
         let known = self.members().filter_map(|it| Some((fill(self, it)?, it)));
         let mut nodes: Vec<(u32, usize)> = known.collect();
-        nodes.sort_unstable();
+        nodes.order();
         for &(before, from) in nodes.iter().rev().take_while(|it| it.0 > FILL_HIGH) {
             let size = |it: PartitionId| self.book.size(it).unwrap_or(0);
             let mut largest = self.movable(from);
-            largest.sort_by_key(|it| Reverse(size(*it)));
+            largest.order_by_key(|it| Reverse(size(*it)));
             let others = || nodes.iter().filter(|it| !self.swapped.contains(&it.1));
             let pairs = largest.iter().take(TRIES);
             let mut pairs =

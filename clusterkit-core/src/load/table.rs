@@ -6,6 +6,7 @@ use core::cmp::Reverse;
 
 use super::book::{LoadBook, WINDOW};
 use super::{permille, scaled};
+use crate::collections::SharedSort as _;
 use crate::id::{PartitionId, RaftId};
 use crate::placement::RELUCTANCE_MAX;
 use crate::state::ClusterState;
@@ -135,7 +136,7 @@ impl Table {
 
     fn level_without_giants(&self) -> (u64, u64) {
         let largest_first = |mut values: Vec<u64>| {
-            values.sort_unstable_by_key(|it| Reverse(*it));
+            values.order_by_key(|it| Reverse(*it));
             values
         };
         let loads = largest_first(self.partitions.iter().map(|it| it.mean).collect());

@@ -13,6 +13,7 @@ use super::join_client::{ANSWER_LIMIT, Ask, NoReply};
 use super::message::{JoinReply, JoinRequest, Refusal};
 use super::parts::Purpose;
 use super::{Member, Note, Output, Participation, PeerReply, PeerRequest, Receiver, Time};
+use crate::collections::{CollectTree as _, SharedSort as _};
 use crate::command::{Applied, Command};
 use crate::control::ProposeError;
 use crate::time::Instant;
@@ -133,10 +134,10 @@ impl Member {
     fn known_addresses(&self) -> Vec<Arc<str>> {
         let me = self.settings.me;
         let own: Arc<str> = Arc::from(self.settings.spec.peer_address());
-        let mut seen = BTreeSet::from([own]);
+        let mut seen: BTreeSet<_> = [own].into_iter().collect_tree();
         let others = self.state.nodes().filter(|node| node.raft_id != me);
         let mut others: Vec<_> = others.collect();
-        others.sort_by_key(|node| Some(node.raft_id) != self.leadership.leader);
+        others.order_by_key(|node| Some(node.raft_id) != self.leadership.leader);
         let members = others
             .into_iter()
             .map(|node| self.addresses.peer(node).address);

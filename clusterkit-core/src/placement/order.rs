@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use super::input::{Availability, PlacementInput};
 use super::rows::Rows;
+use crate::collections::SharedSort as _;
 
 /// Reason for a step, the most urgent first: data at risk, broken constraints, requests of an
 /// operator, then balance.
@@ -279,7 +280,7 @@ impl Planner<'_> {
                 // A node that leaves has the least other work, the primary has the most.
                 draft
                     .sources
-                    .sort_by_key(|&node| (Some(node) != step.drop, Some(node) == walk.primary));
+                    .order_by_key(|&node| (Some(node) != step.drop, Some(node) == walk.primary));
                 walk.holders.push(add);
             }
             if let Some(drop) = step.drop {

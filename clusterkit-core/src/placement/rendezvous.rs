@@ -13,6 +13,7 @@ use super::hashed::{Picker, Ranking, place};
 use super::input::{PlacementError, PlacementInput};
 use super::mix::mix;
 use super::outcome::Placement;
+use crate::collections::SharedSort as _;
 
 /// Bits after the binary point of a logarithm.
 const POINT: u32 = 40;
@@ -96,7 +97,7 @@ impl Ranking for Lots {
     }
 
     fn sort(&mut self, partition: u32, row: &mut [u16]) {
-        row.sort_by_key(|&node| (self.lot(partition, usize::from(node)), node));
+        row.order_by_key(|&node| (self.lot(partition, usize::from(node)), node));
     }
 }
 

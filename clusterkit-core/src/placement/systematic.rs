@@ -11,12 +11,13 @@ use alloc::vec::Vec;
 
 use super::problem::Problem;
 use super::targets::Targets;
+use crate::collections::SharedSort as _;
 
 /// Returns the members of every free partition, in ranks, `problem.factor` of them each.
 pub(super) fn layout(problem: &Problem<'_>, targets: &Targets) -> Vec<Vec<u16>> {
     let loads = loads(problem, targets);
     let mut by_zone: Vec<u16> = (0u16..).take(problem.nodes()).collect();
-    by_zone.sort_by_key(|&node| problem.zone[usize::from(node)]);
+    by_zone.order_by_key(|&node| problem.zone[usize::from(node)]);
     let mut rows = vec![Vec::with_capacity(problem.factor); problem.free.len()];
     let entries = by_zone
         .iter()

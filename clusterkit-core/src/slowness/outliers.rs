@@ -7,6 +7,7 @@ use core::time::Duration;
 
 use super::rule::{diagnose, symptom};
 use super::{GroupSamples, ProbeGroup, ROUND};
+use crate::collections::SharedSort as _;
 use crate::command::Command;
 use crate::coordinator::promotions_without;
 use crate::id::RaftId;
@@ -76,7 +77,7 @@ impl OutlierDetector {
         }
         let live = state.nodes().filter(|node| node.status.is_live());
         let mut nodes = Vec::from_iter(live.map(|node| node.raft_id));
-        nodes.sort_by_key(|node| Reverse((Some(*node) == slow, blame.get(node))));
+        nodes.order_by_key(|node| Reverse((Some(*node) == slow, blame.get(node))));
         let middle = (nodes.len() / 2).max(1);
         let mut group = [
             *nodes.first()?,

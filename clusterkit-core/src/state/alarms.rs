@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::ClusterState;
 use crate::alarm::{Alarm, AlarmKind};
+use crate::collections::SharedSort as _;
 use crate::command::Rejected;
 use crate::id::{Epoch, Incarnation, PartitionId, RaftId};
 use crate::level::ALARMS;
@@ -78,7 +79,7 @@ impl ClusterState {
             .flat_map(BTreeMap::values);
         let mut alarms = Vec::from_iter(self.loss_alarm());
         alarms.extend(current.chain(waiting).cloned());
-        alarms.sort_by_key(|alarm| alarm.kind);
+        alarms.order_by_key(|alarm| alarm.kind);
         alarms
     }
 

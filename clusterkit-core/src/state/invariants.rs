@@ -8,6 +8,7 @@ use alloc::vec::Vec;
 
 use super::ClusterState;
 use super::recall::count;
+use crate::collections::CollectTree as _;
 use crate::id::{PartitionId, RaftId};
 use crate::node::Drain;
 use crate::partition::{Partition, Stage};
@@ -104,7 +105,7 @@ impl ClusterState {
     }
 
     fn check_nodes(&self) -> Result<(), String> {
-        let ids: BTreeSet<_> = self.nodes.values().map(|node| &node.id).collect();
+        let ids: BTreeSet<_> = self.nodes.values().map(|node| &node.id).collect_tree();
         if ids.len() != self.nodes.len() {
             return Err(String::from("two nodes have the same id"));
         }

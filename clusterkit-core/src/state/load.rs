@@ -10,6 +10,7 @@ use alloc::vec::Vec;
 
 use super::ClusterState;
 use super::change::Change;
+use crate::collections::SharedSort as _;
 use crate::command::{Command, Rejected};
 use crate::event::PlanTrigger;
 use crate::id::{Epoch, LogIndex, PartitionId, RaftId};
@@ -125,7 +126,7 @@ impl ClusterState {
             Some(place) if step.is_copy => row[place] = step.to,
             _ if !leads => return refuse(format!("{from} is not its primary")),
             _ if !partition.is_in_sync(step.to) => return refuse(format!("{to} is not in sync")),
-            Some(_) => row.sort_by_key(|it| *it != step.to),
+            Some(_) => row.order_by_key(|it| *it != step.to),
         }
         if self.has_outranked_primary(&row) {
             return refuse(format!(

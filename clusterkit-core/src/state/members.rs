@@ -10,6 +10,7 @@ use alloc::vec::Vec;
 
 use super::change::{Change, What};
 use super::{Absence, ClusterState};
+use crate::collections::{CollectTree as _, SharedSort as _};
 use crate::command::Rejected;
 use crate::config::{ConfigError, NODES_MAX};
 use crate::event::{
@@ -400,9 +401,10 @@ impl ClusterState {
             };
             (node, absence)
         };
-        let mut absences: BTreeMap<RaftId, Absence> = gone.iter().map(absence).collect();
+        let mut absences: BTreeMap<RaftId, Absence> = gone.iter().map(absence).collect_tree();
         // The first promotion for a partition applies.
-        let promotions: BTreeMap<PartitionId, RaftId> = promotions.iter().rev().copied().collect();
+        let promotions: BTreeMap<PartitionId, RaftId> =
+            promotions.iter().rev().copied().collect_tree();
         for i in 0..self.partitions.len() {
             let (id, known) = (PartitionId::from_index(i), &self.partitions[i]);
             let gone = known.involved().filter(|node| absences.contains_key(node));
@@ -520,7 +522,7 @@ impl ClusterState {
             return;
         }
         let last_seen_at = absence.as_ref().map_or(change.at, |absence| absence.since);
-        verdicts.sort_by_key(|it| it.partition);
+        verdicts.order_by_key(|it| it.partition);
         change.emit_at(
             position,
             EventKind::NodeRejoined(NodeRejoined {

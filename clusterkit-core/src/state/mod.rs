@@ -48,6 +48,7 @@ use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
+use crate::collections::CollectTree as _;
 use crate::config::{ClusterConfig, WritePolicy};
 use crate::event::{ClusterHealth, Event};
 use crate::health::UnhealthyReport;
@@ -283,7 +284,7 @@ impl ClusterState {
         left.filter(|node| node.status == NodeStatus::Left)
             .map(|node| &node.id)
             .filter(|id| self.node_by_id(id.as_str()).is_none())
-            .collect()
+            .collect_tree()
     }
 
     /// Returns the member that has left last, if the leader forgot it after a failure and it has not joined again.

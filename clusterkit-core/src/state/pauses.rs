@@ -9,6 +9,7 @@ use alloc::vec::Vec;
 
 use super::ClusterState;
 use super::change::Change;
+use crate::collections::SharedSort as _;
 use crate::command::Rejected;
 use crate::event::{EventKind, WorkPaused, WorkResumed};
 use crate::id::PartitionId;
@@ -115,7 +116,7 @@ impl ClusterState {
         if on {
             let pause = Pause::new(work, since.unwrap_or(change.at), reason);
             self.pauses.push(pause);
-            self.pauses.sort_unstable_by_key(|pause| pause.work);
+            self.pauses.order_by_key(|pause| pause.work);
             if is_current {
                 // A pause creates no work, so it must not cause a new plan.
                 self.plan_basis = self.plan_basis();

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::ActivePlan;
 use super::shared::SharedMap;
+use crate::collections::CollectTree as _;
 use crate::id::{PartitionId, RaftId};
 
 /// The active plan.
@@ -78,7 +79,7 @@ impl From<Plan> for ActivePlan {
     fn from(plan: Plan) -> Self {
         let targets = plan.targets.iter();
         Self {
-            targets: targets.map(|(&id, row)| (id, row.to_vec())).collect(),
+            targets: targets.map(|(&id, row)| (id, row.to_vec())).collect_tree(),
             partitions_moved: plan.moved,
             ..Self::clone(&plan.accepted)
         }

@@ -6,6 +6,7 @@ use alloc::vec::Vec;
 
 use super::change::Change;
 use super::{ClusterState, DEPARTED_KEPT};
+use crate::collections::CollectTree as _;
 use crate::event::{ChangeReason, EventKind, LeaveReason, NodeLeft, PartitionLost};
 use crate::id::{Epoch, PartitionId, RaftId};
 use crate::level::{ALARMS, ELIGIBLE_REPLICAS};
@@ -158,7 +159,7 @@ impl ClusterState {
             };
             (node, left)
         };
-        let mut events: BTreeMap<RaftId, NodeLeft<RaftId>> = nodes.map(event).collect();
+        let mut events: BTreeMap<RaftId, NodeLeft<RaftId>> = nodes.map(event).collect_tree();
         for (id, partition) in self.partitions_by_id() {
             for node in partition.holders() {
                 match events.get_mut(&node) {

@@ -8,6 +8,7 @@ use alloc::vec::Vec;
 use super::ClusterState;
 use super::change::Change;
 use super::moves::what;
+use crate::collections::SharedSort as _;
 use crate::event::{ChangeStage, Role};
 use crate::id::{PartitionId, RaftId};
 use crate::partition::{Joining, Migration, Partition, Stage};
@@ -96,7 +97,7 @@ impl ClusterState {
         let mut target: Vec<RaftId> = row.iter().copied().filter(here).collect();
         let mut others: Vec<RaftId> = partition.members().collect();
         others.retain(|node| !row.contains(node));
-        others.sort_by_key(|&node| {
+        others.order_by_key(|&node| {
             let serves = partition.is_in_sync(node) && self.is_live(node);
             (partition.primary != Some(node), !serves)
         });

@@ -9,6 +9,7 @@ use core::time::Duration;
 
 use super::text::{are_down, names, rounded};
 use super::{LocalFacts, Status, Verdict, Votes, flapping, machines, slow_node};
+use crate::collections::SharedSort as _;
 use crate::load::PARTITIONS_PER_NODE_MIN;
 use crate::node::NodeStatus;
 use crate::notice::{Notice, Severity, ShownNotice};
@@ -49,7 +50,7 @@ impl Status {
             nodes: Vec::new(),
         }));
         notices.extend(reported(state, local));
-        notices.sort_by_key(|shown| Reverse(shown.notice.severity));
+        notices.order_by_key(|shown| Reverse(shown.notice.severity));
         for (rank, shown) in notices.iter().enumerate() {
             let (notice, summary) = (&shown.notice, shown.summary());
             let verdict = match (notice.severity, self.verdict) {
@@ -113,7 +114,7 @@ fn reported(state: &ClusterState, local: &LocalFacts) -> Vec<ShownNotice> {
         .iter()
         .flat_map(|id| local.notices.iter().map(move |notice| (id, notice)));
     let mut all = Vec::from_iter(others.map(|(node, notice)| (&node.id, notice)).chain(own));
-    all.sort_by_key(|(id, _)| *id);
+    all.order_by_key(|(id, _)| *id);
     let mut by_text = BTreeMap::new();
     for (id, notice) in all {
         let shown = by_text.entry(&notice.text).or_insert_with(|| ShownNotice {

@@ -5,6 +5,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use super::{BLOCK, NO_NODE, RowSource, Topology, TopologyRow};
+use crate::collections::SharedSort as _;
 use crate::id::{Epoch, PartitionId, RaftId};
 use crate::node::Node;
 
@@ -72,7 +73,7 @@ impl Topology {
         if next.nodes.len() > self.nodes.len() {
             next.by_id.extend((0..count).skip(self.nodes.len()));
             next.by_id
-                .sort_by_key(|&at| &next.nodes[usize::from(at)].id);
+                .order_by_key(|&at| &next.nodes[usize::from(at)].id);
         }
         for (id, row) in rows {
             self.row(id)?;

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::config::ConfigError;
 use clusterkit_core::id::{ClusterId, Epoch, PartitionId, RaftId};
 use clusterkit_core::node::Node;
@@ -86,7 +87,7 @@ impl TopologyDelta {
 
         let changed = self.nodes.iter().map(|member| Arc::new(Node::from(member)));
         let nodes = base.nodes().iter().cloned().chain(changed);
-        let mut nodes: BTreeMap<_, _> = nodes.map(|node| (node.raft_id, node)).collect();
+        let mut nodes: BTreeMap<_, _> = nodes.map(|node| (node.raft_id, node)).collect_tree();
         for id in &self.removed {
             nodes.remove(id);
         }

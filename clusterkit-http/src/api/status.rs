@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::control::View;
 use clusterkit_core::id::{Epoch, RaftId};
 use clusterkit_core::node::{Node, NodeStatus};
@@ -102,7 +103,7 @@ pub struct NodeTotals {
 
 impl From<&ClusterState> for NodeTotals {
     fn from(state: &ClusterState) -> Self {
-        let zones: BTreeSet<&str> = state.nodes().map(|node| &*node.zone).collect();
+        let zones: BTreeSet<&str> = state.nodes().map(|node| &*node.zone).collect_tree();
         let is_up = |node: &&Arc<Node>| node.status != NodeStatus::Down;
         Self {
             total: state.nodes().len(),

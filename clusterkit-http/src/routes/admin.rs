@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clusterkit_core::adjust::Adjustment;
+use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::command::Applied;
 use clusterkit_core::id::{NodeId, PartitionId, RaftId};
 use clusterkit_core::intent::{Intent, RESTART_TTL_MAX, RESTART_TTL_MIN};
@@ -236,7 +237,7 @@ fn details(formed: &Formed, known: &Context) -> Vec<NodeDetailDocument> {
         .nodes()
         .iter()
         .map(|node| (node.raft_id, document(node)))
-        .collect();
+        .collect_tree();
     let mut count = |node: &Node, add: fn(&mut NodeDetailDocument)| {
         documents.get_mut(&node.raft_id).map(add);
     };

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::id::{Epoch, PartitionId};
 use clusterkit_core::node::Node;
 use clusterkit_core::topology::Topology;
@@ -131,7 +132,7 @@ impl ClusterApi {
             .partitions()
             .map(|id| partition_document(topology, id))
             .map(|document| (document.id.clone(), document))
-            .collect();
+            .collect_tree();
         ClusterDocument {
             cluster: ClusterBody {
                 id: topology.name().to_owned(),
@@ -276,7 +277,7 @@ impl ClusterApi {
                 .services
                 .iter()
                 .map(|(name, address)| (name.clone(), self.show_address(address)))
-                .collect(),
+                .collect_tree(),
         }
     }
 

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::error::Error;
 
 use bytes::Bytes;
+use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::command::{Applied, Rejected};
 use openraft::EntryPayload;
 use openraft::impls::BasicNode;
@@ -155,14 +156,14 @@ impl Framed for Membership {
         let nodes = self.nodes().map(|(id, node)| (*id, node.addr.clone()));
         MembershipV1 {
             voters: self.get_joint_config().clone(),
-            nodes: nodes.collect(),
+            nodes: nodes.collect_tree(),
         }
     }
 
     fn from_frame(frame: MembershipV1) -> Result<Self, InvalidFrame> {
         let nodes = frame.nodes.into_iter();
         let nodes = nodes.map(|(id, address)| (id, BasicNode::new(address)));
-        let nodes: BTreeMap<u64, BasicNode> = nodes.collect();
+        let nodes: BTreeMap<u64, BasicNode> = nodes.collect_tree();
         Self::new(frame.voters, nodes).map_err(Into::into)
     }
 }

@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::control::{ProposeError, View};
 use clusterkit_core::id::RaftId;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -159,13 +160,14 @@ fn next_change(local: &Local, view: &View, metrics: &Metrics, tenure: &Tenure) -
     // Before bootstrap, Raft has one member but the state has no nodes.
     view.state.cluster()?;
 
-    let known: BTreeMap<u64, &BasicNode> = membership.nodes().map(|(id, n)| (*id, n)).collect();
+    let known: BTreeMap<u64, &BasicNode> =
+        membership.nodes().map(|(id, n)| (*id, n)).collect_tree();
     let wanted: BTreeMap<u64, BasicNode> = view
         .state
         .nodes()
         .map(|node| (node.raft_id.0, BasicNode::new(node.peer_address())))
-        .collect();
-    let current: BTreeSet<u64> = membership.voter_ids().collect();
+        .collect_tree();
+    let current: BTreeSet<u64> = membership.voter_ids().collect_tree();
     let voters = candidates(local, view, metrics, &current, tenure.leading_since);
     let voters = without_retiring(
         voters,
@@ -177,7 +179,7 @@ fn next_change(local: &Local, view: &View, metrics: &Metrics, tenure: &Tenure) -
         |id| id == local.options.raft_id || lag(metrics, id) == Some(0),
     );
     if let Some(chosen) = choose_voters(&voters, local.options.max_voters) {
-        let chosen: BTreeSet<u64> = chosen.into_iter().map(|id| id.0).collect();
+        let chosen: BTreeSet<u64> = chosen.into_iter().map(|id| id.0).collect_tree();
         if chosen != current {
             return Some(ChangeMembers::ReplaceAllVoters(chosen));
         }
@@ -187,7 +189,7 @@ fn next_change(local: &Local, view: &View, metrics: &Metrics, tenure: &Tenure) -
         .iter()
         .filter(|(id, _)| !known.contains_key(id) && standbys.contains(&RaftId(**id)))
         .map(|(id, node)| (*id, node.clone()))
-        .collect();
+        .collect_tree();
     if !added.is_empty() {
         return Some(ChangeMembers::AddNodes(added));
     }
@@ -199,7 +201,7 @@ fn next_change(local: &Local, view: &View, metrics: &Metrics, tenure: &Tenure) -
             !wanted.contains_key(id) || !may_stay
         })
         .copied()
-        .collect();
+        .collect_tree();
     // A removed member receives no more messages. If it is running, it waits for a heartbeat that tells it
     // that its vote is gone. So the leader sends a few heartbeats before it removes the member.
     let told = clock::now().saturating_duration_since(tenure.unchanged_since)
@@ -212,7 +214,7 @@ fn next_change(local: &Local, view: &View, metrics: &Metrics, tenure: &Tenure) -
     let moved: BTreeMap<u64, BasicNode> = wanted
         .into_iter()
         .filter(|(id, node)| known.get(id).is_some_and(|known| *known != node))
-        .collect();
+        .collect_tree();
     (!moved.is_empty()).then_some(ChangeMembers::SetNodes(moved))
 }
 
@@ -421,7 +423,7 @@ fn successor(
     begun: Instant,
 ) -> Option<(RaftId, bool)> {
     let membership = metrics.membership_config.membership();
-    let voters: BTreeSet<u64> = membership.voter_ids().collect();
+    let voters: BTreeSet<u64> = membership.voter_ids().collect_tree();
     let matched = metrics.replication.as_ref()?;
     let view = local.view.current();
     let asked = clock::now().saturating_duration_since(begun);

@@ -8,6 +8,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::id::RaftId;
 
 use crate::membership::voters::{VoterCandidate, choose_voters};
@@ -52,7 +53,7 @@ pub fn choose_standbys(
     let room = room.saturating_sub(voters);
     let mut left: Vec<&StandbyCandidate> = nodes.iter().filter(|node| !node.voter).collect();
     if left.len() <= room {
-        return left.into_iter().map(|node| node.id).collect();
+        return left.into_iter().map(|node| node.id).collect_tree();
     }
     let future_voters = future_voters(nodes, max_voters);
     let mut zones: BTreeMap<&str, usize> = BTreeMap::new();

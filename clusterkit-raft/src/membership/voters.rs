@@ -7,6 +7,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use clusterkit_core::collections::{CollectTree as _, SharedSort as _};
 use clusterkit_core::id::RaftId;
 
 /// One Raft member, as input for [`choose_voters`].
@@ -54,7 +55,7 @@ pub fn choose_voters(members: &[VoterCandidate], max_voters: u32) -> Option<BTre
         .iter()
         .filter(|member| member.alive)
         .map(|member| &*member.zone)
-        .collect();
+        .collect_tree();
     let per_zone = if live_zones.len() >= 3 && wanted >= 3 {
         wanted / 2
     } else {
@@ -87,7 +88,7 @@ pub fn choose_voters(members: &[VoterCandidate], max_voters: u32) -> Option<BTre
     if live <= wanted / 2 {
         return None;
     }
-    Some(chosen.iter().map(|member| member.id).collect())
+    Some(chosen.iter().map(|member| member.id).collect_tree())
 }
 
 /// Returns the `members` that may vote. Those that are `retiring`, because they are drained or evicted, are left out, except
@@ -110,7 +111,7 @@ pub(crate) fn without_retiring(
         matches!(&staying[..], [only] if sound == 1 && (has_taken_over || has_whole_log(only.id)));
     if !votes_alone {
         retiring.retain(VoterCandidate::is_eligible);
-        retiring.sort_by_key(|member| Reverse((member.alive, member.voter, member.leader)));
+        retiring.order_by_key(|member| Reverse((member.alive, member.voter, member.leader)));
         retiring.truncate(3_usize.saturating_sub(sound));
         staying.append(&mut retiring);
     }

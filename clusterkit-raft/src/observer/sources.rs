@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit_core::collections::SharedSort as _;
 use clusterkit_core::id::RaftId;
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -100,7 +101,7 @@ impl Sources {
                 .iter()
                 .filter(|it| it.member == member && Some(&it.source) != self.current.as_ref())
                 .collect();
-            some.sort_by_key(|candidate| self.rank(candidate));
+            some.order_by_key(|candidate| self.rank(candidate));
             some
         };
         let wants_member = self.cross_checks % 2 == 1;

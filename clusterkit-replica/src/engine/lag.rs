@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::detector::LocalHealth;
 
 use crate::engine::Engine;
@@ -51,7 +52,7 @@ impl Engine {
                 });
             }
             let named = |(node, lag)| Some((view.node(node)?.id.clone(), lag));
-            let lags = lags.into_iter().filter_map(named).collect();
+            let lags = lags.into_iter().filter_map(named).collect_tree();
             self.host.metrics.set_lags(&lags, &published);
             published = lags;
             drop(released);

@@ -19,6 +19,7 @@ use crate::protocol::ReplicaState;
 use crate::protocol::condition::Flaw;
 use crate::store::StoreError;
 use crate::store::buffer::WriteBuffer;
+use clusterkit_core::collections::CollectTree as _;
 
 impl Engine {
     pub(crate) async fn start(options: Options, machine: Machine) -> Result<Arc<Self>, Error> {
@@ -258,7 +259,7 @@ impl Engine {
             });
             is_unclean
         };
-        let unclean = self.partitions.ids().filter(is_unclean).collect();
+        let unclean = self.partitions.ids().filter(is_unclean).collect_tree();
         if let Ok(Err(error)) = self
             .host
             .execution

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clusterkit::{PartitionId, UnixMillis};
+use clusterkit_core::collections::SharedSort as _;
 use clusterkit_core::time::Instant;
 use clusterkit_raft::codec::{self, CodecError};
 use serde::de::DeserializeOwned;
@@ -282,7 +283,7 @@ impl Feeds {
             let round = self.fetch_round(state, wanted).await;
             let found = round.changes.into_iter().map(|it| (it.0, it.1));
             cursor.positions.extend(found);
-            cursor.positions.sort_unstable();
+            cursor.positions.order();
             match round.unserved {
                 None => return Ok(cursor),
                 Some(partition) if self.host.now() >= deadline => {

@@ -3,6 +3,7 @@
 //!
 //! A base is stored as a chain of segments: a whole cursor, and then the positions that have changed since.
 
+use clusterkit_core::collections::CollectTree as _;
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter::successors;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -104,7 +105,11 @@ impl Bases {
     }
 
     pub(crate) fn homes(&self) -> BTreeSet<PartitionId> {
-        self.inner().segments.keys().map(|key| key.home).collect()
+        self.inner()
+            .segments
+            .keys()
+            .map(|key| key.home)
+            .collect_tree()
     }
 
     pub(crate) fn segments(&self) -> Vec<Arc<Segment>> {

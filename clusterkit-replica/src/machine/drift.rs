@@ -1,6 +1,7 @@
 //! [`Drift`]: the replicas whose store may have other bytes than its peers for the same data, because it has applied
 //! operations with the fields of another build. `backup::align` makes them equal again.
 
+use clusterkit_core::collections::CollectTree as _;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -45,7 +46,7 @@ impl Drift {
     }
 
     pub(crate) fn partitions(&self) -> BTreeSet<PartitionId> {
-        self.marks().partitions.keys().copied().collect()
+        self.marks().partitions.keys().copied().collect_tree()
     }
 
     pub(crate) fn sample(&self) -> Option<Bytes> {

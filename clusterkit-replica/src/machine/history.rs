@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use bytes::Bytes;
 use clusterkit::{PartitionId, UnixMillis};
+use clusterkit_core::collections::{CollectTree as _, SharedSort as _};
 use clusterkit_core::planted;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
@@ -310,7 +311,7 @@ impl History {
         slices
             .iter()
             .map(|(partition, slice)| (*partition, slice.base))
-            .collect()
+            .collect_tree()
     }
 
     /// Returns a page of what precedes the [`Self::starts`] of another node.
@@ -338,7 +339,7 @@ impl History {
             let size = older.records.iter().map(|it| it.size()).sum();
             slice.base = older.base;
             slice.ends.extend(older.ends);
-            slice.ends.sort_unstable();
+            slice.ends.order();
             slice.ends.dedup();
             for record in older.records.into_iter().rev() {
                 slice.arrivals.push_front((record.time, 0));
@@ -368,7 +369,7 @@ impl History {
             let slice = inner.slices.get(&partition).unwrap_or(&empty);
             Some((partition, slice.read(after, &mut room)?))
         });
-        (found.collect(), room == 0)
+        (found.collect_tree(), room == 0)
     }
 
     pub(crate) fn version(&self) -> u64 {

@@ -27,6 +27,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use clusterkit::{ConfigError, Epoch, Execution, PartitionId, StartError};
+use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::health::RETIRED;
 use clusterkit_core::planted;
 use tokio::sync::{Notify, Semaphore};
@@ -476,7 +477,7 @@ impl Machine {
     }
 
     pub(crate) fn damaged(&self) -> BTreeSet<PartitionId> {
-        self.stores().flat_map(AnyStore::damaged).collect()
+        self.stores().flat_map(AnyStore::damaged).collect_tree()
     }
 
     pub(crate) fn is_damaged(&self, partition: PartitionId) -> bool {

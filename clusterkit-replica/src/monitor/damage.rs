@@ -11,6 +11,7 @@ use clusterkit::{PartitionId, describe};
 use crate::machine::pages::Purpose;
 use crate::monitor::Monitor;
 use crate::store::StoreError;
+use clusterkit_core::collections::CollectTree as _;
 
 /// Has one decimal partition number on each line.
 const FILE: &str = "replica.repairs";
@@ -31,7 +32,7 @@ impl Monitor {
         });
         let text = String::from_utf8_lossy(content.as_deref().unwrap_or_default());
         let numbers = text.lines().filter_map(|it| it.parse().ok());
-        let listed = BTreeSet::from_iter(numbers.map(PartitionId));
+        let listed = numbers.map(PartitionId).collect_tree();
         for &partition in &listed {
             if let Err(error) = self.read_all(partition).await {
                 tracing::debug!(%partition, error = describe(&*error), "a listed partition is still unreadable");

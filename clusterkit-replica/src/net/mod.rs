@@ -15,6 +15,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use clusterkit::{Epoch, RaftId};
+use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::time::Instant;
 use tokio::sync::{mpsc, oneshot};
 
@@ -81,6 +82,6 @@ impl Peers {
         let peers = outboxes.iter();
         peers
             .filter_map(|(node, outbox)| Some((*node, outbox.unresponsive_since()?)))
-            .collect()
+            .collect_tree()
     }
 }

@@ -13,6 +13,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clusterkit::{Epoch, PartitionId, UnixMillis};
+use clusterkit_core::collections::SharedSort as _;
 use clusterkit_core::planted;
 
 use crate::machine::adapter::TimerOp;
@@ -75,7 +76,7 @@ impl Partitions {
         }
         let timing = local.timing.get_or_insert_default();
         // The states take turns if a commit has no room for all of them.
-        next.sort_by_key(|timer| timing.fired_at(timer.state));
+        next.order_by_key(|timer| timing.fired_at(timer.state));
         let alarm = next.iter().map(|timer| timing.fires_at(timer)).min();
         timing.holds_writes &= alarm.is_some_and(|alarm| alarm <= timing.rang_at);
         self.alarms.set(partition, timing, alarm);

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use clusterkit::{Epoch, RaftId, StageId};
+use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::partition::Partition;
 use serde::{Deserialize, Serialize};
 
@@ -53,7 +54,7 @@ impl Assignment {
         let joining = joining.map(|joining| (joining.node, joining.stage));
         let behind = partition.behind.iter();
         let behind = behind.filter_map(|behind| Some((behind.node, behind.stage?)));
-        let catching_up: BTreeMap<RaftId, StageId> = joining.chain(behind).collect();
+        let catching_up: BTreeMap<RaftId, StageId> = joining.chain(behind).collect_tree();
         let mut distrusted = partition.behind.iter().filter(|it| it.since == Epoch(0));
         Self {
             epoch: partition.epoch,

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use clusterkit::alarm::AlarmKind;
 use clusterkit::{PartitionId, RaftId};
+use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::level::ALARMS;
 use clusterkit_core::text::counted;
 use futures_util::future::join_all;
@@ -153,7 +154,7 @@ impl Replication {
                 .filter(|(partition, halt)| !volunteers.hides(&view, *partition, halt))
                 .map(|(partition, _)| *partition)
                 .chain(self.machine.drift.aligning())
-                .collect(),
+                .collect_tree(),
         );
         let Some((
             partition,

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use clusterkit::alarm::AlarmKind;
 use clusterkit::{Epoch, PartitionId, RaftId};
+use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::level::LIVENESS;
 use clusterkit_core::text::counted;
 use futures_util::future::join_all;
@@ -124,7 +125,7 @@ impl Reconciliation {
         Some(Self {
             partition,
             epoch: record.epoch(),
-            live: live.iter().map(|node| node.raft_id).collect(),
+            live: live.iter().map(|node| node.raft_id).collect_tree(),
             is_awaited: down.iter().any(|node| record.counts_on(node.raft_id)),
             needs_read_quorum,
         })
@@ -304,7 +305,11 @@ impl Replication {
             });
             responses.collect::<Vec<_>>()
         });
-        join_all(requests).await.into_iter().flatten().collect()
+        join_all(requests)
+            .await
+            .into_iter()
+            .flatten()
+            .collect_tree()
     }
 
     /// Adopts the `newest` log of the other members, and then lets this node act as primary.

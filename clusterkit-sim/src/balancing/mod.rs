@@ -8,6 +8,7 @@ mod model;
 
 use std::collections::BTreeMap;
 
+use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::command::Command;
 use clusterkit_core::coordinator::promotions_without;
 use clusterkit_core::id::{PartitionId, RaftId};
@@ -96,7 +97,7 @@ impl Run {
             model.sizes = (0..partitions).map(|_| 1 << rng.u32(10..15)).collect();
             let nodes = model.state.nodes().map(|it| it.raft_id);
             let capacity = |node| (node, (model.used(node) + 1) * rng.u64(102..160) / 100);
-            model.capacities = nodes.map(capacity).collect();
+            model.capacities = nodes.map(capacity).collect_tree();
         }
         Self {
             rates: Pattern::Tenants.draw(&mut rng, nodes.len(), partitions),
@@ -194,7 +195,7 @@ impl Run {
             .live()
             .into_iter()
             .map(|it| (it, self.model.used(it)))
-            .collect();
+            .collect_tree();
         self.samples += 1;
         let steps = self.model.sample(rates);
         self.model.settle();

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::command::Command;
 use clusterkit_core::config::ClusterConfig;
 use clusterkit_core::coordinator::{PlanRequest, plan_request};
@@ -177,7 +178,7 @@ impl Model {
         };
         let nodes = self.state.nodes().map(|it| it.raft_id);
         let nodes = nodes.filter(|it| self.state.is_live(*it) && Some(*it) != self.silent);
-        let mut reports: BTreeMap<_, _> = nodes.map(|it| (it, report(it))).collect();
+        let mut reports: BTreeMap<_, _> = nodes.map(|it| (it, report(it))).collect_tree();
         for ((id, partition), rate) in self.state.partitions_by_id().zip(rates) {
             if let Some(report) = partition.primary.and_then(|it| reports.get_mut(&it)) {
                 #[allow(clippy::cast_possible_truncation, reason = "a number of requests")]

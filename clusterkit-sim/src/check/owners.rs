@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
+use clusterkit_core::collections::SharedSort as _;
 use clusterkit_core::id::{Epoch, PartitionId, RaftId};
 
 // xtask compiles this file too (`scenarios/register.rs`), so `Violation` is all that it may import from this crate.
@@ -58,7 +59,7 @@ pub fn check_epochs(claims: &[PrimaryClaim]) -> Result<(), Violation> {
 pub fn check_tokens(claims: &[PrimaryClaim]) -> Result<(), Violation> {
     check_epochs(claims)?;
     let mut sorted: Vec<&PrimaryClaim> = claims.iter().filter(|c| c.from < c.until).collect();
-    sorted.sort_by_key(|claim| (claim.partition, claim.from, claim.epoch, claim.node));
+    sorted.order_by_key(|claim| (claim.partition, claim.from, claim.epoch, claim.node));
     for tokens in sorted.chunk_by(|a, b| a.partition == b.partition) {
         check_partition(tokens)?;
     }

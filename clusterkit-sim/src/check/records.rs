@@ -12,6 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use clusterkit_core::collections::{CollectTree as _, SharedSort as _};
 use clusterkit_core::id::RaftId;
 
 use super::history::{ClientOperation, Ending, History, Moment, Seen, Value};
@@ -121,8 +122,8 @@ pub fn check_final(
     let known: BTreeMap<&str, Vec<&ClientOperation>> = history
         .keys()
         .map(|(key, operations)| (&**key, operations))
-        .collect();
-    let keys: BTreeSet<&str> = known.keys().chain(stand.keys()).copied().collect();
+        .collect_tree();
+    let keys: BTreeSet<&str> = known.keys().chain(stand.keys()).copied().collect_tree();
     for key in keys {
         let value = stand.get(key).copied().flatten();
         let writes = Writes::new(known.get(key).map_or(&[][..], Vec::as_slice));
@@ -204,7 +205,7 @@ impl<'a> Writes<'a> {
             }
         }
         let mut order: Vec<usize> = (0..all.len()).collect();
-        order.sort_by_key(|&number| all[number].known);
+        order.order_by_key(|&number| all[number].known);
         let mut best = 0;
         let latest = order.iter().map(|&number| {
             if all[number].asked > all[best].asked {

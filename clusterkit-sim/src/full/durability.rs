@@ -12,6 +12,7 @@ use std::ops::Range;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::config::AckMode;
 use clusterkit_core::id::{PartitionId, RaftId, StoreId};
 use clusterkit_core::level::ELIGIBLE_REPLICAS;
@@ -138,7 +139,7 @@ impl Durability {
         let numbers = state
             .nodes()
             .filter_map(|it| Some((it.raft_id, number(it.id.as_str())?)));
-        let numbers: BTreeMap<RaftId, u32> = numbers.collect();
+        let numbers: BTreeMap<RaftId, u32> = numbers.collect_tree();
         // An application of which nothing is known may keep its data in memory. It then announces a new store.
         let mut emptied = Vec::new();
         for node in state.nodes().filter(|_| !self.is_known) {
@@ -221,7 +222,7 @@ impl Durability {
         Excuses {
             topology: state.map(|state| state.topology(RaftId::BOOTSTRAP)),
             is_on_disk: self.is_known,
-            lost: lost.collect(),
+            lost: lost.collect_tree(),
         }
     }
 }

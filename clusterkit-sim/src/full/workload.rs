@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clusterkit_client::{CallError, Client, HttpSource, HttpSourceLimits, Target};
+use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::id::LogIndex;
 use clusterkit_http::client::{ClientLimits, HttpClient, HttpError, HttpRequest, HttpResponse};
 use clusterkit_http::{Method, headers};
@@ -108,7 +109,7 @@ impl Workload {
     pub(super) fn record_keys(&self) -> BTreeSet<String> {
         let prefix = self.lock().prefix;
         let both = |number| [format!("k{number}"), format!("{prefix}k{number}")];
-        (0..self.keys).flat_map(both).collect()
+        (0..self.keys).flat_map(both).collect_tree()
     }
 
     /// Returns the keys of the ledger.

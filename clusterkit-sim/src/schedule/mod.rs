@@ -11,6 +11,7 @@ mod generate;
 mod removal;
 mod shrink;
 
+use clusterkit_core::collections::SharedSort as _;
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
@@ -85,7 +86,7 @@ impl FaultSchedule {
     /// Returns a schedule of `faults`. Faults that begin at the same time keep their order.
     #[must_use]
     pub fn new(mut faults: Vec<ScheduledFault>) -> Self {
-        faults.sort_by_key(|fault| fault.at);
+        faults.order_by_key(|fault| fault.at);
         Self { faults }
     }
 

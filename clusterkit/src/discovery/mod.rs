@@ -15,6 +15,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use clusterkit_core::collections::{CollectTree as _, SharedSort as _};
 use clusterkit_core::control::View;
 use clusterkit_core::member::joining::{ClusterSearch, Greeting, KNOWN_MAX, Peer, SearchState};
 use clusterkit_core::member::{GREET_EVERY, IDENTIFY_LIMIT, Input, ROUND_PAUSE};
@@ -226,7 +227,7 @@ impl Discovery {
             let is_local = !found.is_empty() && found.iter().all(IpAddr::is_loopback);
             may_be_more |= !is_address && !is_local;
             let is_wanted = |ip: &&IpAddr| ip.is_ipv4() || !found.iter().any(IpAddr::is_ipv4);
-            let hosts: BTreeSet<&IpAddr> = found.iter().filter(is_wanted).collect();
+            let hosts: BTreeSet<&IpAddr> = found.iter().filter(is_wanted).collect_tree();
             if hosts.is_empty() {
                 addresses.push(Arc::from(seed.to_string()));
             }
@@ -247,7 +248,7 @@ impl Discovery {
             greeting.generation = view.state.generation();
             let mut known = self.members(&view);
             let requester = request.map(|request| request.from.disk);
-            known.sort_by_key(|peer| Some(peer.disk) != requester);
+            known.order_by_key(|peer| Some(peer.disk) != requester);
             known.truncate(KNOWN_MAX);
             greeting.knows = known;
         }
@@ -303,12 +304,12 @@ impl Discovery {
             if tokio::time::timeout(left, changed).await.is_err() || left.is_zero() {
                 // A node that has lost its disk may have no seed but itself. This greeting is how it finds the cluster.
                 let mut members: Vec<_> = view.state.nodes().collect();
-                members.sort_by_key(|node| node.status.is_live());
+                members.order_by_key(|node| node.status.is_live());
                 let address = |node: &Arc<Node>| self.transport.peer(node).address;
                 let known = members.iter().copied().take(KNOWN_MAX).map(address);
                 self.search().look_at(known.collect());
                 let live = members.into_iter().filter(|node| node.status.is_live());
-                self.greet_all(IDENTIFY_LIMIT, &live.map(address).collect())
+                self.greet_all(IDENTIFY_LIMIT, &live.map(address).collect_tree())
                     .await;
                 greets_at = self.clock.now() + GREET_EVERY;
             }
@@ -333,10 +334,10 @@ impl Discovery {
                     let at = due.get(&address.host).copied();
                     (address.host, at.unwrap_or_default())
                 })
-                .collect();
+                .collect_tree();
             drop(view);
             let mut names: Vec<_> = due.iter_mut().filter(|(_, at)| **at <= now).collect();
-            names.sort_by_key(|(_, at)| **at);
+            names.order_by_key(|(_, at)| **at);
             for (name, at) in names.into_iter().take(NAMES_PER_TICK) {
                 *at = match tokio::time::timeout(NAMES_TICK, network.resolve(name)).await {
                     Ok(Ok(_)) => now + REFRESH_NAMES_EVERY,
@@ -350,7 +351,7 @@ impl Discovery {
     /// Saves the list of members, so that the next process on this directory finds them.
     async fn save_members(&self, view: &View) {
         let mut members = self.members(view);
-        members.sort_by_key(|peer| peer.disk != self.local.spec.disk);
+        members.order_by_key(|peer| peer.disk != self.local.spec.disk);
         members.truncate(KNOWN_MAX);
         let mut identity = self.local.identity();
         if identity.members == members || identity.raft_id.is_none() {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use clusterkit_core::collections::SharedSort as _;
 use clusterkit_core::member::joining::{Greeting, Peer, SearchState};
 use clusterkit_core::member::{GREET_EVERY, IDENTIFY_LIMIT};
 use clusterkit_core::notice::{Notice, Severity};
@@ -105,7 +106,7 @@ impl Discovery {
         if shared.is_empty() {
             return false;
         }
-        shared.sort_unstable();
+        shared.order();
         let is_younger = match decode(KIND, encoded) {
             Ok(Age {
                 oldest_join: other @ Some(_),

@@ -7,6 +7,7 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::control::View;
 use clusterkit_core::hooks::{
     Answers, CallId, End, HookKind, HookNote, HookOrder, HookOutput, Limits,
@@ -48,7 +49,7 @@ impl Dispatcher {
             queue: context.settings.queue,
         };
         Self {
-            order: HookOrder::new(context.me, cursor, handles.collect(), limits)
+            order: HookOrder::new(context.me, cursor, handles.collect_tree(), limits)
                 .with_observer(context.subscriber.observes_partitions())
                 .with_stale_cleanup(context.subscriber.moves_data()),
             views: context.views.clone(),

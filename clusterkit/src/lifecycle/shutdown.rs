@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit_core::collections::SharedSort as _;
 use clusterkit_core::command::Command;
 use clusterkit_core::control::{ProposeError, View};
 use clusterkit_core::coordinator::promotions_without;
@@ -513,7 +514,7 @@ impl Inner {
         let runs = |node: &Node| node.status.takes_part();
         let others = view.state.nodes().filter(|node| Some(node.raft_id) != me);
         let mut others: Vec<_> = others.filter(|node| votes(node) || runs(node)).collect();
-        others.sort_by_key(|node| !votes(node));
+        others.order_by_key(|node| !votes(node));
         others.truncate(POLLED_MAX);
         // The same timeout as for a heartbeat.
         let limit = self.settings.timing.leases.heartbeat * 3;

@@ -13,6 +13,7 @@ mod settle;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::hooks::HookKind;
 use clusterkit_core::id::{DiskId, Incarnation, NodeId};
 use clusterkit_core::member::joining::{ClusterSearch, Peer, Rules};
@@ -307,7 +308,7 @@ fn spec(settings: &Settings, identity: &Identity, port: u16) -> Result<NodeSpec,
     spec.peer_address = settings.peer_address.as_ref().map(|it| Arc::from(told(it)));
     let services = settings.services.iter();
     let services = services.map(|(name, address)| (name.clone(), told(address)));
-    spec.services = Arc::new(services.collect());
+    spec.services = Arc::new(services.collect_tree());
     spec.zone = Arc::from(settings.zone.as_str());
     spec.weight = settings.requested.weight.unwrap_or(spec.weight);
     spec.feature_level = settings.feature_level;

@@ -7,6 +7,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit_core::collections::SharedSort as _;
 use clusterkit_core::control::View;
 use clusterkit_core::lease::{DeathNotice, ProcessRecord};
 use clusterkit_core::node::Node;
@@ -116,9 +117,9 @@ impl Deaths {
         };
         let others = view.state.nodes().filter(|it| Some(it.raft_id) != me);
         let mut others: Vec<_> = others.filter(|it| it.status.is_live()).collect();
-        others.sort_by_key(|node| !may_lead(node));
+        others.order_by_key(|node| !may_lead(node));
         others.truncate(PEERS_MAX);
-        others.sort_by_key(|node| node.raft_id);
+        others.order_by_key(|node| node.raft_id);
         let address = |node: &Arc<Node>| match self.settings.peer_transport {
             PeerTransport::Custom(_) => node.address.to_string(),
             _ => node.peer_address().to_owned(),

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use clusterkit_core::collections::SharedSort as _;
 use clusterkit_core::control::View;
 use clusterkit_core::id::RaftId;
 use clusterkit_core::level::{ELIGIBLE_REPLICAS, LIVENESS};
@@ -298,7 +299,7 @@ impl Relays {
         let mut candidates = Vec::from_iter(others.filter(|node| node.status.is_live()));
         let turn = round.checked_rem(candidates.len())?;
         candidates.rotate_left(turn);
-        candidates.sort_by_key(|node| (Some(node.raft_id) != known, Some(node.raft_id) != leader));
+        candidates.order_by_key(|node| (Some(node.raft_id) != known, Some(node.raft_id) != leader));
         let probe = &encode(KIND, &RelayRequest::Probe(to));
         let mut probes = FuturesOrdered::new();
         for node in candidates.into_iter().take(CANDIDATES) {

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::command::Command;
 use clusterkit_core::control::ProposeError;
 use clusterkit_core::id::RaftId;
@@ -325,7 +326,7 @@ impl SlowNodes {
         let pings = join_all(peers.map(|peer| self.time_pings(peer, now + ROUND)));
         let (pings, stalls) = join(pings, self.time_stalls(now + ROUND)).await;
         let mut sample = Sample::default();
-        sample.pings = pings.into_iter().flatten().collect();
+        sample.pings = pings.into_iter().flatten().collect_tree();
         sample.stalls = stalls;
         sample.fsyncs = self.delays.fsync_times(self.clock.now());
         sample.bytes = self.delays.bytes().wrapping_sub(bytes);

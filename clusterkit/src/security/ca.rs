@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::command::Command;
 use clusterkit_core::config::ConfigError;
 use clusterkit_core::control::{ProposeError, View};
@@ -222,10 +223,8 @@ impl SecurityManager {
     ) -> Result<(), NodeError> {
         let holders = self.poll_key_holders(credentials, view).await;
         let down = view.state.nodes().filter(|node| !node.status.is_live());
-        let absent = BTreeSet::from_iter(
-            down.map(|node| node.id.to_string())
-                .chain(holders.unreachable),
-        );
+        let absent = down.map(|node| node.id.to_string());
+        let absent: BTreeSet<String> = absent.chain(holders.unreachable).collect_tree();
         let reachable = holders.having + holders.lacking;
         let needed = HOLDERS_WANTED.min(absent.len() + 1);
         if reachable >= needed {

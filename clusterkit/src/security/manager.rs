@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use clusterkit_core::collections::SharedSort as _;
 use clusterkit_core::control::View;
 use clusterkit_core::id::RaftId;
 use clusterkit_core::text::describe;
@@ -66,7 +67,7 @@ impl SecurityManager {
         let others = view.state.nodes();
         let others = others.filter(|it| it.status.is_live() && it.raft_id != me);
         let mut members: Vec<_> = others.collect();
-        members.sort_by_key(|node| Some(node.raft_id) != leader);
+        members.order_by_key(|node| Some(node.raft_id) != leader);
         let members = members.into_iter();
         let peers = members.map(|node| PeerAddress::member(node.raft_id, node.peer_address()));
         self.send_to_any(peers.collect(), kind, body).await

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
+use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::config::PARTITIONS_MAX;
 use clusterkit_core::id::PartitionId;
 use clusterkit_core::load::rules::{Counts, LATENCY_BUCKETS, Latencies, LoadReport, Sketch};
@@ -144,7 +145,7 @@ impl Meter {
         partitions.iter().for_each(|it| reported.totals.add(&it.1));
         let buckets = (0..=u8::MAX).zip(&self.latencies);
         let buckets = buckets.map(|(bucket, count)| (bucket, count.swap(0, Relaxed)));
-        reported.latencies = Latencies(buckets.filter(|it| it.1 > 0).collect());
+        reported.latencies = Latencies(buckets.filter(|it| it.1 > 0).collect_tree());
         let interval = now.saturating_since(std::mem::replace(&mut reported.at, now));
         self.keyed.store(0, Relaxed);
         let mut stored = self.stored();

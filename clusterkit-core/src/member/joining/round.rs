@@ -13,6 +13,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use super::{CONTACTS_MAX, ClusterSearch, Contact, HOLD, Peer, SEEN, SearchState};
+use crate::collections::CollectTree as _;
 use crate::id::RaftId;
 use crate::time::Instant;
 
@@ -48,8 +49,8 @@ impl ClusterSearch {
         (self.may_be_more, self.asked_at) = (may_be_more, now);
         (self.refusal, self.other_name) = (None, None);
         let known = |seed: &Arc<str>| (Arc::clone(seed), self.own.contains(seed));
-        self.seeds = seeds.iter().map(known).collect();
-        let mut targets: BTreeSet<Arc<str>> = self.seeds.keys().cloned().collect();
+        self.seeds = seeds.iter().map(known).collect_tree();
+        let mut targets: BTreeSet<Arc<str>> = self.seeds.keys().cloned().collect_tree();
         let contacts = self.contacts.values();
         for contact in contacts.filter(|contact| now.saturating_since(contact.heard_at) < HOLD) {
             let peers = contact
@@ -80,7 +81,7 @@ impl ClusterSearch {
         }
         let named = self.recent_contacts(now).filter_map(Contact::founder);
         let named = named.filter(|peer| peer.disk != self.me.disk);
-        let mut targets: BTreeSet<_> = named.map(|peer| Arc::clone(&peer.address)).collect();
+        let mut targets: BTreeSet<_> = named.map(|peer| Arc::clone(&peer.address)).collect_tree();
         // The first seeds, or a founder that was not asked yet, may turn out to be a guide.
         let mut may_find_guide = self.rounds == 0;
         for address in &targets {

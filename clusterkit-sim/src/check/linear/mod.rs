@@ -21,6 +21,7 @@ use super::history::{
     Answer, ClientCall, ClientOperation, Ending, History, Moment, Seen, Value, WriteVersion,
 };
 use crate::Violation;
+use clusterkit_core::collections::{CollectTree as _, SharedSort as _};
 
 /// Maximum number of operations and of possible states that a violation lists.
 const NAMED: usize = 12;
@@ -253,7 +254,7 @@ impl<'a> Search<'a> {
                 slot: 0,
             });
         }
-        steps.sort_by_key(|(moment, _, number)| (*moment, *number));
+        steps.order_by_key(|(moment, _, number)| (*moment, *number));
         let steps: Vec<(Step, usize)> = steps.into_iter().map(|(_, step, at)| (step, at)).collect();
         let mut most = |kind| {
             let of_kind = |(_, number): &&(Step, usize)| parts[*number].kind == kind;
@@ -360,7 +361,10 @@ impl<'a> Search<'a> {
         let others = ended.iter().chain(open);
         Impossible {
             last: self.parts[last].operation,
-            before: before.iter().map(|situation| situation.register).collect(),
+            before: before
+                .iter()
+                .map(|situation| situation.register)
+                .collect_tree(),
             others: others.map(|&other| self.parts[other].operation).collect(),
             ended: ended.len() + 1,
         }
@@ -414,9 +418,9 @@ impl Needless {
             Seen::Value(_, version) => *version,
             _ => None,
         });
-        let known: BTreeSet<WriteVersion> = written.chain(read).collect();
+        let known: BTreeSet<WriteVersion> = written.chain(read).collect_tree();
         Self {
-            values: seen.iter().filter_map(|seen| seen.value()).collect(),
+            values: seen.iter().filter_map(|seen| seen.value()).collect_tree(),
             is_blurred: seen.iter().any(|seen| match seen {
                 Seen::Version(version) => !known.contains(version),
                 Seen::Unsaid => true,

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit_core::collections::SharedSort as _;
 use clusterkit_core::id::{DiskId, RaftId};
 use clusterkit_core::member::joining::{
     ClusterSearch, Greeting, KNOWN_MAX, Peer, Rules, SearchState,
@@ -269,7 +270,7 @@ impl World {
         if !left.is_empty() {
             // A removed node is not a seed any more. Where it was the only one, the operator names a member instead: a
             // node that finds only itself in its list forms a cluster.
-            stays.sort_by_key(|it| it.disk.cluster.is_none());
+            stays.order_by_key(|it| it.disk.cluster.is_none());
         }
         // The silence of members that no list names would not show that there is a cluster.
         let named = SEEDS_MAX.max(self.settings.expected);

@@ -10,6 +10,7 @@ mod told;
 
 use std::collections::BTreeSet;
 
+use clusterkit_core::collections::{CollectTree as _, SharedSort as _};
 use clusterkit_core::command::{Applied, Command, Rejected};
 use clusterkit_core::event::{
     ChangeStage, CopyState, CopyVerdict, EventKind, LeaveReason, NodeJoined, NodeLeft,
@@ -75,7 +76,7 @@ impl World {
                         self.oracle.plan
                     )
                 })?;
-                told.sort_by_key(|change| change.partition);
+                told.order_by_key(|change| change.partition);
                 handovers::check(step, &told)?;
                 reports::check(step)?;
                 let published = self.check_partitions(step, &told)?;
@@ -628,7 +629,7 @@ fn check_count(id: PartitionId, old: &Partition, new: &Partition, step: &Step<'_
             .count()
     };
     let (had, has) = (live(old, step.before), live(new, step.after));
-    let wanted = new.members().collect::<BTreeSet<_>>().len();
+    let wanted = new.members().collect_tree::<BTreeSet<_>>().len();
     ensure(has >= had.min(wanted), Checker::CopiesDoNotDrop, || {
         format!(
             "{id}: the number of live in-sync replicas fell from {had} to {has}: {:?}",

@@ -20,6 +20,7 @@ use crate::full::faults::Change;
 use crate::full::net::SimNetwork;
 use crate::full::world::World;
 use crate::schedule::LOG;
+use clusterkit_core::collections::CollectTree as _;
 
 /// The interval of compactions, of late commits, and of the operator's looks.
 const TEND_EVERY: Duration = Duration::from_millis(700);
@@ -54,7 +55,9 @@ impl World {
                 let mut copy = site.main().backup();
                 copy.cluster_id += 1;
                 let hosts = self.nodes.iter().map(|node| node.host);
-                let moved = hosts.filter(|_| down || site.rng.chance(500)).collect();
+                let moved = hosts
+                    .filter(|_| down || site.rng.chance(500))
+                    .collect_tree();
                 let fork = Some((site.server(copy), moved));
                 site.routes.send_modify(|it| it.fork = fork);
             }

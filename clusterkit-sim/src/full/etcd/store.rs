@@ -9,6 +9,7 @@ use super::messages::{
     RangeRequest, RangeResponse, RequestOp, ResponseHeader, ResponseOp, SORT_BY_MOD, TxnRequest,
     TxnResponse, WatchCreateRequest, WatchResponse,
 };
+use clusterkit_core::collections::SharedSort as _;
 
 /// The data of one etcd cluster. A clone is a backup.
 #[derive(Clone, Debug)]
@@ -140,7 +141,7 @@ impl Store {
         let mut kvs = self.within(&range.key, &range.range_end);
         kvs.retain(|it| it.mod_revision >= range.min_mod_revision);
         if range.sort_target == SORT_BY_MOD {
-            kvs.sort_by_key(|it| it.mod_revision);
+            kvs.order_by_key(|it| it.mod_revision);
         }
         if let Ok(limit @ 1..) = usize::try_from(range.limit) {
             kvs.truncate(limit);

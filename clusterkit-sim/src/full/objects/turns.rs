@@ -7,6 +7,7 @@ use clusterkit::RaftId;
 
 use crate::coverage::Checker;
 use crate::full::losses::Verdict;
+use clusterkit_core::collections::SharedSort as _;
 
 /// The key of that object.
 pub(super) const LOCKED: &str = "locked";
@@ -33,7 +34,7 @@ impl Turns {
     pub(super) fn check(&self) -> Verdict {
         let failover = self.first_failover().unwrap_or(Duration::MAX);
         let mut blocks = Vec::from_iter(self.blocks.iter().filter(|block| block.start < failover));
-        blocks.sort_by_key(|block| block.start);
+        blocks.order_by_key(|block| block.start);
         let spans_handover = |block: &&Range<Duration>| {
             self.ownerships
                 .iter()

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use clusterkit_core::collections::{CollectTree as _, SharedSort as _};
 use clusterkit_core::id::PartitionId;
 use serde_json::Value;
 
@@ -93,7 +94,11 @@ impl Subscription {
         me: &SimClient,
         totals: &BTreeMap<&str, u64>,
     ) -> Option<(&'static str, String)> {
-        let last: BTreeMap<_, _> = self.events.iter().map(|it| (it.text("key"), it)).collect();
+        let last: BTreeMap<_, _> = self
+            .events
+            .iter()
+            .map(|it| (it.text("key"), it))
+            .collect_tree();
         last.into_iter().find_map(|(key, event)| {
             let checker = match event.text("op") {
                 "incr" => Checker::FeedCatchesUp,
@@ -273,7 +278,7 @@ impl Seen {
             }
         }
         let acknowledged = self.acknowledged.iter().map(|(_, position)| *position);
-        let committed = documents.into_keys().chain(acknowledged).collect();
+        let committed = documents.into_keys().chain(acknowledged).collect_tree();
         self.subscriptions()
             .try_for_each(|feed| feed.check_order(partition, &committed))
     }
@@ -299,7 +304,7 @@ impl Seen {
         }
         let partition = me.partition(name);
         let may_be_lost = me.verdicts().excuses.cause_in(partition).is_some();
-        self.holds.sort_by_key(|hold| (hold.since, hold.until));
+        self.holds.order_by_key(|hold| (hold.since, hold.until));
         for [first, second] in self.holds.array_windows() {
             Checker::OneLockHolder.ran();
             Checker::LocksSurviveLoss.ran_if(may_be_lost);

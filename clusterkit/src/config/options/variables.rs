@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
+use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::config::ConfigError;
 use clusterkit_core::hash::HashAlgorithm;
 use clusterkit_http::input;
@@ -302,7 +303,7 @@ impl Options {
         environment: impl IntoIterator<Item = (OsString, OsString)>,
         unprefixed: &[&str],
     ) -> Result<Self, ConfigError> {
-        let environment: BTreeMap<OsString, OsString> = environment.into_iter().collect();
+        let environment: BTreeMap<OsString, OsString> = environment.into_iter().collect_tree();
         for name in environment.keys().map(|name| name.to_string_lossy()) {
             if let Some(nearest) = misspelt(&name) {
                 let name = input::escaped(&name);
@@ -333,7 +334,7 @@ impl Options {
             let mut sources = sources.into_iter();
             sources.find_map(|(rank, value)| Some((variable.name, (rank, value.filter(is_set)?))))
         };
-        let given: BTreeMap<_, _> = VARIABLES.iter().filter_map(find).collect();
+        let given: BTreeMap<_, _> = VARIABLES.iter().filter_map(find).collect_tree();
         let rank = |name: &str| given.get(name).map(|(rank, _)| *rank);
         let mut options = Self::new("", "");
         options.is_in_pod = environment.contains_key(&OsString::from("KUBERNETES_SERVICE_HOST"));

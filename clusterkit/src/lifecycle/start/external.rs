@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit_core::collections::SharedSort as _;
 use clusterkit_core::command::Command;
 use clusterkit_core::hooks::HookKind;
 use clusterkit_core::id::{ClusterId, RaftId};
@@ -211,7 +212,7 @@ impl<'a> Entering<'a> {
         let mut members = Vec::from_iter(view.state.nodes());
         members.retain(|node| node.peer_address() != inner.local.spec.peer_address());
         let leader = view.leadership.leader;
-        members.sort_by_key(|node| (Some(node.raft_id) != leader, !node.status.is_live()));
+        members.order_by_key(|node| (Some(node.raft_id) != leader, !node.status.is_live()));
         let addresses = members.iter().take(KNOWN_MAX);
         let addresses = Vec::from_iter(addresses.map(|node| Arc::from(node.peer_address())));
         // A secured cluster introduces its CA on new connections.

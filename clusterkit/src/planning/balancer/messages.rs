@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::command::{Applied, Command};
 use clusterkit_core::control::ProposeError;
 use clusterkit_core::id::{PlanId, RaftId};
@@ -164,7 +165,7 @@ impl LoadBalancer {
     /// Asks the nodes for the names of the keys in `document`. Those of a node that does not respond stay unknown.
     async fn add_key_names(&self, document: &mut LoadDocument) {
         let (view, keys) = (self.raft.view(), document.keys.clone());
-        let nodes: BTreeSet<&str> = keys.iter().map(|it| &*it.node).collect();
+        let nodes: BTreeSet<&str> = keys.iter().map(|it| &*it.node).collect_tree();
         let ask = async |node: &str| {
             let places: Vec<usize> = (0..keys.len())
                 .filter(|it| keys[*it].node == node)

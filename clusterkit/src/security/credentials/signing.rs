@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::id::LogIndex;
 use clusterkit_core::security::Claim;
 use clusterkit_core::time::UnixMillis;
@@ -34,7 +35,7 @@ impl Credentials {
         let hosts: BTreeSet<&str> = ["localhost", "127.0.0.1", "::1"]
             .into_iter()
             .chain(own)
-            .collect();
+            .collect_tree();
         let certificate = MemberCertificate {
             public,
             claim: Claim {
