@@ -1,5 +1,6 @@
 //! Starts the tasks of this crate. Each one ends with its owner.
 
+use futures_util::FutureExt as _;
 use tokio_util::task::AbortOnDropHandle;
 
 /// Tasks that end with their owner.
@@ -22,7 +23,7 @@ impl<T: Send + 'static> OwnedTask<T> {
         reason = "this is the file that spawns, and the handle is owned by the caller"
     )]
     pub(crate) fn spawn(task: impl Future<Output = T> + Send + 'static) -> Self {
-        Self(AbortOnDropHandle::new(tokio::spawn(task)))
+        Self(AbortOnDropHandle::new(tokio::spawn(task.boxed())))
     }
 
     /// Spawns `task` on another runtime.
@@ -31,7 +32,7 @@ impl<T: Send + 'static> OwnedTask<T> {
         runtime: &tokio::runtime::Handle,
         task: impl Future<Output = T> + Send + 'static,
     ) -> Self {
-        Self(AbortOnDropHandle::new(runtime.spawn(task)))
+        Self(AbortOnDropHandle::new(runtime.spawn(task.boxed())))
     }
 
     /// Waits for the output. Returns `None` if the task has panicked, or its runtime has ended.

@@ -43,7 +43,7 @@ impl Tasks {
                 ));
             }
         });
-        self.tracker.spawn_on(task, &self.home);
+        self.tracker.spawn_on(task.boxed(), &self.home);
     }
 
     /// Runs `work`, and cancels it if the future is dropped. Returns `None` if the log stops first.
@@ -54,7 +54,7 @@ impl Tasks {
         work: impl Future<Output = T> + Send + 'static,
     ) -> Option<T> {
         let work = self.shared.stop.clone().run_until_cancelled_owned(work);
-        let task = AbortOnDropHandle::new(self.tracker.spawn_on(work, &self.home));
+        let task = AbortOnDropHandle::new(self.tracker.spawn_on(work.boxed(), &self.home));
         match task.await.map_err(JoinError::try_into_panic) {
             Ok(value) => value,
             Err(Ok(panic)) => resume_unwind(panic),

@@ -8,6 +8,7 @@ use std::panic::resume_unwind;
 use std::sync::{Mutex, PoisonError};
 use std::thread::JoinHandle;
 
+use futures_util::FutureExt as _;
 use tokio::runtime::Handle;
 use tokio::task::{JoinError, JoinSet};
 
@@ -23,7 +24,7 @@ impl Tasks {
         self.set
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
-            .spawn(task);
+            .spawn(task.boxed());
     }
 
     /// Cancels every task and waits until all have ended.
@@ -41,7 +42,7 @@ impl Tasks {
 pub(crate) fn spawn_owned(
     task: impl Future<Output = ()> + Send + 'static,
 ) -> tokio::task::JoinHandle<()> {
-    tokio::spawn(task)
+    tokio::spawn(task.boxed())
 }
 
 /// Runs `work` on `runtime`, and cancels it if the future is dropped. Returns `None` if `runtime` ends first.
@@ -53,7 +54,7 @@ pub(crate) async fn run_on<T: Send + 'static>(
     work: impl Future<Output = T> + Send + 'static,
 ) -> Option<T> {
     let mut task = JoinSet::new();
-    task.spawn_on(work, runtime);
+    task.spawn_on(work.boxed(), runtime);
     match task.join_next().await?.map_err(JoinError::try_into_panic) {
         Ok(value) => Some(value),
         Err(Ok(panic)) => resume_unwind(panic),
@@ -65,6 +66,7 @@ pub(crate) async fn run_on<T: Send + 'static>(
 pub(crate) fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> tokio::task::JoinHandle<T> {
+    let work: Box<dyn FnOnce() -> T + Send> = Box::new(work);
     tokio::task::spawn_blocking(work)
 }
 

@@ -158,7 +158,19 @@ impl Partitions {
         partition: PartitionId,
         work: impl FnOnce(&mut LocalPartition) -> T,
     ) -> Option<T> {
-        let slot = self.slot(partition)?;
+        let mut work = Some(work);
+        let mut done = None;
+        self.update_with(partition, &mut |local| {
+            done = work.take().map(|work| work(local))
+        });
+        done
+    }
+
+    /// The body of [`Self::update`], which is compiled once for all callers.
+    fn update_with(&self, partition: PartitionId, work: &mut dyn FnMut(&mut LocalPartition)) {
+        let Some(slot) = self.slot(partition) else {
+            return;
+        };
         let view = self.host.view();
         let mut local = slot.local.lock().unwrap_or_else(PoisonError::into_inner);
         let (was_assigned, quorum) = (local.replica.is_assigned(), local.replica.quorum());
@@ -169,7 +181,7 @@ impl Partitions {
             _ => self.replica_count.load(Ordering::Relaxed),
         };
         self.append_upgrades(partition, &mut local, &view);
-        let done = work(&mut local);
+        work(&mut local);
         // `work` may have made it the primary.
         self.append_upgrades(partition, &mut local, &view);
         self.apply_committed(partition, &mut local);
@@ -202,7 +214,6 @@ impl Partitions {
         for follower in followers {
             self.peers.outbox(follower).due.add([partition]);
         }
-        Some(done)
     }
 
     pub(crate) fn update_all(&self) {

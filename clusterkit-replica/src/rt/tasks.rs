@@ -41,7 +41,8 @@ impl Tasks {
         let mut tasks = self.running.lock().unwrap_or_else(PoisonError::into_inner);
         // Reap finished tasks.
         while tasks.try_join_next().is_some() {}
-        tasks.spawn_on(task, &self.runtime);
+        // Boxed, so that tokio's task is compiled once.
+        tasks.spawn_on(task.boxed(), &self.runtime);
     }
 
     /// Runs `work` in a task that it shares with others, of which there is one for every two threads. Futures that are

@@ -1,12 +1,13 @@
 //! Owned tasks: the only file that spawns.
 //!
 //! The code that starts a task owns the task and joins it. A task whose owner is dropped is
-//! aborted.
+//! aborted. Futures are boxed, so that tokio's task is compiled once for each type of result.
 
 use std::any::Any;
 use std::future::Future;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use tokio::runtime::Handle;
 use tokio::task::{JoinError, JoinHandle, JoinSet};
 
@@ -47,7 +48,7 @@ impl<T: Send + 'static> Task<T> {
     )]
     pub(crate) fn spawn(future: impl Future<Output = T> + Send + 'static) -> Self {
         Self {
-            handle: tokio::spawn(future),
+            handle: tokio::spawn(future.boxed()),
         }
     }
 
@@ -57,7 +58,7 @@ impl<T: Send + 'static> Task<T> {
         future: impl Future<Output = T> + Send + 'static,
     ) -> Self {
         Self {
-            handle: runtime.spawn(future),
+            handle: runtime.spawn(future.boxed()),
         }
     }
 
@@ -98,7 +99,7 @@ impl<T: Send + 'static> TaskSet<T> {
     }
 
     pub(crate) fn spawn(&mut self, future: impl Future<Output = T> + Send + 'static) {
-        self.set.spawn(future);
+        self.set.spawn(future.boxed());
     }
 
     /// Starts `future` on `runtime`.
@@ -107,7 +108,7 @@ impl<T: Send + 'static> TaskSet<T> {
         runtime: &Handle,
         future: impl Future<Output = T> + Send + 'static,
     ) {
-        self.set.spawn_on(future, runtime);
+        self.set.spawn_on(future.boxed(), runtime);
     }
 
     /// Waits for the next task to end. Returns `None` when there are no tasks.
