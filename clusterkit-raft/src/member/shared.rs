@@ -5,6 +5,7 @@
 use std::ops::Deref;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use non_structural_derive::non_structural_derive;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -23,6 +24,7 @@ use crate::types::{TypeConfig, Vote};
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
 /// The parts that all tasks of this member share.
+#[non_structural_derive(Send, Sync)]
 pub(crate) struct Local {
     /// Behind `dyn`, or the compiler searches all of openraft's types whenever it proves that a future with a node is `Send`.
     pub(crate) raft: Box<dyn Deref<Target = Raft> + Send + Sync>,

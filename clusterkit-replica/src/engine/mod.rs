@@ -19,6 +19,7 @@ pub(crate) mod writes;
 use std::sync::Arc;
 
 use clusterkit::Execution;
+use non_structural_derive::non_structural_derive;
 use tokio::sync::Mutex as AsyncMutex;
 
 use self::budget::WriteBudget;
@@ -32,6 +33,7 @@ use crate::partitions::Partitions;
 use crate::persist::writer::Disk;
 use crate::replication::Replication;
 
+#[non_structural_derive(Send, Sync)]
 pub(crate) struct Engine {
     machine: Arc<Machine>,
     /// `None`: the data is only in memory.

@@ -11,9 +11,11 @@ use clusterkit_core::control::{ControlPlane, View};
 use clusterkit_core::id::RaftId;
 use clusterkit_raft::RaftControlPlane;
 use clusterkit_raft::engine::{ExternalLog, LocalState};
+use non_structural_derive::non_structural_derive;
 
 /// The open control plane of a member. Clones share it.
 #[derive(Clone, Debug)]
+#[non_structural_derive(Send, Sync)]
 pub(crate) enum Control {
     Raft(Arc<RaftControlPlane>),
     External {

@@ -8,10 +8,12 @@ use clusterkit_core::id::{ClusterId, RaftId};
 use clusterkit_core::node::NodeSpec;
 use clusterkit_core::time::Instant;
 use clusterkit_raft::storage::{Identity, Storage};
+use non_structural_derive::non_structural_derive;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 /// Who this node is, where it stores that, and how far its process is in its lifecycle.
+#[non_structural_derive(Send, Sync)]
 pub(crate) struct LocalNode {
     pub(crate) spec: NodeSpec,
     pub(crate) storage: Arc<dyn Storage>,

@@ -18,9 +18,11 @@ use clusterkit_http::net::Network;
 use clusterkit_http::transport::GrpcTransport;
 use clusterkit_http::transport::{FramedTransport, HttpTransport, PeerTransport};
 use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport, TransportError};
+use non_structural_derive::non_structural_derive;
 
 /// A transport that sends each request to the current address of its receiver.
 #[derive(Debug)]
+#[non_structural_derive(Send, Sync)]
 pub(crate) struct Routes {
     sender: Sender,
     found: RwLock<Addresses>,

@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock};
 use clusterkit_core::command::{Applied, Command};
 use clusterkit_core::control::{ProposeError, View};
 use clusterkit_core::store::StoreSpec;
+use non_structural_derive::non_structural_derive;
 use tracing::Instrument as _;
 
 use crate::member::control::Control;
@@ -13,6 +14,7 @@ use crate::rt::clock::Clock;
 use crate::telemetry::metrics::Measured;
 
 /// The control plane of this node. It opens when the node becomes a member, which is after the server has started.
+#[non_structural_derive(Send, Sync)]
 pub(crate) struct RaftHandle {
     control: OnceLock<Control>,
     clock: Arc<dyn Clock>,

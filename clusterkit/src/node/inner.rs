@@ -13,6 +13,7 @@ use clusterkit_core::member::joining::ClusterSearch;
 use clusterkit_core::node::NodeSpec;
 use clusterkit_http::server::Handler;
 use clusterkit_raft::storage::{Identity, Storage};
+use non_structural_derive::non_structural_derive;
 use tokio::sync::watch;
 
 use crate::config::options::Settings;
@@ -48,6 +49,7 @@ use crate::telemetry::notices::Notices;
 use crate::telemetry::requests::Requests;
 
 /// The parts of a running node.
+#[non_structural_derive(Send, Sync)]
 pub(crate) struct Inner {
     pub(crate) settings: Arc<Settings>,
     pub(crate) runtimes: Runtimes,

@@ -23,6 +23,7 @@ use clusterkit_tls::{
     KeyError, Keyring, MEMBER_LIFETIME, NodeKey, Secured, Shown, Token, certified_key, introduce,
     needs_reissue, pem,
 };
+use non_structural_derive::non_structural_derive;
 use serde::{Deserialize, Serialize};
 
 use crate::config::environment::{Entropy, Environment};
@@ -91,6 +92,7 @@ struct Known {
 }
 
 /// The keys of this node, and whose keys it trusts.
+#[non_structural_derive(Send, Sync)]
 pub(crate) struct Credentials {
     key: NodeKey,
     keyring: Arc<Keyring>,

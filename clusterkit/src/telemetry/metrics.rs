@@ -12,6 +12,7 @@ use clusterkit_core::state::ClusterState;
 use clusterkit_core::time::Instant;
 use clusterkit_http::Durations;
 use clusterkit_http::metrics::Metric;
+use non_structural_derive::non_structural_derive;
 
 use crate::telemetry::load::LoadMetrics;
 
@@ -24,6 +25,7 @@ const HOOK_BOUNDS: &[f64] = &[0.001, 0.01, 0.1, 1.0, 10.0, 60.0];
 
 /// The durations and counters of one node.
 #[derive(Debug)]
+#[non_structural_derive(Send, Sync)]
 pub(crate) struct Measured {
     pub(crate) commits: Durations,
     pub(crate) fsyncs: Durations,

@@ -19,6 +19,7 @@ use clusterkit_raft::disk::Directory;
 use clusterkit_raft::engine::ControlEngine;
 use clusterkit_raft::storage::Storage;
 use clusterkit_tls::Token;
+use non_structural_derive::non_structural_derive;
 
 use crate::config::address::HostPort;
 use crate::config::environment::Environment;
@@ -32,6 +33,7 @@ pub(crate) const RAFT: &str = "raft";
 
 /// Validated options.
 #[derive(Clone)]
+#[non_structural_derive(Send, Sync)]
 pub struct Settings {
     pub(crate) id: NodeId,
     /// Whether `id` is a placeholder, which the start replaces.
