@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use clusterkit::Epoch;
-use clusterkit_sim::disk::SimDisk;
-use clusterkit_sim::{Rng, Unsynced};
 use serde::Deserialize;
+use sim_disk::disk::SimDisk;
+use sim_disk::{Rng, Unsynced};
 
 use super::records::Record;
 use super::*;

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use clusterkit::{Epoch, UnixMillis};
-use clusterkit_sim::disk::SimDisk;
-use clusterkit_sim::{Rng, Unsynced};
 use redb::{ReadableTable as _, WriteTransaction};
+use sim_disk::disk::SimDisk;
+use sim_disk::{Rng, Unsynced};
 
 use super::database::{POSITIONS, commit_durably};
 use super::file::Backend;

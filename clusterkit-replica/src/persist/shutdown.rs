@@ -70,8 +70,8 @@ impl Disk {
 #[cfg(test)]
 mod tests {
     use clusterkit::{Execution, ProgramStore as _};
-    use clusterkit_sim::Rng;
-    use clusterkit_sim::disk::SimDisk;
+    use sim_disk::Rng;
+    use sim_disk::disk::SimDisk;
 
     use super::*;
 

@@ -7,9 +7,9 @@ use bytes::Bytes;
 use clusterkit::disk::{Directory, OsDirectory};
 use clusterkit::{Epoch, Execution, PartitionId, ProgramStore as _, UnixMillis};
 use clusterkit_raft::codec;
-use clusterkit_sim::disk::SimDisk;
-use clusterkit_sim::{Rng, Unsynced};
 use serde::{Deserialize, Serialize};
+use sim_disk::disk::SimDisk;
+use sim_disk::{Rng, Unsynced};
 
 use super::record::{Change, decode, encode};
 use super::restore::restore;

@@ -384,8 +384,8 @@ fn is_full(error: &io::Error) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use clusterkit_sim::disk::SimDisk;
-    use clusterkit_sim::{Rng, Unsynced};
+    use sim_disk::disk::SimDisk;
+    use sim_disk::{Rng, Unsynced};
     use std::fs;
 
     use clusterkit::disk::OsDirectory;

@@ -95,8 +95,8 @@ mod tests {
     use clusterkit::{Execution, ProgramStore as _};
     use clusterkit_core::id::DiskId;
     use clusterkit_core::store::Label;
-    use clusterkit_sim::disk::SimDisk;
-    use clusterkit_sim::{Rng, Unsynced};
+    use sim_disk::disk::SimDisk;
+    use sim_disk::{Rng, Unsynced};
 
     use super::FILE;
     use crate::persist::wal;

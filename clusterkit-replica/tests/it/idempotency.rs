@@ -8,7 +8,7 @@ use clusterkit_replica::{Error, InMemory, OnDisk, Options, Replica, Written};
 use futures_util::future::join_all;
 
 use crate::faulty::until;
-use crate::kept::Files;
+use crate::file_store::Files;
 use crate::tally::{
     Cluster, Op, P, Tally, TallyStore, ask, cluster, compact, drain, metric, primary, restart_all,
     tally,

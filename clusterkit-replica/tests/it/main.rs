@@ -1,4 +1,4 @@
-//! Tests of replicated partitions: whole clusters, simulated under faults and on real sockets.
+//! Tests of replicated partitions: whole clusters on real sockets. The tests of `clusterkit-sim` simulate them under faults.
 #![allow(
     clippy::unwrap_used,
     reason = "helpers of tests are tests; clippy exempts only the test functions themselves"
@@ -10,6 +10,8 @@ mod disks;
 mod failures;
 mod faulty;
 mod feed;
+#[path = "../../../tests/file_store.rs"]
+mod file_store;
 mod idempotency;
 mod import;
 mod kept;
@@ -21,10 +23,12 @@ mod policies;
 mod programs;
 mod restart;
 #[path = "../../../tests/seeds.rs"]
+#[allow(dead_code, reason = "the simulator's tests use the rest")]
 mod seeds;
-mod simulated;
 mod states;
 mod tally;
+#[path = "../../../tests/tally_state.rs"]
+mod tally_state;
 mod test_cluster;
 mod timers;
 mod verify;

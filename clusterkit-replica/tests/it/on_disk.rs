@@ -11,10 +11,10 @@ use clusterkit_replica::{
     DiskState, DiskView, Error, Fresh, OnDisk, PartitionId, Replica, Transaction, Write,
     check_store,
 };
-use clusterkit_sim::Rng;
-use clusterkit_sim::disk::SimDisk;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
+use sim_disk::Rng;
+use sim_disk::disk::SimDisk;
 
 use crate::faulty::{LIMIT, Machine, get, options, until};
 

@@ -10,6 +10,8 @@ use clusterkit_core::pause::Work;
 
 use super::MalformedSchedule;
 
+use super::Unsynced;
+
 /// One side of a network partition ([`Fault::Cut`]).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[allow(clippy::exhaustive_enums, reason = "a node or a zone")]
@@ -18,18 +20,6 @@ pub enum Side {
     Node(u32),
     /// All nodes in this zone.
     Zone(u32),
-}
-
-/// The effect of a crash on unsynced writes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[allow(clippy::exhaustive_enums, reason = "the possible effects")]
-pub enum Unsynced {
-    /// They are kept: the process crashes, but not the machine.
-    Kept,
-    /// Any of them may be lost.
-    Lost,
-    /// Any of them may be lost, and single sectors of a write, too.
-    Torn,
 }
 
 /// A field of a fault as text.

@@ -10,6 +10,7 @@ mod fault;
 mod generate;
 mod removal;
 mod shrink;
+mod unsynced;
 
 use clusterkit_core::collections::SharedSort as _;
 use std::fmt;
@@ -19,11 +20,12 @@ use std::time::Duration;
 pub(crate) use cascade::crash;
 pub use duel::DuelConfig;
 pub(crate) use external_log::LOG;
-pub use fault::{Fault, FaultKind, Side, Unsynced};
+pub use fault::{Fault, FaultKind, Side};
 pub(crate) use generate::STORES;
 pub use generate::ScheduleConfig;
 pub(crate) use removal::UNCONFIRMED;
 pub use shrink::Shrunk;
+pub use unsynced::Unsynced;
 
 /// A fault with its start time.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -48,7 +48,6 @@ const LAYERS: &[(&str, &[&str])] = &[
             "clusterkit-raft",
             "clusterkit-http",
             "clusterkit",
-            "clusterkit-sim",
         ],
     ),
     (
@@ -113,7 +112,13 @@ const LAYERS: &[(&str, &[&str])] = &[
 ];
 
 /// Unpublished packages above all layers, which may use every crate.
-const LEAVES: [&str; 4] = ["benches", "compat", "manual", "workspace-features"];
+const LEAVES: [&str; 5] = [
+    "benches",
+    "compat",
+    "manual",
+    "sim-disk",
+    "workspace-features",
+];
 
 /// Foreign crates that only these crates of ours may use.
 const WALLS: &[(&str, &[&str])] = &[

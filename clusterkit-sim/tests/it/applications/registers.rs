@@ -14,7 +14,7 @@ use futures_util::FutureExt;
 use serde::{Deserialize, Serialize};
 
 use super::{await_progress, check};
-use crate::kept::Files;
+use crate::file_store::Files;
 use crate::seeds::variants;
 
 const PARTITIONS: u32 = 4;

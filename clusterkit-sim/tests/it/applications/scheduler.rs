@@ -16,7 +16,7 @@ use super::{Outcome, await_progress, check, pace, send};
     dead_code,
     reason = "a program of its own, whose `main` does not run here"
 )]
-#[path = "../../../examples/scheduler.rs"]
+#[path = "../../../../clusterkit-replica/examples/scheduler.rs"]
 mod example;
 
 const PARTITIONS: u32 = 4;

@@ -8,7 +8,7 @@ use clusterkit_replica::{OnDisk, Replica};
 use clusterkit_sim::{Process, Program, ProgramError, SimClient, Simulation, Violation};
 
 use super::{await_progress, check};
-use crate::tally::{Op, P, Tally};
+use crate::tally_state::{Op, P, Tally};
 
 type Disk = OnDisk<Tally>;
 
