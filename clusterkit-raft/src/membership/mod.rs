@@ -50,7 +50,7 @@ pub(crate) async fn reconcile(local: Arc<Local>) {
     let mut tenure: Option<Tenure> = None;
     loop {
         let mut has_no_vote = false;
-        // A node that voted in a failed election of a higher term does not follow this leader.
+        // An observer with a higher term does not follow this leader, and Raft never hears of that term.
         let mut has_low_term = false;
         let change = {
             let view = Arc::clone(&views.borrow_and_update());

@@ -32,7 +32,7 @@ const WAIT_MAX: Duration = Duration::from_secs(10);
 pub(crate) struct Relay {
     followers: Semaphore,
     closing: watch::Sender<bool>,
-    /// The highest term in which a node of the cluster voted without hearing from an elected leader.
+    /// The highest term of a node that has polled this one.
     higher_term: AtomicU64,
 }
 
@@ -52,7 +52,7 @@ impl Relay {
         self.closing.send_replace(true);
     }
 
-    /// Returns the highest term in which a node voted. That node does not follow leaders of lower terms.
+    /// Returns the highest term of a polling node. That node does not follow leaders of lower terms.
     pub(crate) fn higher_term(&self) -> u64 {
         self.higher_term.load(Ordering::Relaxed)
     }
@@ -71,8 +71,9 @@ impl Local {
         let Ok(_turn) = self.relay.followers.try_acquire() else {
             return Err(unavailable("too many nodes follow this one"));
         };
-        // The node voted in this term. It would not follow a leader of a lower term that adds it as a learner.
-        if !request.vote.committed && self.view.current().state.node(from).is_some() {
+        // The node would not follow a leader of a lower term, nor audit its log. It has voted in a failed election, or it
+        // followed a leader that the voters have forgotten in a restore.
+        if self.view.current().state.node(from).is_some() {
             let term = request.vote.leader_id.term;
             self.relay.higher_term.fetch_max(term, Ordering::Relaxed);
         }

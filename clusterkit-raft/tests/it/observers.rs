@@ -400,13 +400,25 @@ async fn rule_08_after_a_restart_of_all_nodes_acknowledged_writes_are_there() {
 /// The node voted in an election that no candidate won, and was then removed from the log.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rule_08_an_observer_that_voted_in_a_higher_term_gets_a_leader_that_it_can_follow() {
+    follows_after_a_higher_term(false).await;
+}
+
+/// The voters were restored from backups, and have forgotten the leader that the observer followed.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_observer_that_followed_a_forgotten_leader_gets_one_that_it_can_follow() {
+    follows_after_a_higher_term(true).await;
+}
+
+async fn follows_after_a_higher_term(was_elected: bool) {
     let mut lab = Lab::with_observers(7, three).await;
     let id = lab.observers()[0];
     let term = lab.any().stats().term + 3;
     lab.stop(id).await;
     // Version 1 of the frames: the term, the candidate, and whether the candidate was elected.
     let config = bincode::config::standard();
-    let vote = bincode::serde::encode_to_vec((1_u8, term, id.0, false), config).unwrap();
+    let candidate = if was_elected { RaftId::BOOTSTRAP } else { id };
+    let vote =
+        bincode::serde::encode_to_vec((1_u8, term, candidate.0, was_elected), config).unwrap();
     let storage = RedbStorage::open(lab.path(id)).unwrap();
     let op = WriteOp::SetMeta {
         key: "vote",
