@@ -2,6 +2,7 @@
 
 mod api;
 mod aside;
+mod closing;
 pub(crate) mod identity;
 pub(crate) mod join;
 pub(crate) mod shutdown;

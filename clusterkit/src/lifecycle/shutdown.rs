@@ -26,6 +26,7 @@ use futures_util::future::join_all;
 
 use crate::config::profile::{CLOSING, grace};
 use crate::error::NodeError;
+use crate::lifecycle::closing::Closing;
 use crate::lifecycle::identity;
 use crate::member::local::Phase;
 use crate::node::inner::Inner;
@@ -276,9 +277,12 @@ impl Inner {
             );
         }
         self.local.stop.cancel();
+        let closing = Closing::new(begun, limit);
+        let hooks_begin = self.clock.now();
+        let for_hooks = closing.for_hooks(hooks_begin);
+        let for_hooks = for_hooks.saturating_add(self.settings.hook_grace.unwrap_or_default());
         for task in loops {
-            let left = self.left_until(begun + limit).max(limit / CLOSING);
-            let left = left.saturating_add(self.settings.hook_grace.unwrap_or_default());
+            let left = for_hooks.saturating_sub(self.clock.now().saturating_since(hooks_begin));
             if let Ended::Aborted = task.join_within(left).await {
                 tracing::warn!(
                     ?limit,
@@ -286,8 +290,9 @@ impl Inner {
                 );
             }
         }
-        let left = self.left_until(begun + limit).max(limit / CLOSING / 2);
-        let stopped = server.shutdown(left).await;
+        let stopped = server
+            .shutdown(closing.for_requests(self.clock.now()))
+            .await;
         // The service of the application may have a handle of this node.
         self.program.store(None);
         if !stopped {
@@ -299,7 +304,7 @@ impl Inner {
         let control = self.raft.control();
         if control.external().is_some() {
             // A leader resigns over the network. If that takes too long, the next one waits for a timeout.
-            let left = self.left_until(begun + limit).max(limit / CLOSING / 8);
+            let left = closing.for_resignation(self.clock.now());
             let _ = tokio::time::timeout(left, control.shutdown()).await;
         } else {
             // Closing the files may overrun the deadline: it takes as long as the disk needs.
