@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-/// Returns `all` if `ALL_SEEDS` is set, as in CI, and otherwise `few`.
+/// Returns `all` if `ALL_SEEDS` is set, as in the step `all-seeds`, and otherwise `few`.
 pub(crate) fn repetitions<T>(few: T, all: T) -> T {
     std::env::var_os("ALL_SEEDS").map_or(few, |_| all)
 }

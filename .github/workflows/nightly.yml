@@ -27,6 +27,15 @@ jobs:
       # Each run has seeds of its own. A failure prints the command that repeats it.
       - run: cargo xtask sim ${{ matrix.batch }} --from "$((GITHUB_RUN_NUMBER * 100000))"
 
+  all-seeds:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup toolchain install 1.95.0 --profile minimal && rustup default 1.95.0
+      - uses: Swatinem/rust-cache@v2
+      - run: cargo xtask test --step all-seeds
+
   advisories:
     runs-on: ubuntu-24.04
     timeout-minutes: 20

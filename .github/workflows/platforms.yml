@@ -26,3 +26,4 @@ jobs:
       - run: rustup default 1.95.0
       - uses: Swatinem/rust-cache@v2
       - run: cargo xtask test
+      - run: cargo xtask test --step integration

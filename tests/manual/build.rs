@@ -15,6 +15,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .ancestors()
         .nth(2)
         .ok_or("the crate is in a workspace")?;
+    let out = PathBuf::from(env::var("OUT_DIR")?);
     let mut code = String::new();
     let mut table = String::new();
     for (path, is_front_page) in pages(root)? {
@@ -22,6 +23,9 @@ fn main() -> Result<(), Box<dyn Error>> {
         let name = path.strip_prefix(root)?.display().to_string();
         let text = fs::read_to_string(&path)?;
         for (line, program) in programs(&text, is_front_page) {
+            if name == "README.md" && table.is_empty() {
+                fs::write(out.join("readme.rs"), &program)?;
+            }
             let module = format!("program_{}", table.lines().count());
             let kind = match &program {
                 it if it.contains("run_until_signal") => "Service",
@@ -40,8 +44,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
     let count = table.lines().count();
     let table = format!("const PROGRAMS: [Program; {count}] = [{table}];\n");
-    let out = PathBuf::from(env::var("OUT_DIR")?).join("printed.rs");
-    Ok(fs::write(out, table + &code)?)
+    Ok(fs::write(out.join("printed.rs"), table + &code)?)
 }
 
 /// Returns every page of the documentation, and whether it is the front page of a crate.

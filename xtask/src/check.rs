@@ -2,12 +2,14 @@
 //!
 //! `tidy` has the rules that are special to this repository. `cluster-test` runs real clusters.
 
-use std::time::Duration;
+mod summary;
+
+use std::process::Command;
 
 use anyhow::{Context, bail, ensure};
 use clap::{Args, ValueEnum};
 use console::style;
-use xtask_launcher::suite::{self, MIGRATED, OUTSIDE};
+use xtask_launcher::suite::{self, MIGRATED, OUTSIDE, Tests};
 use xtask_launcher::{command, works};
 
 use crate::clippy_build::cargo_as_clippy;
@@ -18,7 +20,8 @@ use crate::platforms::target::Target;
 use crate::platforms::{dist, emulated};
 use crate::skipped::Skipped;
 use crate::workspace::{self, run_command};
-use crate::{compat, dev, features, packages, tidy};
+use crate::{compat, dev, features, packages, tidy, weight};
+use summary::{Incomplete, Report, summarize};
 
 /// Options of `cargo xtask test`.
 #[derive(Args)]
@@ -48,6 +51,9 @@ pub(crate) struct TestArgs {
     /// Run only the tests of this package, on the libraries that are built already.
     #[arg(short, long, conflicts_with_all = ["steps", "full", "fail_fast", "deny_skips"])]
     package: Option<String>,
+    /// With --package: build and run only the unit tests of its library.
+    #[arg(long, requires = "package")]
+    lib: bool,
     /// With --package: run only the tests whose names contain one of these.
     #[arg(requires = "package", value_name = "FILTER")]
     filters: Vec<String>,
@@ -58,7 +64,7 @@ impl TestArgs {
     fn deny_skip(&self, step: Step, result: anyhow::Result<()>) -> anyhow::Result<()> {
         let is_denied = self.deny_skips && !self.may_skip.contains(&step);
         match result {
-            Err(error) if is_denied && error.is::<Skipped>() => {
+            Err(error) if is_denied && (error.is::<Skipped>() || error.is::<Incomplete>()) => {
                 bail!("--deny-skips forbids this skip: {error:#}")
             }
             result => result,
@@ -66,17 +72,23 @@ impl TestArgs {
     }
 }
 
-/// A check. Those before [`Self::Clippy`] run by default.
+/// A check. Those before [`Self::Integration`] are the quick tier, and run by default.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 enum Step {
     /// `cargo fmt --all --check`
     Fmt,
     /// `cargo xtask tidy`
     Tidy,
-    /// Unit and integration tests, with nextest if it is installed. Some need etcd or nginx.
+    /// The unit tests, which are in `src`, with nextest if it is installed. A few need etcd.
     Tests,
     /// Examples in the documentation.
     Doctests,
+    /// A few seeds of the simulator.
+    Simulation,
+    /// The integration tests, which are in `tests`. Some need etcd or nginx.
+    Integration,
+    /// `cargo xtask weight`
+    Weight,
     /// Clippy with warnings denied, for all targets.
     Clippy,
     /// Clippy for the clients alone, which must build without the server, and for the node without the features of the examples.
@@ -145,13 +157,17 @@ enum Step {
     Chart,
     /// The example `bucket`, a package with large dependencies.
     Bucket,
-    /// 4,000 seeds of the simulator, and 100 with the objects of the agent.
+    /// The tests that take seeds or variants, with all of them.
+    AllSeeds,
+    /// 4,000 fresh seeds of the simulator, and 100 with the objects of the agent.
     Seeds,
     /// The simulator finds every planted bug.
     Planted,
 }
 
 const AGENT: &str = "clusterkit-agent";
+/// The packages whose tests read `ALL_SEEDS`.
+const SEEDED_PACKAGES: [&str; 2] = ["clusterkit-replica", "clusterkit-sim"];
 const MYPY: &str = "mypy --strict --cache-dir target/mypy";
 const PYTHON_PACKAGE: &str = "python3 -m pip show clusterkit-python";
 const PYTEST: &str = "python3 -B -m pytest -q -p no:cacheprovider";
@@ -187,7 +203,10 @@ impl Step {
                 run_command(&mut converter_cargo("test")?)?;
                 cargo(&format!("test --workspace --tests --locked {MIGRATED}"))
             }
-            Self::Tests => tests(),
+            Self::Tests => tests(Tests::Unit),
+            Self::Simulation => few_seeds(),
+            Self::Integration => tests(Tests::Integration),
+            Self::Weight => weight::check(),
             Self::Doctests => cargo("test --workspace --doc --locked"),
             Self::Docs => run_command(
                 cargo_as_clippy("doc")?
@@ -293,39 +312,45 @@ impl Step {
                 cargo(&format!("clippy {shared} --all-targets -- -D warnings"))?;
                 cargo(&format!("test {shared}"))
             }
-            Self::Seeds => {
-                xtask("sim --seeds 4000")?;
-                xtask("sim --level full --objects --seeds 100")
-            }
+            Self::AllSeeds => SEEDED_PACKAGES.iter().try_for_each(|package| {
+                run_command(
+                    command(&format!("cargo xtask test -p {package}")).env("ALL_SEEDS", "1"),
+                )
+            }),
+            Self::Seeds => fresh_seeds(),
             Self::Planted => xtask("sim --planted"),
         }
     }
 }
 
-/// Runs the chosen steps and prints the duration of each. `cli` is the command line of xtask.
+/// Runs the chosen steps and prints the duration and the CPU time of each. `cli` is the command line of xtask.
 pub(crate) fn run(args: &TestArgs, cli: &clap::Command) -> anyhow::Result<()> {
     if let Some(package) = &args.package {
         let filters: Vec<&str> = args.filters.iter().map(String::as_str).collect();
-        return Ok(suite::run(Some(package), &filters)?);
+        let tests = if args.lib {
+            Tests::Library(package)
+        } else {
+            Tests::Package(package)
+        };
+        suite::run(tests, &filters)?;
+        return Ok(());
     }
     let mut steps = args.steps.clone();
     if steps.is_empty() {
         let all = Step::value_variants().iter();
-        steps.extend(all.filter(|step| args.full || **step < Step::Clippy));
+        steps.extend(all.filter(|step| args.full || **step < Step::Integration));
     }
     let whole = Stopwatch::start();
     let (mut results, mut left) = (Vec::new(), steps.len());
     for (index, &step) in steps.iter().enumerate() {
         let title = format!("[{}/{}] {}", index + 1, steps.len(), step.name());
         println!("\n{}", style(format!("=== {title}")).bold().cyan());
-        let watch = Stopwatch::start();
-        let result = args.deny_skip(step, step.run(cli));
-        let failure = result.as_ref().err().filter(|error| !error.is::<Skipped>());
-        if let Some(failure) = failure {
+        let report = Report::of(step.name(), || args.deny_skip(step, step.run(cli)));
+        if let Some(failure) = report.failure() {
             println!("{} {failure:#}", style("failed:").red().bold());
         }
-        let stop = failure.is_some() && args.fail_fast;
-        results.push((step.name(), watch.elapsed(), result));
+        let stop = report.failure().is_some() && args.fail_fast;
+        results.push(report);
         left -= 1;
         if stop {
             break;
@@ -334,6 +359,13 @@ pub(crate) fn run(args: &TestArgs, cli: &clap::Command) -> anyhow::Result<()> {
     println!("\n{}", style("=== summary").bold().cyan());
     let (summary, failed) = summarize(&results);
     println!("{summary}, {left} not run, in {}", human(whole.elapsed()));
+    if args.steps.is_empty() && !args.full {
+        let count = summary::count_integration_tests()?;
+        println!(
+            "This was the quick tier. It has left out about {count} integration tests, which this command runs:"
+        );
+        println!("    cargo xtask test --step integration");
+    }
     if let Some(first) = failed.first() {
         bail!(
             "failed: {}; repeat with: cargo xtask test --step {first}",
@@ -341,31 +373,6 @@ pub(crate) fn run(args: &TestArgs, cli: &clap::Command) -> anyhow::Result<()> {
         );
     }
     Ok(())
-}
-
-/// Returns a line for each step followed by the totals, and the names of the steps that failed.
-fn summarize(results: &[(String, Duration, anyhow::Result<()>)]) -> (String, Vec<String>) {
-    let (mut lines, mut failed, mut skipped) = (String::new(), Vec::new(), 0);
-    for (name, took, result) in results {
-        let verdict = match result {
-            Ok(()) => style(String::from("ok")).green(),
-            Err(error) if error.is::<Skipped>() => {
-                skipped += 1;
-                style(format!("skipped: {error}")).yellow()
-            }
-            Err(_) => {
-                failed.push(name.clone());
-                style(String::from("FAILED")).red()
-            }
-        };
-        lines += &format!("{name:<14} {:>12}  {verdict}\n", human(*took));
-    }
-    let passed = results.len() - failed.len() - skipped;
-    let totals = format!(
-        "{passed} steps passed, {} failed, {skipped} skipped",
-        failed.len()
-    );
-    (lines + &totals, failed)
 }
 
 /// Skips the step unless the command `probe` succeeds.
@@ -381,16 +388,28 @@ fn needs_etcd() -> anyhow::Result<()> {
     Etcd::check_installed().map_err(|missing| Skipped(missing.to_string()).into())
 }
 
-fn tests() -> anyhow::Result<()> {
-    suite::run(None, &[])?;
-    let missing = suite::missing_servers().join(" or ");
+fn tests(tier: Tests<'_>) -> anyhow::Result<()> {
+    let missing = suite::run(tier, &[])?.join(" or ");
     ensure!(
         missing.is_empty(),
-        Skipped(format!(
-            "only the tests that need {missing}; all others passed"
-        ))
+        Incomplete(format!("the tests that need {missing}"))
     );
     Ok(())
+}
+
+/// Runs 20 seeds of the level `core` and one of `full`, on the libraries that the tests have built.
+fn few_seeds() -> anyhow::Result<()> {
+    let simulator = ProgramArgs::of(false, None).prepare_program("clusterkit-sim")?;
+    run_command(Command::new(simulator).args(["--nodes=3", "--seeds=20"]))
+}
+
+fn fresh_seeds() -> anyhow::Result<()> {
+    let from = fastrand::u32(..);
+    println!("the seeds begin at {from}");
+    xtask(&format!("sim --seeds 4000 --from {from}"))?;
+    xtask(&format!(
+        "sim --level full --objects --seeds 100 --from {from}"
+    ))
 }
 
 fn python() -> anyhow::Result<()> {
@@ -420,7 +439,9 @@ fn agent() -> anyhow::Result<()> {
     run(format!("{MYPY} {TEMPLATE}/app.py"))?;
     match needs_etcd() {
         Ok(()) => agent_tests("not(go)"),
-        Err(skipped) => agent_tests("not(go)and(not(etcd))").and(Err(skipped)),
+        Err(skipped) => {
+            agent_tests("not(go)and(not(etcd))").and(Err(Incomplete::because(&skipped)))
+        }
     }
 }
 
@@ -439,7 +460,8 @@ fn old_python() -> anyhow::Result<()> {
     let run = compat::python_tests::run;
     match needs_etcd().and_then(|()| needs("go version")) {
         Ok(()) => run(PYTEST),
-        Err(skipped) => run(&format!("{PYTEST} -m not(go)and(not(etcd))")).and(Err(skipped)),
+        Err(skipped) => run(&format!("{PYTEST} -m not(go)and(not(etcd))"))
+            .and(Err(Incomplete::because(&skipped))),
     }
 }
 
@@ -547,28 +569,5 @@ mod tests {
             let error = args.deny_skip(Step::Book, needs("false")).unwrap_err();
             assert_eq!(error.is::<Skipped>(), is_skipped, "{line}");
         }
-    }
-
-    #[test]
-    fn a_step_without_its_tool_is_named_as_skipped_and_does_not_count_as_passed() {
-        console::set_colors_enabled(false);
-        let (summary, failed) = summarize(&[
-            (Step::Fmt.name(), Duration::ZERO, needs("true")),
-            (
-                Step::Book.name(),
-                Duration::ZERO,
-                needs("no-such-tool --version"),
-            ),
-            (
-                Step::Tidy.name(),
-                Duration::ZERO,
-                Err(anyhow::anyhow!("broken")),
-            ),
-        ]);
-        let lines: Vec<&str> = summary.lines().collect();
-        assert!(lines[1].starts_with("book "), "{summary}");
-        assert!(lines[1].ends_with("skipped: `no-such-tool --version` does not work here"));
-        assert_eq!(lines[3], "1 steps passed, 1 failed, 1 skipped");
-        assert_eq!(failed, ["tidy"]);
     }
 }

@@ -30,6 +30,23 @@ pub(crate) fn wall() -> UnixMillis {
     UnixMillis(u64::try_from(since.unwrap_or_default().as_millis()).unwrap_or(u64::MAX))
 }
 
+/// Returns the CPU time of this process and of its children that have ended. Windows does not sum that up.
+pub(crate) fn cpu_time() -> Option<Duration> {
+    #[cfg(unix)]
+    {
+        use nix::sys::resource::{UsageWho, getrusage};
+        use nix::sys::time::TimeValLike as _;
+        let of = |who| {
+            let usage = getrusage(who).ok()?;
+            let micros = (usage.user_time() + usage.system_time()).num_microseconds();
+            Some(Duration::from_micros(micros.try_into().ok()?))
+        };
+        Some(of(UsageWho::RUSAGE_SELF)? + of(UsageWho::RUSAGE_CHILDREN)?)
+    }
+    #[cfg(not(unix))]
+    None
+}
+
 /// Returns a short number that changes from run to run.
 pub(crate) fn seed_of_now() -> u64 {
     wall().0 / 1_000 % 1_000_000

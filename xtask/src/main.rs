@@ -37,6 +37,7 @@ mod skew;
 mod skipped;
 mod tidy;
 mod ui;
+mod weight;
 mod workspace;
 
 use std::process::ExitCode;
@@ -55,12 +56,14 @@ struct Cli {
 enum Task {
     /// Build and run a local cluster of `kv`, with its dashboard.
     Dev(dev::DevArgs),
-    /// Check the format and the repository's rules, and run the tests and doctests. `--full` runs every check.
+    /// Check the format and the repository's rules, and run the unit tests and doctests. `--full` runs every check.
     Test(check::TestArgs),
     /// Check the repository's layers, public API, import circles and documentation links.
     Tidy,
     /// Check that applications written against a release still compile, and that its public API is intact.
     Compat,
+    /// Check the crates that our libraries pull in, and the size of the README's program, against their budgets.
+    Weight(weight::WeightArgs),
     /// Form a cluster of real processes, load data, break it and show that it recovers.
     Demo(demo::DemoArgs),
     /// Run one of three ways to replicate data, while a node fails and another one joins.
@@ -91,6 +94,7 @@ fn main() -> ExitCode {
         Task::Test(args) => check::run(&args, &Cli::command()),
         Task::Tidy => tidy::run(&Cli::command()),
         Task::Compat => compat::run(),
+        Task::Weight(args) => weight::run(&args),
         Task::Demo(args) => demo::run(&args),
         Task::Example(args) => example::run(&args),
         Task::ClusterTest(args) => scenarios::run(&args),

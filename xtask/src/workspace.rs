@@ -20,15 +20,15 @@ pub(crate) fn metadata() -> anyhow::Result<Value> {
 
 /// Runs cargo in the root of the workspace, and returns its output.
 pub(crate) fn cargo_output(args: &[&str]) -> anyhow::Result<String> {
-    let output = cargo().args(args).current_dir(root()?).output();
-    let output = output.context("cannot run cargo")?;
+    output_of(cargo().args(args).current_dir(root()?))
+}
+
+/// Runs `command`, and returns its output.
+pub(crate) fn output_of(command: &mut Command) -> anyhow::Result<String> {
+    let output = command.output();
+    let output = output.with_context(|| format!("cannot run {command:?}"))?;
     let errors = String::from_utf8_lossy(&output.stderr);
-    ensure!(
-        output.status.success(),
-        "cargo {}: {}",
-        args.join(" "),
-        errors.trim()
-    );
+    ensure!(output.status.success(), "{command:?}: {}", errors.trim());
     Ok(String::from_utf8(output.stdout)?)
 }
 

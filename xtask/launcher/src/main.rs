@@ -9,7 +9,8 @@ use std::env::consts::EXE_SUFFIX;
 use std::io;
 use std::process::{Command, ExitCode};
 
-use xtask_launcher::{cargo, exec, run_command, simulator, suite};
+use xtask_launcher::suite::{self, Tests};
+use xtask_launcher::{cargo, exec, run_command, simulator};
 
 #[derive(Debug, PartialEq, Eq)]
 enum Task<'a> {
@@ -20,7 +21,7 @@ enum Task<'a> {
         options: &'a [&'a str],
     },
     Test {
-        package: &'a str,
+        tests: Tests<'a>,
         filters: &'a [&'a str],
     },
     Other {
@@ -38,8 +39,16 @@ impl<'a> Task<'a> {
                 Self::Dev { options }
             }
             ["sim", options @ ..] => Self::Sim { options },
-            ["test", "-p" | "--package", package, filters @ ..] if filters.iter().all(is_name) => {
-                Self::Test { package, filters }
+            ["test", "-p" | "--package", package, rest @ ..] => {
+                let (tests, filters) = match rest {
+                    ["--lib", filters @ ..] => (Tests::Library(package), filters),
+                    filters => (Tests::Package(package), filters),
+                };
+                if filters.iter().all(is_name) {
+                    Self::Test { tests, filters }
+                } else {
+                    Self::Other { args }
+                }
             }
             _ => Self::Other { args },
         }
@@ -57,7 +66,7 @@ impl<'a> Task<'a> {
                 ))
             }
             Self::Sim { options } => Err(exec(simulator().args(options))),
-            Self::Test { package, filters } => suite::run(Some(package), filters),
+            Self::Test { tests, filters } => suite::run(tests, filters).map(drop),
             Self::Other { args } => {
                 build(&["--bin=xtask"])?;
                 Err(exec(Command::new(built("xtask")).args(args)))
@@ -95,6 +104,7 @@ mod tests {
             ("sim --help", true),
             ("test", true),
             ("test -p clusterkit-core lease", false),
+            ("test -p clusterkit-core --lib lease", false),
             ("test -p clusterkit-core --full", true),
         ] {
             let args: Vec<&str> = line.split(' ').collect();

@@ -35,10 +35,48 @@ const LOOPBACK_TESTS: [&str; 3] = [
     "rule_21_one_host_name",
 ];
 
-/// Runs the tests of `package`, or of all, whose names contain one of `filters`. Leaves out those whose server is not installed.
-pub fn run(package: Option<&str>, filters: &[&str]) -> io::Result<()> {
+/// The tests to run. Where a test is decides its tier.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[allow(clippy::exhaustive_enums, reason = "only xtask uses it")]
+pub enum Tests<'a> {
+    /// The unit tests of all packages, which are in `src`: the quick tier.
+    Unit,
+    /// The integration tests of all packages, which are in `tests`: the slow tier.
+    Integration,
+    /// Both tiers of one package.
+    Package(&'a str),
+    /// The unit tests of one library.
+    Library(&'a str),
+}
+
+impl Tests<'_> {
+    /// Returns cargo's options that select the packages.
+    fn packages(self) -> String {
+        match self {
+            // Its files are the simulator's, and are tested there.
+            Self::Unit | Self::Integration => String::from("--workspace --exclude sim-disk"),
+            Self::Package(name) | Self::Library(name) => format!("-p {name} -p {FEATURES}"),
+        }
+    }
+
+    /// Returns cargo's options that select the targets.
+    const fn targets(self) -> &'static str {
+        match self {
+            Self::Unit => "--lib --bins",
+            Self::Integration => "--test=*",
+            Self::Package(_) => "--tests",
+            Self::Library(_) => "--lib",
+        }
+    }
+}
+
+/// Runs those of `tests` whose names contain one of `filters`. Leaves out the tests whose server is not installed, and
+/// returns these servers.
+pub fn run(tests: Tests<'_>, filters: &[&str]) -> io::Result<Vec<&'static str>> {
     let mut skips = vec![OUTSIDE, MIGRATED];
-    let missing = missing_servers();
+    let has_integration = matches!(tests, Tests::Integration | Tests::Package(_));
+    let mut missing = missing_servers();
+    missing.retain(|server| has_integration || *server != "nginx");
     let has_etcd = !missing.contains(&"etcd");
     if !has_etcd {
         eprintln!("skipping the tests that need etcd: `etcd` or `etcdctl` is not installed");
@@ -58,7 +96,8 @@ pub fn run(package: Option<&str>, filters: &[&str]) -> io::Result<()> {
     let cargo = |line: String, filters: &[&str]| {
         let mut cargo = command(&format!("cargo {line}"));
         // Whoever tests one package is about to edit it again.
-        if cfg!(unix) && package.is_some() && std::env::var_os("RUSTC_WRAPPER").is_none() {
+        let is_one = matches!(tests, Tests::Package(_) | Tests::Library(_));
+        if cfg!(unix) && is_one && std::env::var_os("RUSTC_WRAPPER").is_none() {
             cargo.env("RUSTC_WRAPPER", root()?.join("xtask/launcher/incremental"));
         }
         run_command(cargo.args(filters))
@@ -66,34 +105,37 @@ pub fn run(package: Option<&str>, filters: &[&str]) -> io::Result<()> {
     let skips = skips.join(" --skip ");
     let test = |line: String| cargo(format!("{line} --locked -- --skip {skips}"), filters);
     let build = |targets: &str| cargo(format!("build --locked {targets}"), &[]);
-    let only = |package| format!("-p {package} -p {FEATURES}");
-    let packages = package.map_or_else(|| String::from("--workspace"), only);
-    if package == Some("manual") {
+    let (packages, targets) = (tests.packages(), tests.targets());
+    if tests == Tests::Package("manual") {
         // It runs these binaries of other packages.
         build("--workspace --bin=clusterkit --bin=kv --example=notes")?;
+    }
+    if has_integration {
+        // The tests run the examples.
+        build(&format!("{packages} {targets} --examples"))?;
     }
     if works("cargo nextest --version") {
         // Many tests wait for timeouts, so one test per core would leave cores idle.
         let threads = std::thread::available_parallelism()?.get() * 3 / 2;
-        let mut line = format!("nextest run {packages} --test-threads {threads}");
+        let mut line = format!("nextest run {packages} {targets} --test-threads {threads}");
         if !has_etcd {
             line += &format!(" -E !(package({ETCD_PACKAGE})&kind(test))");
         }
-        return test(line);
+        test(line)?;
+    } else {
+        test(match tests {
+            Tests::Integration if !has_etcd => {
+                format!("test {packages} --exclude {ETCD_PACKAGE} {targets}")
+            }
+            Tests::Package(ETCD_PACKAGE) if !has_etcd => format!("test {packages} --lib"),
+            _ => format!("test {packages} {targets}"),
+        })?;
     }
-    // Tests run the examples, which `--tests` does not build.
-    build(&format!("{packages} --tests --examples"))?;
-    if has_etcd || package.is_some_and(|package| package != ETCD_PACKAGE) {
-        return test(format!("test {packages} --tests"));
-    }
-    if package.is_none() {
-        test(format!("test --workspace --exclude {ETCD_PACKAGE} --tests"))?;
-    }
-    test(format!("test {} --lib", only(ETCD_PACKAGE)))
+    Ok(missing)
 }
 
 /// Returns the servers that some tests need, and that are not installed.
-pub fn missing_servers() -> Vec<&'static str> {
+fn missing_servers() -> Vec<&'static str> {
     let mut missing = Vec::new();
     // The tests control both with signals.
     if cfg!(windows) || !(works("etcd --version") && works("etcdctl version")) {

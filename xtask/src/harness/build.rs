@@ -63,9 +63,23 @@ pub(crate) fn build_small(program: &str) -> anyhow::Result<PathBuf> {
 /// Builds `program`, one of the examples of the workspace in `workspace`, with these further options
 /// of cargo.
 pub(super) fn build(workspace: &Path, program: &str, options: &[&str]) -> anyhow::Result<PathBuf> {
+    build_target(workspace, "--bin", program, options)
+}
+
+/// Builds the cargo example `name`.
+pub(crate) fn build_example(name: &str) -> anyhow::Result<PathBuf> {
+    build_target(&root()?, "--example", name, &[])
+}
+
+fn build_target(
+    workspace: &Path,
+    kind: &str,
+    program: &str,
+    options: &[&str],
+) -> anyhow::Result<PathBuf> {
     let mut command = cargo();
     command
-        .args(["build", "--locked", "--workspace", "--bin", program])
+        .args(["build", "--locked", "--workspace", kind, program])
         .arg("--message-format=json-render-diagnostics")
         .args(options)
         .current_dir(workspace)
@@ -80,7 +94,7 @@ pub(super) fn build(workspace: &Path, program: &str, options: &[&str]) -> anyhow
     }
     let status = build.wait().context("cannot wait for cargo build")?;
     if !status.success() {
-        bail!("`cargo build --workspace --bin {program}` exited with {status}");
+        bail!("`cargo build --workspace {kind} {program}` exited with {status}");
     }
     found.with_context(|| format!("cargo built no binary called {program}"))
 }
@@ -93,7 +107,7 @@ fn executable(program: &str, line: &str) -> Option<PathBuf> {
         && message["target"]["kind"]
             .as_array()?
             .iter()
-            .any(|kind| kind == "bin");
+            .any(|kind| kind == "bin" || kind == "example");
     is_ours
         .then(|| message["executable"].as_str().map(PathBuf::from))
         .flatten()

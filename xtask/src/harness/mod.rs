@@ -38,7 +38,7 @@ use clusterkit_http::client::HttpClient;
 use tempfile::TempDir;
 
 pub(crate) use browser::Browser;
-pub(crate) use build::{ProgramArgs, build_small};
+pub(crate) use build::{ProgramArgs, build_example, build_small};
 pub(crate) use containers::Containers;
 pub(crate) use etcd::Etcd;
 pub(crate) use log_lines::Line;

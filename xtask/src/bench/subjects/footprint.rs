@@ -1,15 +1,13 @@
 //! The section `footprint`: what the library adds to an application's binary and to its build.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Command;
-
-use anyhow::{Context, ensure};
 
 use crate::bench::programs::{Program, Programs};
 use crate::bench::row::{Missing, Outcome, Row};
 use crate::harness::installed;
-use crate::workspace::{cargo, root};
+use crate::weight::count_crates;
+use crate::workspace::output_of;
 
 pub(crate) fn rows(programs: &Programs) -> Vec<Row> {
     let row = |what: &str, program| Row::new(what, size(programs, program));
@@ -18,7 +16,8 @@ pub(crate) fn rows(programs: &Programs) -> Vec<Row> {
         row("`hooks` optimised for speed, stripped, MB", Program::Hooks),
     ];
     for package in ["clusterkit", "clusterkit-replica", "clusterkit-client"] {
-        let count = crates(package).map_err(Missing::from);
+        let count = count_crates(package, &[]);
+        let count = count.map(|count| count as f64).map_err(Missing::from);
         rows.push(Row::new(format!("crates compiled for `{package}`"), count));
     }
     rows
@@ -32,26 +31,6 @@ fn size(programs: &Programs, program: Program) -> Outcome<f64> {
 fn stripped_megabytes(strip: &Path, binary: &Path) -> anyhow::Result<f64> {
     let directory = tempfile::tempdir()?;
     let copy = directory.path().join("stripped");
-    output(Command::new(strip).arg("-o").arg(&copy).arg(binary))?;
+    output_of(Command::new(strip).arg("-o").arg(&copy).arg(binary))?;
     Ok(std::fs::metadata(copy)?.len() as f64 / 1e6)
-}
-
-/// Counts `package` and all that its default features need on this platform, with macros and build dependencies.
-fn crates(package: &str) -> anyhow::Result<f64> {
-    let mut tree = cargo();
-    tree.args(["tree", "--locked", "--edges=normal,build", "--prefix=none"]);
-    // A configuration of cargo may add the features that other members of the workspace need.
-    tree.env("CARGO_RESOLVER_FEATURE_UNIFICATION", "selected");
-    let tree = output(tree.args(["--package", package]).current_dir(root()?))?;
-    let names = tree.lines().map(|line| line.trim_end_matches(" (*)"));
-    Ok(BTreeSet::from_iter(names).len() as f64)
-}
-
-fn output(command: &mut Command) -> anyhow::Result<String> {
-    let program = command.get_program().display().to_string();
-    let output = command.output();
-    let output = output.with_context(|| format!("cannot run {program}"))?;
-    let errors = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{program}: {}", errors.trim());
-    Ok(String::from_utf8(output.stdout)?)
 }

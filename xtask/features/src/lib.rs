@@ -1,1 +1,0 @@
-//! Empty: this package exists for the features that its `Cargo.toml` enables.

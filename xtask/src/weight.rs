@@ -1,0 +1,130 @@
+//! `cargo xtask weight`: compares what our libraries cost their users with the budgets in `xtask/budgets.txt`.
+//!
+//! No figure depends on the speed of the machine. `weight/features.rs` measures each Cargo feature for the manual.
+
+mod features;
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context, bail, ensure};
+use clap::Args;
+
+use crate::harness::{build_example, installed};
+use crate::skipped::Skipped;
+use crate::workspace::{cargo, metadata, output_of, root};
+
+const BUDGETS: &str = "xtask/budgets.txt";
+
+/// The platform of all figures.
+const TARGET: &str = "x86_64-unknown-linux-gnu";
+
+/// The name of the budget for the README's program, which is the example `readme` of the package `manual`.
+const PROGRAM: &str = "readme-code-kb";
+
+/// Options of `cargo xtask weight`.
+#[derive(Args)]
+pub(crate) struct WeightArgs {
+    /// Print the costs of each feature instead, as in `docs/install.md`. This builds the libraries many times.
+    #[arg(long)]
+    features: bool,
+}
+
+pub(crate) fn run(args: &WeightArgs) -> anyhow::Result<()> {
+    if args.features {
+        features::print()
+    } else {
+        check()
+    }
+}
+
+/// Prints each figure beside its budget, and fails if one is higher.
+pub(crate) fn check() -> anyhow::Result<()> {
+    let budgets = std::fs::read_to_string(root()?.join(BUDGETS))?;
+    let mut figures = Vec::new();
+    for library in libraries()? {
+        let count = count_crates(&library, &[])?;
+        figures.push((library, count));
+    }
+    compare(&budgets, &figures)?;
+    ensure!(
+        cfg!(all(target_os = "linux", target_arch = "x86_64")),
+        Skipped(format!("the budget for code is that of {TARGET}"))
+    );
+    let bytes = code_bytes(&[build_example("readme")?])?;
+    compare(&budgets, &[(PROGRAM.to_owned(), bytes.div_ceil(1_000))])
+}
+
+fn compare(budgets: &str, figures: &[(String, u64)]) -> anyhow::Result<()> {
+    let mut exceeded = Vec::new();
+    for (name, figure) in figures {
+        let line = |line: &str| Some(line.strip_prefix(name)?.strip_prefix(' ')?.trim().parse());
+        let Some(Ok(budget)) = budgets.lines().find_map(line) else {
+            bail!("{BUDGETS} needs a line such as `{name} {figure}`");
+        };
+        println!("{name:<20} {figure:>6} of {budget}");
+        if *figure > budget {
+            exceeded.push(format!("{name} is {figure}, the budget is {budget}"));
+        }
+    }
+    ensure!(
+        exceeded.is_empty(),
+        "{}. Remove the weight, or raise the budget in {BUDGETS}, with the reason in the commit",
+        exceeded.join("; ")
+    );
+    Ok(())
+}
+
+/// Returns the published packages that have a library.
+fn libraries() -> anyhow::Result<Vec<String>> {
+    let metadata = metadata()?;
+    let packages = metadata["packages"].as_array().into_iter().flatten();
+    let libraries = packages.filter(|package| {
+        let mut targets = package["targets"].as_array().into_iter().flatten();
+        package["publish"].is_null() && targets.any(|target| target["kind"][0] == "lib")
+    });
+    let names = libraries.filter_map(|package| package["name"].as_str());
+    Ok(names.map(str::to_owned).collect())
+}
+
+/// Counts `package` and all that it needs, with macros and build dependencies. `options` of cargo choose its features.
+pub(crate) fn count_crates(package: &str, options: &[&str]) -> anyhow::Result<u64> {
+    let mut tree = cargo();
+    tree.args(["tree", "--locked", "--edges=normal,build", "--prefix=none"]);
+    tree.args(["--target", TARGET, "--package", package])
+        .args(options);
+    // A configuration of cargo may add the features that other members of the workspace need.
+    tree.env("CARGO_RESOLVER_FEATURE_UNIFICATION", "selected");
+    let tree = output_of(tree.current_dir(root()?))?;
+    let names = tree.lines().map(|line| line.trim_end_matches(" (*)"));
+    Ok(BTreeSet::from_iter(names).len() as u64)
+}
+
+/// Returns the size of the machine code and the constants in `files`, which are binaries or libraries.
+fn code_bytes(files: &[impl AsRef<Path>]) -> anyhow::Result<u64> {
+    let size = installed("size", "binutils").map_err(|missing| Skipped(missing.to_string()))?;
+    let mut size = Command::new(size);
+    let table = output_of(size.arg("--totals").args(files.iter().map(AsRef::as_ref)))?;
+    let total = table
+        .lines()
+        .last()
+        .and_then(|totals| totals.split_whitespace().next()?.parse().ok());
+    total.context("`size` printed no total")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_figure_above_its_budget_or_without_one_fails() {
+        let budgets = "# Crates.\nnode-core  3\nnode 10\n";
+        let check = |name: &str, figure| compare(budgets, &[(name.to_owned(), figure)]);
+        check("node", 10).unwrap();
+        let error = check("node-core", 4).unwrap_err().to_string();
+        assert!(error.contains("node-core is 4, the budget is 3"), "{error}");
+        let error = check("client", 1).unwrap_err().to_string();
+        assert!(error.contains("`client 1`"), "{error}");
+    }
+}
