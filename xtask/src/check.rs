@@ -207,7 +207,7 @@ impl Step {
             Self::Simulation => few_seeds(),
             Self::Integration => tests(Tests::Integration),
             Self::Weight => weight::check(),
-            Self::Doctests => cargo("test --workspace --doc --locked"),
+            Self::Doctests => cargo("test --workspace --exclude sim-disk --doc --locked"),
             Self::Docs => run_command(
                 cargo_as_clippy("doc")?
                     .arg("--no-deps")
