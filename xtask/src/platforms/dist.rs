@@ -66,7 +66,7 @@ pub(crate) fn run(args: &DistArgs) -> anyhow::Result<PathBuf> {
         })?;
     // Before the long build, so that a missing Python shows at once.
     let tools = python_tools(&["wheel>=0.45,<1"])?;
-    let binaries = target.build("dist", BINARIES)?;
+    let binaries = target.build("release", BINARIES)?;
 
     let (root, scratch) = (root()?, tempfile::tempdir()?);
     let (out, contents) = (
