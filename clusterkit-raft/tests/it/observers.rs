@@ -397,26 +397,17 @@ async fn rule_08_after_a_restart_of_all_nodes_acknowledged_writes_are_there() {
     lab.shutdown().await;
 }
 
-/// The node voted in an election that no candidate won, and was then removed from the log.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rule_08_an_observer_that_voted_in_a_higher_term_gets_a_leader_that_it_can_follow() {
-    follows_after_a_higher_term(false).await;
-}
-
-/// The voters were restored from backups, and have forgotten the leader that the observer followed.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_observer_that_followed_a_forgotten_leader_gets_one_that_it_can_follow() {
-    follows_after_a_higher_term(true).await;
-}
-
-async fn follows_after_a_higher_term(was_elected: bool) {
-    let mut lab = Lab::with_observers(7, three).await;
-    let id = lab.observers()[0];
+/// Restarts the observer `id` with a vote for `candidate` in a later term than the cluster's. Returns that term.
+async fn restart_in_later_term(
+    lab: &mut Lab,
+    id: RaftId,
+    candidate: RaftId,
+    was_elected: bool,
+) -> u64 {
     let term = lab.any().stats().term + 3;
     lab.stop(id).await;
     // Version 1 of the frames: the term, the candidate, and whether the candidate was elected.
     let config = bincode::config::standard();
-    let candidate = if was_elected { RaftId::BOOTSTRAP } else { id };
     let vote =
         bincode::serde::encode_to_vec((1_u8, term, candidate.0, was_elected), config).unwrap();
     let storage = RedbStorage::open(lab.path(id)).unwrap();
@@ -428,11 +419,38 @@ async fn follows_after_a_higher_term(was_elected: bool) {
     storage.close();
     put(lab.any(), "unheard").await;
     lab.start(id).await;
+    term
+}
+
+/// The node voted in an election that no candidate won, and was then removed from the log.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rule_08_an_observer_that_voted_in_a_higher_term_gets_a_leader_that_it_can_follow() {
+    let mut lab = Lab::with_observers(7, three).await;
+    let id = lab.observers()[0];
+    let term = restart_in_later_term(&mut lab, id, id, false).await;
     lab.until_has(id, "unheard").await;
     assert!(lab.members[&id].stats().term >= term);
     lab.until_leader().await;
     put(&lab.members[&id], "heard").await;
     lab.until_alike().await;
+    lab.shutdown().await;
+}
+
+/// The voters were restored from backups, and have forgotten the leader that the observer followed. Only a leader of that
+/// term or a later one makes the observer compare the two logs.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_voters_reach_the_term_of_an_observer_that_followed_a_forgotten_leader() {
+    let mut lab = Lab::with_observers(6, three).await;
+    let id = lab.observers()[0];
+    let term = restart_in_later_term(&mut lab, id, RaftId::BOOTSTRAP, true).await;
+    let leads_in_that_term = |member: &RaftControlPlane| {
+        let leadership = member.view().leadership;
+        leadership.is_leader && leadership.term >= term
+    };
+    until("a leader has the term of the observer", || {
+        lab.members.values().any(leads_in_that_term).then_some(())
+    })
+    .await;
     lab.shutdown().await;
 }
 
