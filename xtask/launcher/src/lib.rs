@@ -45,6 +45,23 @@ pub fn simulator() -> Command {
     cargo
 }
 
+/// Returns cargo's options that undo the optimisations and assertions with which the workspace builds some crates for its tests.
+pub fn unoptimised() -> io::Result<Vec<String>> {
+    let manifest = std::fs::read_to_string(root()?.join("Cargo.toml"))?;
+    let optimised = manifest
+        .lines()
+        .filter_map(|line| line.split_once(".opt-level = "));
+    let settings = optimised.map(|(name, _)| format!("package.{name}.opt-level=0"));
+    let assertions = [
+        "debug-assertions=false",
+        "package.openraft.debug-assertions=false",
+    ];
+    let settings = settings.chain(assertions.map(String::from));
+    Ok(settings
+        .map(|setting| format!("--config=profile.dev.{setting}"))
+        .collect())
+}
+
 /// Runs `command` in the root of the workspace, with its output on the terminal.
 pub fn run_command(command: &mut Command) -> io::Result<()> {
     let program = Path::new(command.get_program()).file_name();

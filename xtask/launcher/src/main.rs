@@ -10,21 +10,7 @@ use std::io;
 use std::process::{Command, ExitCode};
 
 use xtask_launcher::suite::{self, Tests};
-use xtask_launcher::{cargo, exec, run_command, simulator};
-
-/// Cargo's options for a build that shares its libraries with the tests.
-const WORKSPACE: &[&str] = &["--workspace"];
-
-/// Cargo's options for the first cluster of a clone: without the features, assertions and optimisations that only tests need.
-const LEAST: &[&str] = &[
-    "--package=clusterkit-cli",
-    "--package=clusterkit-examples",
-    "--config=profile.dev.debug-assertions=false",
-    "--config=profile.dev.package.openraft.debug-assertions=false",
-    "--config=profile.dev.package.ring.opt-level=0",
-    "--config=profile.dev.package.clusterkit-core.opt-level=0",
-    "--config=profile.dev.package.tokio.opt-level=0",
-];
+use xtask_launcher::{cargo, exec, run_command, simulator, unoptimised};
 
 #[derive(Debug, PartialEq, Eq)]
 enum Task<'a> {
@@ -73,13 +59,15 @@ impl<'a> Task<'a> {
         let built = |name: &str| launcher.with_file_name(format!("{name}{EXE_SUFFIX}"));
         match self {
             Self::Dev { options } => {
-                // Once xtask is built, so are most libraries, as the whole workspace needs them.
-                let scope = if built("xtask").exists() {
-                    WORKSPACE
+                let binaries = ["--bin=clusterkit", "--bin=kv"];
+                if built("xtask").exists() {
+                    // Most libraries are built already, as the whole workspace needs them.
+                    build(&binaries)?;
                 } else {
-                    LEAST
-                };
-                build(scope, &["--bin=clusterkit", "--bin=kv"])?;
+                    // The first cluster of a clone needs nothing that is only for tests.
+                    let packages = ["build", "-p=clusterkit-cli", "-p=clusterkit-examples"];
+                    run_command(cargo().args(packages).args(binaries).args(unoptimised()?))?;
+                }
                 let mut cli = Command::new(built("clusterkit"));
                 Err(exec(
                     cli.arg("dev").args(options).arg("--").arg(built("kv")),
@@ -88,15 +76,15 @@ impl<'a> Task<'a> {
             Self::Sim { options } => Err(exec(simulator().args(options))),
             Self::Test { tests, filters } => suite::run(tests, filters).map(drop),
             Self::Other { args } => {
-                build(WORKSPACE, &["--bin=xtask"])?;
+                build(&["--bin=xtask"])?;
                 Err(exec(Command::new(built("xtask")).args(args)))
             }
         }
     }
 }
 
-fn build(scope: &[&str], targets: &[&str]) -> io::Result<()> {
-    run_command(cargo().arg("build").args(scope).args(targets))
+fn build(targets: &[&str]) -> io::Result<()> {
+    run_command(cargo().args(["build", "--workspace"]).args(targets))
 }
 
 fn main() -> ExitCode {

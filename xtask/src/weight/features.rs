@@ -11,9 +11,6 @@ use crate::workspace::{cargo, metadata, output_of, root};
 /// The libraries that applications depend on.
 const LIBRARIES: [&str; 3] = ["clusterkit", "clusterkit-replica", "clusterkit-client"];
 
-/// The crates that this workspace optimises for its tests, and an application does not.
-const OPTIMISED: [&str; 5] = ["clusterkit-core", "ring", "sha2", "tokio", "xxhash-rust"];
-
 pub(super) fn print() -> anyhow::Result<()> {
     let metadata = metadata()?;
     println!("| crate | feature | crates | code, MB |\n| --- | --- | ---: | ---: |");
@@ -42,7 +39,7 @@ fn measure(library: &str, feature: &str) -> anyhow::Result<(u64, f64)> {
     let options = ["--no-default-features", "--features", feature];
     let mut build = cargo();
     build.args(["build", "--locked", "--package", library]);
-    build.args(OPTIMISED.map(|name| format!("--config=profile.dev.package.{name}.opt-level=0")));
+    build.args(xtask_launcher::unoptimised()?);
     build
         .args(options)
         .arg("--message-format=json-render-diagnostics");
