@@ -1,7 +1,6 @@
 //! Durable timers: a state names its next one in [`State::next_timer`](crate::State::next_timer), and [`Timers`] helps
 //! it to find that one. The manual's page "Timers" has the guarantees.
 
-use clusterkit_core::collections::CollectTree as _;
 use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -125,7 +124,7 @@ impl<'de, K: Ord + Clone + Deserialize<'de>> Deserialize<'de> for Timers<K> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let times = BTreeMap::<K, UnixMillis>::deserialize(deserializer)?;
         let queue = times.iter().map(|(key, time)| (*time, key.clone()));
-        let queue = queue.collect_tree();
+        let queue = queue.collect();
         Ok(Self { times, queue })
     }
 }

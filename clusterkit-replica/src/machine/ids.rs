@@ -20,7 +20,6 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use crate::position::Position;
 use crate::store::{PAGE_BYTES, PerPartition, StoreError};
-use clusterkit_core::collections::SharedSort as _;
 
 /// What an id takes in memory besides its answer, in bytes.
 const ID_BYTES: usize = 200;
@@ -98,7 +97,7 @@ struct SharedPage {
 impl SharedPage {
     fn decode(page: &[u8]) -> Result<Self, StoreError> {
         let mut writes = decode_page(page)?;
-        writes.order_by_key(|write| write.id);
+        writes.sort_by_key(|write| write.id);
         let answers = writes.iter().flat_map(|write| &write.answer);
         Ok(Self {
             encoded: Bytes::copy_from_slice(page),
