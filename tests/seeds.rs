@@ -11,8 +11,3 @@ pub(crate) fn repetitions<T>(few: T, all: T) -> T {
 pub(crate) fn seeds(last: u64) -> RangeInclusive<u64> {
     1..=repetitions(1, last)
 }
-
-/// Returns the first variant of a scenario, or `all`.
-pub(crate) fn variants<T, const N: usize>(all: [T; N]) -> impl Iterator<Item = T> {
-    all.into_iter().take(repetitions(1, N))
-}

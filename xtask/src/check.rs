@@ -157,7 +157,7 @@ enum Step {
     Chart,
     /// The example `bucket`, a package with large dependencies.
     Bucket,
-    /// The tests that take seeds or variants, with all of them.
+    /// The tests that take seeds, with all of them.
     AllSeeds,
     /// 4,000 fresh seeds of the simulator, and 100 with the objects of the agent.
     Seeds,

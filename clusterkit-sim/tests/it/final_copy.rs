@@ -12,8 +12,6 @@ use clusterkit_sim::{Process, Program, ProgramError, Simulation, Violation};
 use futures_util::future::join_all;
 use tokio::time::timeout;
 
-use crate::seeds::variants;
-
 const DEADLINE: Duration = Duration::from_millis(300);
 
 /// Stands for work of the application that takes so much virtual time.
@@ -135,13 +133,13 @@ fn slow(deadlines: u32) -> Mover {
 
 #[test]
 fn a_final_copy_may_outlast_the_deadline_and_a_job_does_not_prevent_it() {
-    for mover in variants([
+    for mover in [
         Mover {
             has_jobs: true,
             ..slow(1)
         },
         slow(2),
-    ]) {
+    ] {
         let seen = join(mover).unwrap();
         assert_eq!((seen.deletions, seen.reverts), (1, 0));
     }

@@ -19,7 +19,7 @@ use clusterkit_raft::testing::{check_raft_storage, check_storage};
 use clusterkit_sim::disk::SimDisk;
 use clusterkit_sim::{Rng, Unsynced};
 
-use crate::seeds::{repetitions, variants};
+use crate::seeds::repetitions;
 
 /// Timeout for every step, much longer than any of them needs.
 const LIMIT: Duration = Duration::from_secs(30);
@@ -42,7 +42,7 @@ fn open_at(disk: &SimDisk, level: u32) -> Result<RedbStorage, StorageError> {
 
 #[test]
 fn redb_on_a_simulated_disk_keeps_the_contract() {
-    for level in variants([0, RAFT_WAL]) {
+    for level in [0, RAFT_WAL] {
         let disk = disk(1);
         check_storage(|| open_at(&disk, level)).unwrap();
     }

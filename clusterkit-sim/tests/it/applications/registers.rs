@@ -15,7 +15,6 @@ use serde::{Deserialize, Serialize};
 
 use super::{await_progress, check};
 use crate::file_store::Files;
-use crate::seeds::variants;
 
 const PARTITIONS: u32 = 4;
 const KEYS: u64 = 8;
@@ -397,7 +396,7 @@ fn the_history_is_linearizable_under_faults() {
 #[test]
 fn writes_resume_within_two_seconds_after_the_link_between_two_nodes_is_cut() {
     // The first node bootstraps the cluster, so it is the Raft leader.
-    for link in variants(["from=n1 to=n2", "from=n2 to=n3"]) {
+    for link in ["from=n1 to=n2", "from=n2 to=n3"] {
         let faults = format!("4s cut {link} both=true lasts=8s");
         let simulation = Simulation::new(|_| Service {
             patience: Some(Duration::from_secs(2)),
@@ -412,7 +411,7 @@ fn writes_resume_within_two_seconds_after_the_link_between_two_nodes_is_cut() {
 /// last write.
 #[test]
 fn writes_continue_while_a_link_is_cut_and_the_third_replica_is_dead() {
-    for (only_quorum, dead) in variants([(false, 4), (true, 4), (true, 5)]) {
+    for (only_quorum, dead) in [(false, 4), (true, 4), (true, 5)] {
         let faults = format!(
             "4s cut from=n2 to=n3 both=true lasts=9s\n4.1s crash node={dead} unsynced=lost operation=0 lasts=8.9s"
         );
@@ -450,7 +449,7 @@ fn a_quorum_write_does_not_wait_for_a_replica_that_is_cut_off() {
 /// Each of the two other nodes in turn lacks acknowledged writes when their primary dies, and still counts as in sync.
 #[test]
 fn a_new_primary_adopts_what_only_a_quorum_had() {
-    for slow in variants(["n1", "n3"]) {
+    for slow in ["n1", "n3"] {
         let faults = format!(
             "4s cut from=n2 to={slow} both=true lasts=1s\n4.3s crash node=2 unsynced=kept operation=0 lasts=5s"
         );
@@ -466,7 +465,7 @@ fn a_new_primary_adopts_what_only_a_quorum_had() {
 /// The successor lacks the last writes when the handover begins.
 #[test]
 fn a_handover_loses_nothing_that_only_the_primary_has_acknowledged() {
-    for node in variants([2, 3]) {
+    for node in [2, 3] {
         let faults = format!(
             "4s cut from=n2 to=n3 both=true lasts=0.4s\n4.2s handover node={node} force=false lasts=2s"
         );
