@@ -20,6 +20,9 @@ const BUDGETS: &str = "xtask/budgets.txt";
 /// The platform of all figures.
 const TARGET: &str = "x86_64-unknown-linux-gnu";
 
+/// The compiler whose code is measured.
+const RUST: &str = env!("CARGO_PKG_RUST_VERSION");
+
 /// The name of the budget for the README's program, which is the example `readme` of the package `manual`.
 const PROGRAM: &str = "readme-code-kb";
 
@@ -48,9 +51,12 @@ pub(crate) fn check() -> anyhow::Result<()> {
         figures.push((library, count));
     }
     compare(&budgets, &figures)?;
+    let rustc = output_of(Command::new("rustc").args(["--version", "--verbose"]))?;
     ensure!(
-        cfg!(all(target_os = "linux", target_arch = "x86_64")),
-        Skipped(format!("the budget for code is that of {TARGET}"))
+        rustc.starts_with(&format!("rustc {RUST}.")) && rustc.contains(TARGET),
+        Skipped(format!(
+            "the budget for code is that of Rust {RUST} on {TARGET}"
+        ))
     );
     let bytes = code_bytes(&[build_example("readme")?])?;
     compare(&budgets, &[(PROGRAM.to_owned(), bytes.div_ceil(1_000))])
