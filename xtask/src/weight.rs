@@ -95,7 +95,7 @@ fn libraries() -> anyhow::Result<Vec<String>> {
 }
 
 /// Counts `package` and all that it needs, with macros and build dependencies. `options` of cargo choose its features.
-pub(crate) fn count_crates(package: &str, options: &[&str]) -> anyhow::Result<u64> {
+fn count_crates(package: &str, options: &[&str]) -> anyhow::Result<u64> {
     let mut tree = cargo();
     tree.args(["tree", "--locked", "--edges=normal,build", "--prefix=none"]);
     tree.args(["--target", TARGET, "--package", package])

@@ -1,4 +1,4 @@
-//! The section `footprint`: what the library adds to an application's binary and to its build.
+//! The section `footprint`: what the library adds to an application's binary.
 
 use std::path::Path;
 use std::process::Command;
@@ -6,21 +6,14 @@ use std::process::Command;
 use crate::bench::programs::{Program, Programs};
 use crate::bench::row::{Missing, Outcome, Row};
 use crate::harness::installed;
-use crate::weight::count_crates;
 use crate::workspace::output_of;
 
 pub(crate) fn rows(programs: &Programs) -> Vec<Row> {
     let row = |what: &str, program| Row::new(what, size(programs, program));
-    let mut rows = vec![
+    vec![
         row("`embed` optimised for size, stripped, MB", Program::Embed).at_most(13.0),
         row("`hooks` optimised for speed, stripped, MB", Program::Hooks),
-    ];
-    for package in ["clusterkit", "clusterkit-replica", "clusterkit-client"] {
-        let count = count_crates(package, &[]);
-        let count = count.map(|count| count as f64).map_err(Missing::from);
-        rows.push(Row::new(format!("crates compiled for `{package}`"), count));
-    }
-    rows
+    ]
 }
 
 fn size(programs: &Programs, program: Program) -> Outcome<f64> {
