@@ -82,7 +82,7 @@ enum Section {
     Placement,
     /// The time and the CPU to form a cluster.
     Formation,
-    /// The size of a binary, and the number of crates.
+    /// The size of a binary.
     Footprint,
 }
 

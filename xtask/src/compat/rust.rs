@@ -16,10 +16,11 @@ use crate::skipped::Skipped;
 use crate::workspace::{metadata, run_command};
 
 /// Libraries that applications do not depend on.
-const INTERNAL: [&str; 5] = [
+const INTERNAL: [&str; 6] = [
     "clusterkit-examples",
     "clusterkit-objects",
     "compat",
+    "sim-disk",
     "workspace-features",
     "xtask-launcher",
 ];
@@ -103,8 +104,11 @@ fn stable_lines(krate: &Crate) -> anyhow::Result<Vec<String>> {
             if COMPILER_TRAITS.contains(&name) {
                 continue;
             }
-            if implemented.is_synthetic {
-                if !implemented.is_negative && matches!(name, "Send" | "Sync") {
+            // `non_structural_derive` writes these two out, with their whole paths.
+            let name = name.rsplit("::").next().unwrap_or(name);
+            let is_listed = matches!(name, "Send" | "Sync");
+            if implemented.is_synthetic || is_listed {
+                if !implemented.is_negative && is_listed {
                     let (_, ty) = line.split_once(" for ").unwrap_or_default();
                     let ty = ty.split(" where ").next().unwrap_or_default();
                     auto_traits
