@@ -110,9 +110,8 @@ async fn nodes_catch_up_after_compaction_and_trimming_which_bounds_the_keys() {
     let largest = leader.log.propose(set("largest", bytes)).await;
     let refusal = largest.unwrap_err().to_string();
     assert!(refusal.contains(&format!("{bytes} bytes")), "{refusal}");
-    let is_snapshot = |key: &String| key.starts_with("0000000000000001/");
     until("a snapshot", || {
-        keys(&server, "blob/").iter().any(is_snapshot)
+        super::process::current_segment(&server) == 1
     })
     .await;
     leader.fill(&server, 2).await;

@@ -174,12 +174,7 @@ impl Process {
 
     /// Writes as the leader until the log has reached `segment`.
     pub(super) async fn fill(&self, server: &EtcdServer, segment: u64) {
-        let root = format!("{PREFIX}log/root");
-        let current = || {
-            let root = server.etcdctl(&["get", "--print-value-only", &root]);
-            let root: serde_json::Value = serde_json::from_str(&root.unwrap()).unwrap();
-            root["segment"].as_u64().unwrap()
-        };
+        let current = || current_segment(server);
         for next in current() + 1..=segment {
             // Four of these make a snapshot due, and leave no large value in the state.
             for _ in 0..4 {
@@ -205,4 +200,11 @@ impl Process {
         let is_named = |text: String| text.starts_with("etcd") && text.contains(part);
         until(part, || self.log.outage().is_some_and(is_named)).await;
     }
+}
+
+/// Returns the segment that the last complete snapshot has begun.
+pub(super) fn current_segment(server: &EtcdServer) -> u64 {
+    let root = server.etcdctl(&["get", "--print-value-only", &format!("{PREFIX}log/root")]);
+    let root: serde_json::Value = serde_json::from_str(&root.unwrap()).unwrap();
+    root["segment"].as_u64().unwrap()
 }
