@@ -14,6 +14,8 @@ RELEASES = Path(__file__).parents[1] / "releases"
 SAMPLES = sorted(RELEASES.glob("*/resp.tar.xz"))
 assert SAMPLES
 NODES = (1, 2, 3)
+# When the records with an odd number expire: five years after the sample was written.
+EXPIRY_MONTHS = {"56d6c244": (2031, 12), "6dd951df": (2032, 1)}
 
 
 def start_sample(servers, archive, source, **overrides):
@@ -45,7 +47,7 @@ def test_the_records_of_every_release_open_whole(servers, archive, source):
     assert {key: client.get(key) for key in records} == records
     for key in records:
         if int(key[-1]) % 2:
-            assert time.gmtime(time.time() + client.ttl(key))[:2] == (2031, 12), key
+            assert time.gmtime(time.time() + client.ttl(key))[:2] == EXPIRY_MONTHS[archive.parent.name], key
         else:
             assert client.ttl(key) == -1, key
     assert "partitions are equal" in cli("verify")
