@@ -126,6 +126,8 @@ pub struct Coordinator {
     copies: Arc<CopyBook>,
     /// When this process last asked to hand leadership over because other members hear more nodes.
     silence_handover_at: Option<Instant>,
+    /// For which nodes it has done so, until it hears them again.
+    attempts: BTreeMap<RaftId, succession::Attempt>,
     /// When this process last asked to hand leadership over because its node stops or hands its
     /// roles over.
     role_handover_at: Option<Instant>,
@@ -169,6 +171,7 @@ impl Coordinator {
             deaths: BTreeMap::new(),
             copies: Arc::default(),
             silence_handover_at: None,
+            attempts: BTreeMap::new(),
             role_handover_at: None,
             tokens_due: None,
             successors: None,

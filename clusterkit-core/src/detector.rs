@@ -55,7 +55,7 @@ pub use config::DetectorConfig;
 #[doc(hidden)]
 pub use local_health::LocalHealth;
 pub use mesh::{Mesh, PROBES_PER_NODE};
-use sighting::{Sighting, Vouched};
+use sighting::{Sighting, Stranded, Vouched};
 
 /// How many late polls in a row delay verdicts. A leader that is always late must still report dead
 /// nodes: a wrong verdict costs a failover, a missing one leaves partitions without a primary.
@@ -121,6 +121,8 @@ pub struct Verdicts {
     pub hearers: Vec<RaftId>,
     /// Nodes in `down` that other members still see: [`DetectorConfig::seen_by_others_limit`] has expired.
     pub down_although_seen: Vec<RaftId>,
+    /// Nodes that are marked down and stay silent, although other members keep seeing them.
+    pub(crate) stranded: Vec<Stranded>,
     /// Flapping nodes whose heartbeats have resumed. They stay down until heartbeats have arrived for this long
     /// without a gap.
     pub returning: Vec<(RaftId, Duration)>,
@@ -144,6 +146,8 @@ struct Tracked {
     struck_at: Instant,
     /// The last sighting by each node that has recently seen this one.
     sightings: Vec<Sighting>,
+    /// Since when there has always been such a sighting.
+    sighted_since: Instant,
 }
 
 impl Tracked {
@@ -159,6 +163,7 @@ impl Tracked {
             strikes: 0,
             struck_at: now,
             sightings: Vec::new(),
+            sighted_since: now,
         }
     }
 
@@ -348,6 +353,7 @@ impl Detector {
         tracked.suspect_since = None;
         tracked.issued_at = None;
         tracked.heard_since = None;
+        tracked.sighted_since = now;
         if down_in_log {
             tracked.strikes =
                 (tracked.strikes(self.config.strike_memory, now) + 1).min(STRIKES_MAX);
@@ -451,6 +457,7 @@ impl Detector {
             seen_by_others: Vec::new(),
             hearers: Vec::new(),
             down_although_seen: Vec::new(),
+            stranded: Vec::new(),
             returning: Vec::new(),
             next: Instant::FAR_FUTURE,
         };
@@ -468,6 +475,7 @@ impl Detector {
         verdicts.down_although_seen = verdicts.down.iter().filter(seen).copied().collect();
         if now >= self.excused_until {
             verdicts.hearers = self.hearers(&verdicts.seen_by_others, now);
+            verdicts.stranded = self.stranded(now);
         }
         self.mark_up(now, &mut verdicts);
         verdicts.next = self.next_deadline(&seen_by_others, now);

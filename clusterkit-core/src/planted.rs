@@ -184,6 +184,14 @@ bugs! {
         EligibleStaysBehind = "eligible-stays-behind",
         /// After a crash, a primary waits for another replica without a limit.
         AwaitReplicaForever = "await-replica-forever",
+        /// A leader ignores that other members reach a node that is down.
+        DownNodeIsNotSighted = "down-node-is-not-sighted",
+        /// `may_stop` counts a replica on a full disk.
+        StopCountsFullDisks = "stop-counts-full-disks",
+        /// "May fail" counts a replica on a full disk.
+        MayFailCountsFullDisks = "may-fail-counts-full-disks",
+        /// `ClusterKit::health` ignores the findings.
+        HealthIgnoresFindings = "health-ignores-findings",
         /// A node forwards requests over a link that is known to be broken.
         ForwardWithoutRelay = "forward-without-relay",
         /// The same, and the status ignores the requests that fail.

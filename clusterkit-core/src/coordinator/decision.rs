@@ -23,8 +23,8 @@ pub struct LeaderDecision {
     pub next: Instant,
     /// Protected mode: too many nodes are down, so only partitions below `min_in_sync` get new replicas.
     pub protected: bool,
-    /// Nodes that send no heartbeats to this leader but respond to other members' probes. They are not marked
-    /// down and get no lease.
+    /// Nodes that send no heartbeats to this leader but respond to other members' probes. They get no lease, and
+    /// are not marked down unless they were before.
     pub seen_by_others: Vec<RaftId>,
     /// Nodes that are marked down although other members still reach them: the leader has had no heartbeat from
     /// them for [`seen_by_others_limit`](crate::detector::DetectorConfig::seen_by_others_limit).

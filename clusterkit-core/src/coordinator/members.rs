@@ -41,6 +41,8 @@ impl Coordinator {
             decision.next = decision.next.min(again);
         }
         decision.seen_by_others = verdicts.seen_by_others;
+        let stranded = verdicts.stranded.iter().map(|stranded| stranded.node);
+        decision.seen_by_others.extend(stranded);
         decision.returning = verdicts.returning;
         // Repeat an earlier proposal until it is in the log: it may still take effect, so the node
         // gets no lease until then.

@@ -12,7 +12,7 @@ use core::time::Duration;
 
 use super::Coordinator;
 use crate::detector::{Liveness, Verdicts};
-use crate::id::RaftId;
+use crate::id::{Incarnation, RaftId};
 use crate::node::Node;
 use crate::planted;
 use crate::state::ClusterState;
@@ -23,6 +23,16 @@ const ASKS_AGAIN: Duration = Duration::from_secs(2);
 
 /// How often the leader checks whether a successor has been heard, and whether the new primaries can get ownership tokens.
 const LOOKS_AGAIN: Duration = Duration::from_millis(10);
+
+/// What has been tried for a node that runs, and that this process does not hear.
+#[derive(Clone, Debug)]
+pub(super) struct Attempt {
+    process: Incarnation,
+    /// The members that were offered the leadership.
+    successors: Vec<RaftId>,
+    /// The term that the handover was to end.
+    term: Option<u64>,
+}
 
 impl Coordinator {
     /// Returns the healthy members that can take over Raft leadership while this process stops or leaves, or
@@ -96,12 +106,57 @@ impl Coordinator {
         verdicts: &Verdicts,
         now: Instant,
     ) -> Vec<RaftId> {
+        // A new leader counts every node as up for a lease, so only a heartbeat shows that the link works.
+        let mended = self.attempts.keys().copied();
+        let mended = mended.filter(|node| {
+            self.has_heard(*node) && self.detector.liveness(*node, now) == Some(Liveness::Up)
+                || state.node(*node).is_none()
+        });
+        for node in Vec::from_iter(mended) {
+            self.attempts.remove(&node);
+        }
         let rests = self.next_handover_at();
-        if verdicts.hearers.is_empty() || rests.is_some_and(|until| now < until) {
+        if rests.is_some_and(|until| now < until) {
             return Vec::new();
         }
         let fit = |&id: &RaftId| may_succeed(state, id) && !verdicts.seen_by_others.contains(&id);
-        let successors: Vec<RaftId> = verdicts.hearers.iter().copied().filter(fit).collect();
+        let mut successors: Vec<RaftId> = verdicts.hearers.iter().copied().filter(fit).collect();
+        let term = self.leases.term();
+        for node in verdicts
+            .seen_by_others
+            .iter()
+            .filter_map(|id| state.node(*id))
+        {
+            let attempt = Attempt {
+                process: node.incarnation,
+                successors: successors.clone(),
+                term,
+            };
+            if !successors.is_empty() {
+                self.attempts.insert(node.raft_id, attempt);
+            }
+        }
+        for stranded in &verdicts.stranded {
+            // If the leadership has come back, those members miss a node too. Another handover to them would only exchange
+            // one absent node for another.
+            let has_failed = |successor: &RaftId| {
+                self.attempts.get(&stranded.node).is_some_and(|attempt| {
+                    attempt.process == stranded.process
+                        && attempt.term != term
+                        && attempt.successors.contains(successor)
+                })
+            };
+            let hearers = Vec::from_iter(stranded.hearers.iter().copied().filter(fit));
+            if successors.is_empty() && !hearers.iter().all(has_failed) {
+                successors.clone_from(&hearers);
+                let attempt = Attempt {
+                    process: stranded.process,
+                    successors: hearers,
+                    term,
+                };
+                self.attempts.insert(stranded.node, attempt);
+            }
+        }
         if !successors.is_empty() {
             self.silence_handover_at = Some(now);
         }

@@ -36,6 +36,15 @@ pub(super) struct Vouched {
     pub(super) until: Instant,
 }
 
+/// A node that runs, but cannot return because it lacks the link to this leader.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Stranded {
+    pub(crate) node: RaftId,
+    pub(crate) process: Incarnation,
+    /// The members that reach it.
+    pub(crate) hearers: Vec<RaftId>,
+}
+
 impl Detector {
     /// Records a sighting: node `by` probed node `of` at `age` before `now`, and the process
     /// `incarnation` responded. Call it after each accepted heartbeat of `by`.
@@ -60,6 +69,9 @@ impl Detector {
         // Drop expired sightings, so that the list holds only present probers.
         node.sightings
             .retain(|seen| now.saturating_since(seen.at) < patience);
+        if node.sightings.is_empty() {
+            node.sighted_since = now;
+        }
         let new = Sighting {
             by,
             incarnation,
@@ -105,6 +117,28 @@ impl Detector {
         });
         planted!(MarkDownDespiteSighting => return seen_by_others.take(0).collect());
         seen_by_others.collect()
+    }
+
+    /// Returns the nodes that are down, and whose heartbeats have had ample time to arrive since others first saw them.
+    pub(super) fn stranded(&self, now: Instant) -> Vec<Stranded> {
+        planted!(DownNodeIsNotSighted => return Vec::new());
+        let limit = self.config.patience() * 2;
+        let silent = self.nodes.iter().filter(|(id, node)| {
+            let since = node.sighted_since.max(node.last_heard);
+            node.down_in_log && self.leading != Some(**id) && now >= since + limit
+        });
+        let stranded = silent.filter_map(|(&node, _)| {
+            let seen = || {
+                self.counting(node, now)
+                    .filter(|seen| self.leading != Some(seen.by))
+            };
+            Some(Stranded {
+                node,
+                process: seen().map(|seen| seen.incarnation).max()?,
+                hearers: seen().map(|seen| seen.by).collect(),
+            })
+        });
+        stranded.collect()
     }
 
     /// Returns the members that hear nodes of `lost`, those that hear most first. Counts only

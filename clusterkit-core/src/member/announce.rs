@@ -16,6 +16,7 @@ use super::{Member, Note, Output, Participation, PeerReply, PeerRequest, Receive
 use crate::collections::{CollectTree as _, SharedSort as _};
 use crate::command::{Applied, Command};
 use crate::control::ProposeError;
+use crate::id::LogIndex;
 use crate::time::Instant;
 
 impl Member {
@@ -32,6 +33,7 @@ impl Member {
         if self.leadership.is_leader {
             return self.announce_as_leader(time);
         }
+        self.announcing.since.get_or_insert(time.now);
         if self.announcing.asking.is_between_rounds() {
             let targets = self.known_addresses();
             self.announcing.asking.find(targets);
@@ -52,6 +54,19 @@ impl Member {
             Ask::Await => Instant::FAR_FUTURE,
             Ask::Wait(until) => until,
         }
+    }
+
+    /// Returns whether this process has long tried to announce itself, and no leader could be reached or could reach it.
+    pub(super) fn is_cut_from_leader(&self, now: Instant) -> bool {
+        let limit = self.settings.timing.wait() * 2;
+        let refusal = self.refused.as_ref().map(|(refusal, _)| *refusal);
+        self.status == Participation::Announcing
+            && self
+                .announcing
+                .since
+                .is_some_and(|since| now >= since + limit)
+            && matches!(refusal, None | Some(Refusal::Unverified))
+            && self.announcing.admitted_at == LogIndex::default()
     }
 
     /// Returns whether the state shows this very process as live.

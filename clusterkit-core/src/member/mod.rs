@@ -293,7 +293,9 @@ impl Member {
     /// The reason why the probe fails.
     pub fn answer_probe(&self, probe: &Probe, now: Instant) -> Result<ProbeReply, String> {
         let node = self.settings.me;
-        if self.status != Participation::Member {
+        // A sighting then makes the leader hand over to a node that this one reaches.
+        let is_cut_off = self.is_cut_from_leader(now);
+        if self.status != Participation::Member && !is_cut_off {
             return Err("this node is not a member".into());
         }
         if node != probe.target {
@@ -305,7 +307,7 @@ impl Member {
         if self.health.health == Health::Down {
             return Err("the application reports this node as down".into());
         }
-        if self.reporting.is_late(now, self.settings.timing.wait()) {
+        if !is_cut_off && self.reporting.is_late(now, self.settings.timing.wait()) {
             return Err("the heartbeats of this node are overdue".into());
         }
         let incarnation = self.incarnation();

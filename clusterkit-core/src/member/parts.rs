@@ -50,6 +50,8 @@ pub(super) struct Announcing {
     pub(super) proposes: bool,
     /// When this leader tries again.
     pub(super) again_at: Instant,
+    /// When this process first asked another node.
+    pub(super) since: Option<Instant>,
 }
 
 impl Announcing {
@@ -57,6 +59,7 @@ impl Announcing {
         // A returning member asks often: some of its partitions may take no writes until it is back.
         let asking = Asking::new(Vec::new(), timing.heartbeat);
         Self {
+            since: None,
             asking,
             admitted_at: LogIndex(0),
             proposes: false,
@@ -165,6 +168,8 @@ impl Leading {
 #[derive(Debug, Default)]
 pub(super) struct Probing {
     pub(super) due: Instant,
+    /// When to probe the nodes that are down again.
+    pub(super) down_due: Instant,
     /// The nodes whose answer has not arrived yet. Each gets one probe at a time.
     pub(super) waiting: BTreeSet<RaftId>,
     /// The nodes that have answered, with their process and the time of the question.

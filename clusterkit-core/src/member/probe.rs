@@ -9,6 +9,8 @@
 //!
 //! It also probes the nodes whose heartbeats are late. After a network partition, a node may still send heartbeats to
 //! an earlier leader, and the members that probe it may be on the other side. A dead process refuses the connection.
+//!
+//! The other members probe the nodes that are down, less often. One that responds may only lack the link to the leader.
 
 use alloc::vec::Vec;
 
@@ -68,14 +70,24 @@ impl Member {
             return asked.map(|node| node.raft_id).collect();
         }
         let (epoch, leader) = (self.state.epoch(), self.leadership.leader);
-        match &self.probing.targets {
+        let mut targets = match &self.probing.targets {
             Some((known, of, targets)) if (*known, *of) == (epoch, leader) => targets.clone(),
             _ => {
                 let targets: Vec<RaftId> = Mesh::of(&self.state, leader).targets(me).collect();
                 self.probing.targets = Some((epoch, leader, targets.clone()));
                 targets
             }
+        };
+        let down = self.state.nodes();
+        let down = down.filter(|node| node.status == NodeStatus::Down && node.raft_id != me);
+        let mut down = down.map(|node| node.raft_id).peekable();
+        if now >= self.probing.down_due && down.peek().is_some() {
+            // A sighting must be renewed before it expires.
+            self.probing.down_due = now + self.settings.timing.lease / 2;
+            let mesh = Mesh::of(&self.state, leader);
+            targets.extend(down.filter(|node| mesh.probers_of_absent(*node).any(|by| by == me)));
         }
+        targets
     }
 
     /// Handles the answer to a probe, or its absence.
@@ -108,7 +120,9 @@ impl Member {
             }
             // A secured cluster lets a removed member neither probe nor follow the log, and the leader that it knows may
             // be gone. The response to a heartbeat tells it of its removal.
-            Err(NoReply::Foreign(_)) if self.status == Participation::Member => {
+            Err(NoReply::Foreign(_))
+                if self.status == Participation::Member && self.state.is_live(target) =>
+            {
                 self.send_report(target, time)
             }
             _ => {}

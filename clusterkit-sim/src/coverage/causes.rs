@@ -69,8 +69,6 @@ pub(crate) enum Cause {
     TooManyFaults,
     /// A fault lasts longer than its schedule says.
     Prolonged,
-    /// A node that is marked down has no link to the leader.
-    CutFromLeader,
     /// The operator has paused the repair.
     PausedRepair,
     /// The operator has restored a backup.
@@ -104,7 +102,6 @@ impl Cause {
             Self::OlderBuild => &[&[FaultKind::Restart]],
             Self::TooFewNodes => &[&[FaultKind::Drain, FaultKind::Weight, FaultKind::Remove]],
             Self::Prolonged => &[&[FaultKind::Stay]],
-            Self::CutFromLeader => &[&[FaultKind::Cut]],
             Self::PausedRepair => &[&[FaultKind::PauseMoves]],
             Self::TooManyFaults => &[FaultKind::ALL],
             // A client injects it, so no schedule has it.

@@ -20,7 +20,7 @@ use futures_util::future::join_all;
 use super::ending::takers;
 use super::faults::Change;
 use super::status::{SHOWN_WITHIN, wording};
-use super::world::{Node, World};
+use super::world::World;
 use crate::Violation;
 use crate::coverage::{Cause, Checker};
 
@@ -214,26 +214,6 @@ impl World {
         }
     }
 
-    /// Returns whether `node` cannot be marked up again, because its link to the leader stays broken. It need not be
-    /// ready, but every partition must still serve.
-    fn is_down_behind_cut(&self, node: &Node) -> bool {
-        let leads = |other: &&Node| {
-            let _entered = other.machine.enter();
-            other
-                .probe
-                .cluster()
-                .is_some_and(|cluster| cluster.log_view().leadership.is_leader)
-        };
-        let is_cut = |leader: &Node| {
-            self.deferred.iter().any(|change| {
-                matches!(change, Change::Mend(links) if links.contains(&(node.host, leader.host)) || links.contains(&(leader.host, node.host)))
-            })
-        };
-        let known = self.oracle.newest().zip(node.member);
-        known.is_some_and(|(state, member)| !state.is_live(member))
-            && self.nodes.iter().filter(leads).any(is_cut)
-    }
-
     /// Writes to every partition through every ready node. Returns a failure, or a node of the quorum that is not ready.
     fn probe(&mut self, outside: &BTreeMap<usize, IpAddr>) -> Result<Option<String>, Violation> {
         let (mut ready, mut unready) = (Vec::new(), None);
@@ -244,12 +224,7 @@ impl World {
                 .cluster()
                 .filter(|cluster| !node.machine.is_paused() && cluster.is_ready())
             else {
-                if outside.contains_key(&index) {
-                    continue;
-                }
-                if self.is_down_behind_cut(node) {
-                    Checker::QuorumServes.skip(Cause::CutFromLeader);
-                } else {
+                if !outside.contains_key(&index) {
                     unready = Some(format!("node-{} is not ready", node.number));
                 }
                 continue;
