@@ -41,7 +41,7 @@ mod sticky;
 mod store;
 mod workers;
 
-use std::io::{self, IsTerminal, stderr};
+use std::io::{self, stderr};
 use std::process::{ExitCode, ExitStatus};
 use std::sync::Arc;
 use std::time::Duration;
@@ -85,8 +85,8 @@ fn main() -> ExitCode {
     let args = Args::parse();
     clusterkit::net::raise_open_file_limit();
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(LOG_FILTER));
-    let log = tracing_subscriber::fmt().with_env_filter(filter);
-    log.with_ansi(stderr().is_terminal())
+    tracing_subscriber::fmt()
+        .with_env_filter(filter)
         .with_writer(stderr)
         .init();
     let runtime = workers::main_runtime(args.state).context("cannot start the threads");
