@@ -6,8 +6,9 @@ import * as panels from "./panels.js";
 
 const FEW_NODES = 16; // With more, a zone is one row, which opens on click.
 const EVENTS = 200;
+const STALE_AFTER_MS = 3000; // A shorter gap is the restart of a proxy, or one lost request.
 const MARKS = { healthy: "M4 12.5l5.5 5.5L20 6.5", moving: "M4 8h15l-4-4M20 16H5l4 4", degraded: "M12 3L2 21h20zM12 10v5M12 18v.2",
-  unavailable: "M8 2h8l6 6v8l-6 6H8l-6-6V8zM8.5 8.5l7 7M15.5 8.5l-7 7" };
+  unavailable: "M8 2h8l6 6v8l-6 6H8l-6-6V8zM8.5 8.5l7 7M15.5 8.5l-7 7", unknown: "M7.5 8a4.5 4.5 0 1 1 6.5 4c-1.3.7-2 1.5-2 3.5M12 20v.2" };
 const WORK = {
   repair: ["Replace the replicas of dead nodes", "The replicas of nodes that stay down are not replaced."],
   drain: ["Move data off draining nodes", "Drains are recorded, but the nodes keep their replicas."],
@@ -22,22 +23,25 @@ const open = new Set();
 
 const pause = ms => new Promise(resolve => setTimeout(resolve, ms));
 
-/** Repeats `step` forever. Prompts for a token when the node requires one. */
-async function keep(step, interval) {
+/** Polls the node forever. Prompts for a token when the node requires one. */
+async function keepLooking() {
   for (;;) {
     try {
-      await step();
+      await look();
       isLive = true;
       seen = Date.now();
     } catch (error) {
       isLive = false;
       if (error.status === 403 && location.protocol === "http:") return location.replace(`https://${location.host}${location.pathname}${location.search}`);
-      if (needsToken(error)) await panels.askToken(error);
+      if (needsToken(error)) {
+        seen &&= Math.min(seen, Date.now() - STALE_AFTER_MS);
+        paint();
+        await panels.askToken(error);
+      }
       show($("link"), `${error.status ? error.message : "This node is unreachable"}${seen ? `; as of ${time(seen)}` : ""}`);
-      await pause(1000);
     }
     paint();
-    await pause(interval);
+    await pause(1000);
   }
 }
 
@@ -47,13 +51,11 @@ function complete(cluster) {
   return cluster.wanted === wanted ? cluster : { ...cluster, wanted };
 }
 
-// Long polls, not event streams: an `EventSource` cannot send the token of a secured cluster.
-async function watch() {
-  // A lower epoch is that of another cluster at the same address.
-  const isKnown = cluster && !(status?.epoch < cluster.epoch);
-  const path = isKnown ? `/v1/watch?after=${cluster.epoch}&wait_ms=20000` : "/v1/topology";
-  const newer = await call("GET", path);
-  if (!newer) return;
+// No long polls or streams: all tabs of a browser share six connections to a node, which those would use up.
+async function fetchTopology(epoch) {
+  // Another cluster at the same address, after an outage, may have the same epoch.
+  if (cluster?.epoch === epoch && isLive) return;
+  const newer = await call("GET", "/v1/topology", { limit: 5_000 });
   const isOther = cluster && cluster.cluster !== newer.cluster;
   const wasEmpty = !cluster || cluster.primaries.every(primary => primary < 0);
   cluster = complete(read(newer));
@@ -73,8 +75,12 @@ async function look() {
       events = [];
       return { events: [] };
     })]);
+  const known = events;
+  await fetchTopology(newStatus.epoch);
+  // The events that were asked for continued those of another cluster.
+  if (events !== known) happened.events = [];
   status = newStatus;
-  if (cluster) cluster = complete(cluster);
+  cluster = complete(cluster);
   ({ operations, paused } = work);
   const newest = events.at(-1)?.seq ?? 0;
   events = [...events, ...happened.events.filter(event => event.seq > newest)].slice(-EVENTS);
@@ -93,7 +99,10 @@ async function keepLoad() {
 // Rendering.
 
 function paint() {
-  if (painting || !cluster || !status) return;
+  if (!cluster || !status) return;
+  // A hidden tab gets no animation frames, but shows its title and icon.
+  paintVerdict();
+  if (painting) return;
   painting = true;
   requestAnimationFrame(() => { painting = false; paintAll(); });
 }
@@ -102,7 +111,6 @@ function paintAll() {
   show($("name"), cluster.name);
   if (isLive) show($("link"), "Live");
   $("link").className = isLive ? "" : "warn";
-  paintVerdict();
   if (load) paintLoad(load, cluster);
   paintRows();
   paintWork();
@@ -110,8 +118,14 @@ function paintAll() {
     h("li", {}, h("time", { datetime: at }, time(at)), h("span", { class: tone }, text))));
 }
 
+/** Returns what to show in place of a status that is no longer current. */
+const unknown = () => ({ state: "unknown", text: "the state of the cluster is unknown", since: new Date(seen).toISOString(),
+  next: "this page gets no response from its node: open the dashboard of another one. The rest of the page shows the last known state" });
+
 function paintVerdict() {
-  const { state, since, text, next, quorum, may_fail: spare, leader, control_plane: control } = status;
+  const isStale = !isLive && Date.now() - seen >= STALE_AFTER_MS;
+  const { state, since, text, next, findings = [], quorum, may_fail: spare, leader, control_plane: control } = isStale ? unknown() : status;
+  document.body.toggleAttribute("data-stale", isStale);
   const mark = MARKS[state] ?? MARKS.degraded;
   // The id of a node keeps its spelling.
   const title = cluster.nodes.some(node => text.startsWith(node.id)) ? text : sentence(text).slice(0, -1);
@@ -121,7 +135,10 @@ function paintVerdict() {
   show($("headline"), title);
   const began = since && `Since ${time(since)}, ${duration(Date.now() - Date.parse(since))}.`;
   show($("story"), [began, state === "degraded" && !text.includes("min_in_sync") && "Every partition is still available.",
-    sentence(next), ...(status.warnings ?? []).map(sentence)].filter(Boolean).join(" "));
+    sentence(next)].filter(Boolean).join(" "));
+  const blockers = findings.slice(state === "healthy" ? 0 : 1).filter(({ severity, part_of }) => !part_of && severity !== "info" && severity !== "moving");
+  const lines = blockers.map(({ code, cause, advice }) => [code, advice ? `${cause}; ${advice}` : cause]);
+  show($("findings"), lines, () => lines.map(([code, line]) => h("li", {}, h("code", {}, code), " ", line)));
   if ($("mark").dataset.state !== state) {
     $("mark").dataset.state = state;
     $("mark").firstElementChild.setAttribute("d", mark);
@@ -131,7 +148,7 @@ function paintVerdict() {
   }
   const up = cluster.nodes.filter(node => node.status !== "down").length;
   const zones = new Set(cluster.nodes.map(node => node.zone ?? "")).size;
-  const facts = [["Nodes", `${quorum.ok ? `${up} of ${cluster.nodes.length} up` : `${cluster.nodes.length}, last known`}${zones > 1 ? `, ${zones} zones` : ""}`], ["Leader", leader ?? "none"],
+  const facts = isStale ? [] : [["Nodes", `${quorum.ok ? `${up} of ${cluster.nodes.length} up` : `${cluster.nodes.length}, last known`}${zones > 1 ? `, ${zones} zones` : ""}`], ["Leader", leader ?? "none"],
     control.name === "raft" ? ["Voters", some(quorum.voters)] : ["Control plane", control.name], ...quorum.standbys?.length ? [["Standbys", some(quorum.standbys)]] : [], ["May still fail", spare.nodes ? `any ${count(spare.nodes, "node")}, limited by ${spare.limited_by}` : `no node, limited by ${spare.limited_by}`]];
   show($("facts"), facts, () => facts.flatMap(([name, value]) => [h("dt", {}, name), h("dd", {}, value)]));
 }
@@ -281,6 +298,5 @@ matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => { re
 // `/ui/?look` is for wall displays: it has no buttons that change the cluster.
 if (new URLSearchParams(location.search).has("look")) document.documentElement.dataset.only = "look";
 readColours();
-keep(watch, 100);
-keep(look, 1000);
+keepLooking();
 keepLoad();

@@ -2,6 +2,9 @@
 import { BEHIND, DOWN, count, number, sentence, time } from "./cluster.js";
 import { $, call, h, setToken } from "./page.js";
 
+/** Returns `word` as one argument of a shell command. */
+const shellWord = word => /^[\w.:\/@%+,-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`;
+
 const nodePath = id => `/v1/nodes/${encodeURIComponent(id)}`;
 const close = () => h("button", { class: "plain soft", "data-close": true }, "Close");
 /** Returns the top line of the details. */
@@ -74,17 +77,17 @@ const ACTIONS = {
   async drain({ id }) {
     const plan = await call("POST", `${nodePath(id)}/drain?dry_run=true`);
     return { title: `Drain ${id}`, body: [cost(plan), soft("The node stays in the cluster without data until the drain is cancelled.")],
-      go: `Drain ${id}`, command: `drain ${id}`, run: () => call("POST", `${nodePath(id)}/drain`) };
+      go: `Drain ${id}`, command: `drain ${shellWord(id)}`, run: () => call("POST", `${nodePath(id)}/drain`) };
   },
   async undrain({ id }) {
     const plan = await call("DELETE", `${nodePath(id)}/drain?dry_run=true`);
     return { title: `Let ${id} accept data again`, body: cost(plan), go: "Cancel the drain",
-      command: `drain ${id} --cancel`, run: () => call("DELETE", `${nodePath(id)}/drain`) };
+      command: `drain ${shellWord(id)} --cancel`, run: () => call("DELETE", `${nodePath(id)}/drain`) };
   },
   async restart({ id }) {
     const path = `${nodePath(id)}/restart-intent?ttl_ms=600000`;
     const [{ risks }, plan] = await Promise.all([call("GET", `/v1/may-stop?nodes=${encodeURIComponent(id)}`), call("POST", `${path}&dry_run=true`)]);
-    return { title: `Prepare ${id} for a restart`, go: "Prepare the restart", command: `handover ${id} --restart 10m`,
+    return { title: `Prepare ${id} for a restart`, go: "Prepare the restart", command: `handover ${shellWord(id)} --restart 10m`,
       run: () => call("POST", path),
       body: [cost(plan), h("p", {}, `For 10 minutes, the replicas of ${id} are not replaced while it is down.`),
         risks.map(risk => h("p", { class: "warn" }, sentence(risk.text)))] };

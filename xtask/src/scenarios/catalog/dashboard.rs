@@ -175,7 +175,34 @@ impl Test {
         let (width, dark) = browser.look().await?;
         ensure!(width <= 390, "the page is {width} px wide");
         ensure!(light != dark, "the page is as light as before: {dark}");
-        self.changes_nothing_on_a_wall(browser).await
+        self.changes_nothing_on_a_wall(browser).await?;
+        self.knows_nothing_without_its_node(browser, healthy).await
+    }
+
+    async fn knows_nothing_without_its_node(
+        &mut self,
+        browser: &Browser,
+        healthy: &str,
+    ) -> anyhow::Result<()> {
+        self.shows(browser, "#headline", healthy, "wall").await?;
+        let unplug = "window.realFetch = window.fetch;
+            window.paths = [];
+            window.fetch = path => { paths.push(path); return Promise.reject(new TypeError()); }";
+        browser.run(unplug, &[]).await?;
+        self.shows(browser, "#headline", "unknown", "unknown")
+            .await?;
+        let title = browser.run("return document.title", &[]).await?.to_string();
+        ensure!(title.contains("unknown"), "the title is {title}");
+        let paths = browser
+            .run("window.fetch = realFetch; return paths", &[])
+            .await?
+            .to_string();
+        // A long poll would hold one of the six connections that all tabs share.
+        ensure!(
+            !paths.contains("/v1/watch"),
+            "the page has asked for {paths}"
+        );
+        self.shows(browser, "#headline", healthy, "wall").await
     }
 
     /// Finds the node `id`, closes its details, and opens those of a partition.
