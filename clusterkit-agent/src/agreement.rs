@@ -166,7 +166,7 @@ pub(crate) async fn leave_if_empty(node: &ClusterKit) {
         return;
     }
     if !matches!(timeout(LEAVE_TIMEOUT, node.leave()).await, Ok(Ok(()))) {
-        let id = node.node_id();
+        let id = clusterkit::proxy::shell_word(node.node_id().as_str());
         tracing::warn!(
             "this node is still a member: start it with the right flags, or run `clusterkit remove {id}`"
         );

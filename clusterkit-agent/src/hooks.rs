@@ -8,7 +8,7 @@ use anyhow::{anyhow, bail, ensure};
 use axum::body::{Body, to_bytes};
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{Request, StatusCode};
-use clusterkit::replica::{Notice, Severity};
+use clusterkit::replica::{Impact, Notice};
 use clusterkit::{ClusterKit, Node};
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
@@ -234,7 +234,7 @@ impl<'a> Failing<'a> {
                 "hook",
                 format!("partitions take no requests, because the hook `{name}` keeps failing"),
             )
-            .with_severity(Severity::Degraded)
+            .with_impact(Impact::Degraded)
             .since(hooks.node.wall())
             .with_error(&error.root_cause())
             .with_next("repair the hook, and let the path in --hooks pass any login check");

@@ -21,8 +21,8 @@ use crate::pause::Work;
 use crate::state::ClusterState;
 use crate::time::UnixMillis;
 
+pub(crate) use may_stop::{FullDisks, copies_without, risks_of_stopping};
 pub use may_stop::{UnknownMember, may_stop};
-pub(crate) use may_stop::{copies_without, risks_of_stopping};
 pub use risk::{MayStop, StopRisk};
 pub(crate) use risk::{Named, TooFew};
 

@@ -46,6 +46,10 @@ pub const LEVELS: &[(u32, &str)] = &[
         10,
         "notices; an eligible replica replaces a primary that is down; a primary can stop waiting for lost replicas; a start after a crash is an outage; relayed requests; the last write of each replica in a compacted WAL; the settings ack, primary_zones and move_bytes_per_second; the record of lost quorum writes; slow nodes; a move keeps a replica that has not halted; the machines of the nodes",
     ),
+    (
+        11,
+        "a replica on a full disk does not allow the stop of another; an alarm of loss ends when the replicas that were given up disprove it",
+    ),
 ];
 
 /// From this level on, commands carry the name of the operator.
@@ -101,6 +105,9 @@ pub const ALARMS: u32 = 9;
 /// Unstable: only for the crates of ClusterKit.
 #[doc(hidden)]
 pub const LIVENESS: u32 = 10;
+
+/// From this level on, `apply` refuses a stop that leaves only full disks, and withdraws a loss that is disproved.
+pub(crate) const FINDINGS: u32 = 11;
 
 /// The feature level of this build: the newest of [`LEVELS`].
 pub const FEATURE_LEVEL: u32 = LEVELS[LEVELS.len() - 1].0;

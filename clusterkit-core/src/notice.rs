@@ -1,16 +1,15 @@
-//! `Notice`: one line of the status about something that waits, keeps failing or is set up wrongly.
+//! `Notice`: what a node reports about something that waits, keeps failing or is set up wrongly.
 //!
-//! A node commits its notices with its `ApplicationReport`, so every node shows them. They end with their cause or with
-//! their process. `status/notices.rs` adds those that follow from the state. A danger to the data is an `Alarm` instead.
+//! A node commits its notices with its `ApplicationReport`, and `status/reports.rs` makes them findings on every node. They
+//! end with their cause or with their process. A danger to the data is an `Alarm` instead.
 
-use alloc::format;
-use alloc::string::{String, ToString};
+use alloc::string::ToString;
 use alloc::sync::Arc;
-use alloc::vec::Vec;
 use core::fmt::Display;
 
 use serde::{Deserialize, Serialize};
 
+use crate::status::codes::CODES;
 use crate::time::UnixMillis;
 
 /// An application's error can have any length, and goes into the log.
@@ -20,7 +19,7 @@ const ERROR_MAX_BYTES: usize = 300;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
-pub enum Severity {
+pub enum Impact {
     /// The cluster can still be healthy.
     Warning,
     /// The status is at best `degraded`.
@@ -32,9 +31,10 @@ pub enum Severity {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Notice {
-    /// A name for programs, such as `requests`. It is text, so that a new kind needs no feature level.
+    /// The code of its finding. It is text, so that a new kind needs no feature level.
     pub kind: Arc<str>,
-    pub severity: Severity,
+    #[serde(rename = "severity")]
+    pub impact: Impact,
     /// What waits or fails, and for whom.
     pub text: Arc<str>,
     /// `None` for a setting.
@@ -48,9 +48,10 @@ impl Notice {
     /// Returns a warning.
     #[must_use]
     pub fn new(kind: &str, text: impl Into<Arc<str>>) -> Self {
+        debug_assert!(CODES.contains(&kind), "{kind} is no code of a finding");
         Self {
             kind: kind.into(),
-            severity: Severity::Warning,
+            impact: Impact::Warning,
             text: text.into(),
             since: None,
             last_error: None,
@@ -59,8 +60,8 @@ impl Notice {
     }
 
     #[must_use]
-    pub const fn with_severity(mut self, severity: Severity) -> Self {
-        self.severity = severity;
+    pub const fn with_impact(mut self, impact: Impact) -> Self {
+        self.impact = impact;
         self
     }
 
@@ -81,33 +82,5 @@ impl Notice {
     pub fn with_next(mut self, next: impl Into<Arc<str>>) -> Self {
         self.next = Some(next.into());
         self
-    }
-}
-
-/// A notice in the status.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct ShownNotice {
-    pub notice: Notice,
-    /// The ids of the nodes that report it. Empty if it follows from the state.
-    pub nodes: Vec<String>,
-}
-
-impl ShownNotice {
-    /// Returns the text, with the nodes unless it names them, and with the last error.
-    pub(crate) fn summary(&self) -> String {
-        let text = &self.notice.text;
-        let text = match &self.nodes[..] {
-            [] => text.to_string(),
-            [node] if text.starts_with(node.as_str()) => text.to_string(),
-            [first, _, _, _, ..] => {
-                format!("{first} and {} more nodes: {text}", self.nodes.len() - 1)
-            }
-            nodes => format!("{}: {text}", nodes.join(", ")),
-        };
-        match &self.notice.last_error {
-            Some(error) => format!("{text} (last error: {error})"),
-            None => text,
-        }
     }
 }

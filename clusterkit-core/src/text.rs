@@ -62,3 +62,16 @@ pub fn describe(error: &(dyn Error + 'static)) -> String {
     }
     text
 }
+
+/// Returns `word` as one argument of a shell command, in quotes if it needs them.
+///
+/// Unstable: only for the crates of ClusterKit.
+#[doc(hidden)]
+#[must_use]
+pub fn shell_word(word: &str) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.:/@%+,=".contains(c);
+    if !word.is_empty() && word.chars().all(is_plain) && !word.starts_with('=') {
+        return word.into();
+    }
+    format!("'{}'", word.replace('\'', r"'\''"))
+}

@@ -286,6 +286,30 @@ pub trait Backend: Send + Sync + 'static {
     #[doc(alias = "has_quorum")]
     fn has_majority(&self) -> bool;
 
+    /// Returns whether this node has had no contact with a quorum for longer than an election takes.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    fn is_cut_off(&self) -> bool {
+        false
+    }
+
+    /// Waits until this node is cut off.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    async fn cut_off(&self) {
+        std::future::pending().await
+    }
+
+    /// Returns whether this process may still lack entries that its predecessor had applied.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    fn is_resuming(&self) -> bool {
+        false
+    }
+
     /// Returns the status of the whole cluster in `view`.
     fn status(&self, view: &View) -> StatusDocument;
 

@@ -17,6 +17,8 @@ pub const REVISION: &str = "x-clusterkit-revision";
 /// The name of the operator who requests a change, in a cluster without tokens. A secured cluster uses the name of the
 /// token instead.
 pub const OPERATOR: &str = "x-clusterkit-operator";
+/// `1` on the response of a node that is not in contact with a quorum. Another node may know a newer state.
+pub const STALE: &str = "x-clusterkit-stale";
 /// The id of the responding node.
 pub const NODE: &str = "x-clusterkit-node";
 /// The id of the node that forwarded a client's request.

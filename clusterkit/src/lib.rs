@@ -106,6 +106,28 @@ pub mod policy {
     pub use clusterkit_core::config::{AckMode, WritePolicy};
 }
 
+pub mod status {
+    //! How the cluster is: a list of findings, of which the worst gives the verdict.
+    //!
+    //! ```no_run
+    //! # async fn run(node: clusterkit::ClusterKit) {
+    //! use clusterkit::status::Severity;
+    //!
+    //! let mut status = node.status();
+    //! loop {
+    //!     for finding in &status.findings {
+    //!         if finding.severity >= Severity::Degraded {
+    //!             println!("{}: {}", finding.code, finding.cause);
+    //!         }
+    //!     }
+    //!     status = node.status_changed(&status).await;
+    //! }
+    //! # }
+    //! ```
+
+    pub use clusterkit_core::status::{Finding, Severity, Status, Verdict, Votes};
+}
+
 pub mod metrics {
     //! The application's own metrics in `GET /metrics`, through [`register_metrics`](crate::ClusterKit::register_metrics).
     //!
@@ -120,7 +142,7 @@ pub mod metrics {
 #[doc(hidden)]
 #[cfg(feature = "tower")]
 pub mod proxy {
-    pub use clusterkit_http::input::switch;
+    pub use clusterkit_http::input::{shell_word, switch};
     pub use clusterkit_http::limit::ProcessLimit;
     pub use clusterkit_http::tower::{is_grpc, rules};
 }
@@ -136,7 +158,7 @@ pub mod platform {
 pub mod replica {
     pub use crate::node::replica_handle::ReplicaHandle;
     pub use crate::node::requests::{Attempt, WaitPermit};
-    pub use clusterkit_core::notice::{Notice, Severity};
+    pub use clusterkit_core::notice::{Impact, Notice};
     pub use clusterkit_http::api::objects::{ALARMS_PAUSED_KEY, OPERATOR_PATH};
     pub use clusterkit_http::api::v1::StatusDocument;
 }

@@ -490,6 +490,10 @@ fn the_last_node_goes_on_without_a_lost_majority() {
     dev.hear("node-1 has stopped");
     dev.tell("s 1");
     let ask = |code, args: &[&str]| dev.ask(code, &[args, &["--connect", &survivor]].concat());
+    // One disk alone acknowledges writes now, until the operator accepts that.
+    let status = ask(0, &["status", "--wait", "degraded", "--timeout", "60s"]);
+    assert!(status.contains("node-2, node-3 have failed"), "{status}");
+    ask(0, &["config", "replication_factor=1", "min_in_sync=1"]);
     ask(0, &healthy);
     let nodes = ask(0, &["nodes"]);
     assert!(!nodes.contains("node-2"), "{nodes}");
@@ -539,6 +543,8 @@ fn an_operator_learns_what_is_lost_with_a_majority() {
     dev.hear("node-1 has stopped");
     dev.tell("s 1");
     let ask = |code, args: &[&str]| dev.ask(code, &[args, &["--connect", &survivor]].concat());
+    ask(0, &["status", "--wait", "degraded", "--timeout", "60s"]);
+    ask(0, &["config", "replication_factor=2"]);
     ask(0, &["status", "--wait", "healthy", "--timeout", "60s"]);
     let nodes = ask(0, &["nodes"]);
     assert!(

@@ -1,20 +1,43 @@
 //! [`may_stop`]: checks whether nodes can be stopped together safely, and lists the risks if they cannot.
 
+use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
 use super::risk::{MayStop, StopRisk, copy_risks};
 use crate::id::{NodeId, PartitionId, RaftId};
+use crate::level::FINDINGS;
+use crate::node::Node;
+use crate::planted;
 use crate::state::ClusterState;
 
-/// Returns the partitions that would have no live in-sync replica without the nodes `stopped`, and those that
-/// would have fewer than `min_in_sync`. The nodes `leaving` do not count either.
+/// Whether a replica on a full disk counts as one that can acknowledge writes. It does in `apply`, below feature level 11.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum FullDisks {
+    Count,
+    DoNotCount,
+}
+
+impl FullDisks {
+    pub(crate) const fn in_apply(state: &ClusterState) -> Self {
+        if state.feature_level() >= FINDINGS {
+            Self::DoNotCount
+        } else {
+            Self::Count
+        }
+    }
+}
+
+/// Returns the partitions that would have no live in-sync replica without the nodes `stopped`, and those in which fewer
+/// than `min_in_sync` could acknowledge a write. The nodes `leaving` do not count either.
 pub(crate) fn copies_without(
     state: &ClusterState,
     stopped: &[RaftId],
     leaving: &[RaftId],
+    full_disks: FullDisks,
 ) -> (Vec<PartitionId>, Vec<PartitionId>) {
+    planted!(StopCountsFullDisks => let full_disks = FullDisks::Count);
     let min_in_sync = state.config().min_in_sync as usize;
     let (mut lost, mut short) = (Vec::new(), Vec::new());
     for (id, partition) in state.partitions_by_id() {
@@ -26,10 +49,20 @@ pub(crate) fn copies_without(
         let able = || in_sync().filter(|node| !state.is_halted(*node, id));
         let stops_last_able =
             able().any(|node| stopped.contains(&node)) && !able().any(|node| stays(&node));
-        match in_sync().filter(stays).count() {
-            left if left == 0 || stops_last_able => lost.push(id),
-            _ if state.available_replicas(id).filter(stays).count() < min_in_sync => short.push(id),
-            _ => {}
+        // A node with a full disk takes no write anyway, and may have to stop for a larger one.
+        let stops_writer = full_disks == FullDisks::DoNotCount
+            && state
+                .writable_replicas(id)
+                .any(|node| stopped.contains(&node));
+        let left = if stops_writer {
+            state.writable_replicas(id).filter(stays).count()
+        } else {
+            state.available_replicas(id).filter(stays).count()
+        };
+        if stops_last_able || !in_sync().any(|node| stays(&node)) {
+            lost.push(id);
+        } else if left < min_in_sync {
+            short.push(id);
         }
     }
     (lost, short)
@@ -64,7 +97,12 @@ pub fn may_stop(
         let known = known.ok_or_else(|| UnknownMember { node: node.clone() })?;
         stopped.push(known.raft_id);
     }
-    Ok(risks_of_stopping(state, &stopped, voters))
+    Ok(risks_of_stopping(
+        state,
+        &stopped,
+        voters,
+        FullDisks::DoNotCount,
+    ))
 }
 
 /// Does what [`may_stop`] does, for members.
@@ -72,14 +110,20 @@ pub(crate) fn risks_of_stopping(
     state: &ClusterState,
     stopped: &[RaftId],
     voters: &[RaftId],
+    full_disks: FullDisks,
 ) -> MayStop {
-    let leaves = |node: &RaftId| {
-        state
-            .departure_of(*node)
-            .is_some_and(|departure| !departure.should_run())
-    };
+    let leaves = |node: &RaftId| !state.should_run(*node);
     let leaving: Vec<RaftId> = state.nodes().map(|it| it.raft_id).filter(leaves).collect();
-    let (lost, short) = copies_without(state, stopped, &leaving);
+    let (lost, short) = copies_without(state, stopped, &leaving, full_disks);
+    let is_full_peer = |node: &&Arc<Node>| {
+        let mut rows = short.iter().filter_map(|id| state.partition(*id));
+        state.is_disk_full(node.raft_id)
+            && !stopped.contains(&node.raft_id)
+            && rows.any(|row| row.is_member(node.raft_id))
+    };
+    let full = state.nodes().filter(is_full_peer);
+    let full = full.filter(|_| full_disks == FullDisks::DoNotCount);
+    let full_disks = full.map(|node| node.id.clone()).collect();
     let mut risks = copy_risks(lost, short, state.config().min_in_sync);
     let votes = voters
         .iter()
@@ -103,5 +147,6 @@ pub(crate) fn risks_of_stopping(
     MayStop {
         epoch: state.epoch(),
         risks,
+        full_disks,
     }
 }

@@ -1,11 +1,13 @@
 //! [`MayStop`]: the risks of stopping nodes, and their text. [`may_stop`](super::may_stop()) finds them.
 
+use alloc::format;
+use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::id::{Epoch, PartitionId};
+use crate::id::{Epoch, NodeId, PartitionId};
 
 /// Maximum number of partitions listed in the text of a risk.
 const NAMED_MAX: usize = 8;
@@ -18,6 +20,9 @@ pub struct MayStop {
     pub epoch: Epoch,
     /// The risks, the worst first; empty if the nodes can be stopped.
     pub risks: Vec<StopRisk>,
+    /// The nodes whose replicas do not count in [`StopRisk::BelowMinInSync`], because their disks are full.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub full_disks: Vec<NodeId>,
 }
 
 impl MayStop {
@@ -26,6 +31,19 @@ impl MayStop {
     pub const fn is_yes(&self) -> bool {
         self.risks.is_empty()
     }
+
+    /// Returns `risk` as a sentence, with its cause.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn describe(&self, risk: &StopRisk) -> String {
+        let full = Vec::from_iter(self.full_disks.iter().map(NodeId::as_str)).join(", ");
+        if full.is_empty() || !matches!(risk, StopRisk::BelowMinInSync { .. }) {
+            return risk.to_string();
+        }
+        format!("{risk} to take writes, until there is disk space on {full}")
+    }
 }
 
 impl fmt::Display for MayStop {
@@ -33,8 +51,9 @@ impl fmt::Display for MayStop {
         let Some((first, others)) = self.risks.split_first() else {
             return f.pad("no risks found");
         };
-        write!(f, "{first}")?;
-        others.iter().try_for_each(|risk| write!(f, "; {risk}"))
+        f.write_str(&self.describe(first))?;
+        let mut others = others.iter().map(|risk| self.describe(risk));
+        others.try_for_each(|risk| write!(f, "; {risk}"))
     }
 }
 
@@ -49,8 +68,7 @@ pub enum StopRisk {
         /// The partitions, in order.
         partitions: Vec<PartitionId>,
     },
-    /// These partitions would have fewer live in-sync replicas than `min_in_sync`; repair would start
-    /// immediately.
+    /// These partitions would have fewer live in-sync replicas with disk space than `min_in_sync`.
     BelowMinInSync {
         /// The partitions, in order.
         partitions: Vec<PartitionId>,
@@ -125,8 +143,11 @@ pub(crate) struct TooFew<'a> {
 impl fmt::Display for TooFew<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let risks = copy_risks(self.lost.into(), self.short.into(), self.min_in_sync);
-        let epoch = Epoch::default();
-        fmt::Display::fmt(&MayStop { epoch, risks }, f)
+        let answer = MayStop {
+            risks,
+            ..MayStop::default()
+        };
+        fmt::Display::fmt(&answer, f)
     }
 }
 

@@ -12,7 +12,7 @@ use alloc::vec;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use crate::adjust::{StopRisk, risks_of_stopping};
+use crate::adjust::{FullDisks, StopRisk, risks_of_stopping};
 use crate::id::{NodeId, PartitionId, RaftId};
 use crate::intent::{RESTART_TTL_MAX, RESTART_TTL_MIN};
 use crate::node::Node;
@@ -126,7 +126,7 @@ pub fn prestop(state: &ClusterState, me: RaftId, facts: StopFacts<'_>, now: Unix
         // This node takes a part of that data, and its vote may be needed.
         return await_leave(state, leaver);
     }
-    let answer = risks_of_stopping(state, &[me], voters);
+    let answer = risks_of_stopping(state, &[me], voters, FullDisks::DoNotCount);
     if answer
         .risks
         .iter()
@@ -220,7 +220,7 @@ impl Others<'_> {
         lacks_peers || (!absent.is_empty() && state.exceeds_max_down(absent.len() + 1))
     }
 
-    /// Returns whether `risk` can end by waiting: for a node to return, or for a replica to catch up.
+    /// Returns whether `risk` can end by waiting: for a node to return, for a replica to catch up, or for disk space.
     fn may_end(&self, risk: &StopRisk, voters: &[RaftId]) -> bool {
         match risk {
             StopRisk::NoMajority { .. } => self
@@ -240,7 +240,7 @@ impl Others<'_> {
         let may_join_isr = |node: &Node| {
             let catches_up =
                 !partition.is_in_sync(node.raft_id) && !self.state.is_halted(node.raft_id, id);
-            self.is_stopped(node) || catches_up
+            self.is_stopped(node) || catches_up || self.state.is_disk_full(node.raft_id)
         };
         let is_short =
             partition.members().count() < self.state.config().replication_factor as usize;

@@ -13,7 +13,7 @@ use crate::alarm::{Alarm, AlarmKind};
 use crate::collections::SharedSort as _;
 use crate::command::Rejected;
 use crate::id::{Epoch, Incarnation, PartitionId, RaftId};
-use crate::level::ALARMS;
+use crate::level::{ALARMS, FINDINGS};
 use crate::text::counted;
 use crate::time::UnixMillis;
 
@@ -43,6 +43,18 @@ pub(super) struct Alarms {
     /// The last epoch in which an eligible replica took each partition over from a primary that was down.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     takeovers: BTreeMap<PartitionId, Epoch>,
+    /// The entries of `losses` that are only presumed, or disproved.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    presumed: BTreeMap<PartitionId, PresumedLoss>,
+}
+
+/// A primary has continued without the logs of some replicas, which may still show that it lacked nothing.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct PresumedLoss {
+    /// The replicas that have not caught up since. Without any, the loss is disproved.
+    witnesses: Vec<RaftId>,
+    /// The last loss that stands whatever they show.
+    earlier: Option<Loss>,
 }
 
 /// The moment from which a partition has continued without some of its writes.
@@ -102,6 +114,18 @@ impl ClusterState {
         self.alarms.losses.get(&partition).copied()
     }
 
+    /// Returns the last loss of `partition` that has not been disproved.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn last_possible_loss(&self, partition: PartitionId) -> Option<Loss> {
+        match self.alarms.presumed.get(&partition) {
+            Some(presumed) if presumed.witnesses.is_empty() => presumed.earlier,
+            _ => self.last_loss(partition),
+        }
+    }
+
     /// Returns the epoch before which a primary of `partition` may have committed no-op entries that no successor has.
     ///
     /// Unstable: only for the crates of ClusterKit.
@@ -127,7 +151,8 @@ impl ClusterState {
         if !self.has_durable_data() && !self.enforces_min_in_sync {
             return None;
         }
-        let losses = self.alarms.losses.iter();
+        let ids = self.alarms.losses.keys();
+        let losses = ids.filter_map(|id| Some((id, self.last_possible_loss(*id)?)));
         let open = losses.filter(|(_, loss)| loss.epoch > self.alarms.acknowledged);
         let since = open.clone().map(|(_, loss)| loss.at).min()?;
         let count = open.clone().count();
@@ -141,16 +166,59 @@ impl ClusterState {
         Some(Alarm::new(AlarmKind::DataLoss, &text, count, since))
     }
 
-    /// Records that `partition` may lack acknowledged writes from the current epoch on.
-    pub(super) fn record_loss(&mut self, partition: PartitionId, at: UnixMillis) {
-        if self.feature_level >= ALARMS {
-            let loss = Loss {
-                epoch: self.epoch,
-                at,
+    /// Records that `partition` may lack acknowledged writes from the current epoch on. The loss is only presumed if the
+    /// logs of `witnesses` can disprove it.
+    pub(super) fn record_loss(
+        &mut self,
+        partition: PartitionId,
+        witnesses: &[RaftId],
+        at: UnixMillis,
+    ) {
+        if self.feature_level < ALARMS {
+            return;
+        }
+        let loss = Loss {
+            epoch: self.epoch,
+            at,
+        };
+        let alarms = Arc::make_mut(&mut self.alarms);
+        let earlier = alarms.losses.insert(partition, loss);
+        let mut presumed = alarms.presumed.remove(&partition).unwrap_or(PresumedLoss {
+            witnesses: Vec::new(),
+            earlier,
+        });
+        if self.feature_level >= FINDINGS && !witnesses.is_empty() {
+            presumed.witnesses.retain(|node| !witnesses.contains(node));
+            presumed.witnesses.extend(witnesses);
+            alarms.presumed.insert(partition, presumed);
+        }
+    }
+
+    /// Settles the presumed losses whose witnesses have caught up, or never will with their logs.
+    pub(super) fn revise_presumed_losses(&mut self) {
+        let mut revised = Vec::new();
+        for (id, presumed) in &self.alarms.presumed {
+            let (partition, witnesses) = (&self.partitions[id.index()], &presumed.witnesses);
+            let is_gone =
+                |node: &RaftId| !partition.is_member(*node) || partition.has_lost_data(*node);
+            let has_returned = |node: &RaftId| partition.is_in_sync(*node);
+            // A replica commits its alarm about writes that the primary lacks before it catches up.
+            let set_aside = self.alarms.set_aside.zip(self.last_loss(*id));
+            let is_confirmed = set_aside.is_some_and(|(aside, loss)| aside.epoch >= loss.epoch);
+            if witnesses.iter().any(is_gone) || (is_confirmed && !witnesses.is_empty()) {
+                revised.push((*id, None));
+            } else if witnesses.iter().any(has_returned) {
+                let mut presumed = presumed.clone();
+                presumed.witnesses.retain(|node| !has_returned(node));
+                revised.push((*id, Some(presumed)));
+            }
+        }
+        for (id, presumed) in revised {
+            let all = &mut Arc::make_mut(&mut self.alarms).presumed;
+            match presumed {
+                Some(presumed) => all.insert(id, presumed),
+                None => all.remove(&id),
             };
-            Arc::make_mut(&mut self.alarms)
-                .losses
-                .insert(partition, loss);
         }
     }
 

@@ -3,13 +3,15 @@
 //! After a crash, a primary of `clusterkit-replica` compares its log with another complete one, because its disk may have
 //! lost the last writes. That is unlikely, while the outage is certain. So the primary may give the missing replicas up,
 //! which counts as a loss: the status has an alarm, and a replica that returns with more writes sets them aside.
+//! If all of them return with nothing more, the alarm ends.
 
+use alloc::vec::Vec;
 use core::time::Duration;
 
 use super::ClusterState;
 use super::change::Change;
 use crate::event::{EventKind, PartitionLost};
-use crate::id::{Epoch, PartitionId};
+use crate::id::{Epoch, PartitionId, RaftId};
 use crate::partition::Partition;
 use crate::pause::Work;
 use crate::planted;
@@ -47,9 +49,21 @@ impl ClusterState {
                 behind.diverged |= !self.is_live(behind.node);
             }
             if partition != self.partitions[id.index()] {
+                change.witnesses.insert(id, self.witnesses(&partition));
                 self.continue_after_loss(id, partition, change);
             }
         }
+    }
+
+    /// Returns the replicas that the primary gives up, if their logs are all that could have more writes. Otherwise none.
+    fn witnesses(&self, partition: &Partition) -> Vec<RaftId> {
+        let intact = partition.members();
+        let intact = intact.filter(|node| !partition.has_lost_data(*node));
+        if intact.count() < self.config.replication_factor as usize {
+            return Vec::new();
+        }
+        let members = partition.members();
+        members.filter(|node| !self.is_live(*node)).collect()
     }
 
     /// Records a loss in `partitions`. The state cannot tell that itself: with quorum writes, an in-sync replica may lack some.

@@ -3,6 +3,7 @@
 //! A command is checked first and then applied; the second part cannot fail. [`Change`] collects the events
 //! and records whether the published topology has changed, so that the epoch rises by one or not at all.
 
+use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
@@ -32,6 +33,8 @@ pub(super) struct Change {
     pub(super) health_may_differ: bool,
     pub(super) node: Option<RaftId>,
     pub(super) refused: Vec<(PartitionId, StageId)>,
+    /// For partitions that it reports as lost, the replicas whose logs may disprove that.
+    pub(super) witnesses: BTreeMap<PartitionId, Vec<RaftId>>,
     /// All events except the one for `changes`.
     kinds: Vec<EventKind>,
     /// The partition changes, which become one event.
@@ -56,6 +59,7 @@ impl Change {
             health_may_differ: false,
             node: None,
             refused: Vec::new(),
+            witnesses: BTreeMap::new(),
             kinds: Vec::new(),
             changes: Vec::new(),
             changes_at: 0,
@@ -149,7 +153,8 @@ impl Change {
         let mut events = Vec::with_capacity(self.kinds.len());
         for kind in self.kinds {
             if let EventKind::PartitionLost(lost) = &kind {
-                state.record_loss(lost.partition, self.at);
+                let witnesses = self.witnesses.remove(&lost.partition).unwrap_or_default();
+                state.record_loss(lost.partition, &witnesses, self.at);
             }
             state.last_event = EventSeq(state.last_event.0 + 1);
             events.push(Event {
@@ -160,6 +165,9 @@ impl Change {
                 by: self.by.clone(),
                 kind,
             });
+        }
+        if self.published {
+            state.revise_presumed_losses();
         }
         let returned = returns_events.then(|| events.clone());
         state.keep_events(events);

@@ -30,6 +30,17 @@ impl ClusterState {
         self.unhealthy.get(&node)
     }
 
+    pub(crate) fn is_disk_full(&self, node: RaftId) -> bool {
+        self.unhealthy_report(node)
+            .is_some_and(UnhealthyReport::is_disk_full)
+    }
+
+    /// Returns the replicas of `id` that can acknowledge a write. "May fail", `may_stop` and `prestop` all count these.
+    pub(crate) fn writable_replicas(&self, id: PartitionId) -> impl Iterator<Item = RaftId> {
+        self.available_replicas(id)
+            .filter(|node| !self.is_disk_full(*node))
+    }
+
     /// Returns how many in-sync replicas of `partition` have reported a full disk, and how many have not.
     #[must_use]
     pub fn full_replicas(&self, partition: PartitionId) -> (u32, u32) {

@@ -11,6 +11,7 @@ use super::{ClusterState, Loss};
 use crate::command::Command;
 use crate::event::LeaveReason;
 use crate::id::{Epoch, EventSeq, LogIndex, PartitionId, RaftId};
+use crate::node::Node;
 use crate::time::UnixMillis;
 
 /// How far log indexes and epochs skip ahead. A cluster needs years to write so many entries.
@@ -31,6 +32,14 @@ impl ClusterState {
     #[must_use]
     pub const fn generation(&self) -> u64 {
         self.generation
+    }
+
+    /// Returns whether a recovery has removed the former member `node`. It records the loss of data at the same moment.
+    pub(super) fn was_lost_with_quorum(&self, node: &Node) -> bool {
+        let mut losses = self
+            .partitions_by_id()
+            .flat_map(|(id, _)| self.last_loss(id));
+        node.raft_id.0 < self.generation && losses.any(|loss| loss.at == node.status_since)
     }
 
     /// Lets the epochs skip all that another cluster may have used since it had `above`.
@@ -78,7 +87,7 @@ impl ClusterState {
                 self.partitions[index].last_event = self.last_event;
                 // A lost entry may have taken the survivors out of the ISR.
                 if !lost.is_empty() {
-                    self.record_loss(PartitionId::from_index(index), at);
+                    self.record_loss(PartitionId::from_index(index), &[], at);
                 }
             }
         }
@@ -97,9 +106,13 @@ impl ClusterState {
             };
             index = LogIndex(index.0 + 1);
             let mut change = Change::new(self, index, at, None);
+            let before = self.enforces_min_in_sync.then(|| self.partitions.clone());
             self.expel(&node, LeaveReason::Removed, &mut change);
             // Later commands revise only the handovers that they affect.
             self.revise_handovers(None, &mut change);
+            if let Some(before) = before {
+                self.revise_eligible(&before, false);
+            }
             change.finish(self, false);
             self.applied = index;
         }

@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 
 use super::ClusterState;
 use super::change::Change;
-use crate::adjust::{copies_without, risks_of_stopping};
+use crate::adjust::{FullDisks, copies_without, risks_of_stopping};
 use crate::command::Rejected;
 use crate::event::ChangeReason;
 use crate::id::{PartitionId, RaftId};
@@ -65,7 +65,7 @@ impl ClusterState {
         };
         intent.validate().map_err(Rejected::Invalid)?;
         if matches!(intent, Intent::Restart { .. }) && !force {
-            let (lost, short) = copies_without(self, &[node], &[]);
+            let (lost, short) = copies_without(self, &[node], &[], FullDisks::in_apply(self));
             if !lost.is_empty() || !short.is_empty() {
                 let min_in_sync = self.config.min_in_sync;
                 return Err(Rejected::MayNotStop {
@@ -103,7 +103,7 @@ impl ClusterState {
         change: &mut Change,
     ) -> Result<(), Rejected> {
         let id = self.member(node)?.id.clone();
-        let answer = risks_of_stopping(self, &[node], voters);
+        let answer = risks_of_stopping(self, &[node], voters, FullDisks::in_apply(self));
         if !answer.is_yes() {
             return Err(Rejected::StopNotReserved { id, answer });
         }

@@ -287,13 +287,18 @@ impl ClusterState {
             .collect_tree()
     }
 
-    /// Returns the member that has left last, if the leader forgot it after a failure and it has not joined again.
-    pub(crate) fn last_forgotten(&self) -> Option<&Arc<Node>> {
-        self.departed.back().filter(|node| {
-            node.status == NodeStatus::Left
-                && self.departure(node).is_forgotten()
-                && self.node_by_id(node.id.as_str()).is_none()
-        })
+    /// Returns the former members that have failed since a member last left on purpose, and have not joined again. The
+    /// leader has forgotten them, or a recovery has continued without them.
+    pub(crate) fn last_failed(&self) -> Vec<&Arc<Node>> {
+        let gone = self.departed.iter().rev().filter(|node| {
+            node.status == NodeStatus::Left && self.node_by_id(node.id.as_str()).is_none()
+        });
+        let has_failed = |node: &&Arc<Node>| {
+            self.departure(node).is_forgotten() || self.was_lost_with_quorum(node)
+        };
+        let mut failed = Vec::from_iter(gone.take_while(has_failed));
+        failed.reverse();
+        failed
     }
 
     /// Tells whether the leader removed `raft_id` because it failed before it became active. Such a node had
@@ -347,6 +352,12 @@ impl ClusterState {
             .departed
             .iter()
             .any(|former| former.id == node.id && former.status_since == node.joined_at)
+    }
+
+    /// Returns whether `node` is a member whose process is meant to run. Otherwise it counts as stopped already.
+    pub(crate) fn should_run(&self, node: RaftId) -> bool {
+        self.departure_of(node)
+            .is_some_and(|departure| departure.should_run())
     }
 
     /// Tells whether `raft_id` is a member that is not marked down.

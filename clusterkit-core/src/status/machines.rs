@@ -4,14 +4,14 @@ use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::vec::Vec;
 
-use super::Votes;
+use super::facts::Facts;
+use super::finding::{Finding, Severity};
 use super::text::names;
 use crate::id::RaftId;
-use crate::notice::Notice;
-use crate::state::ClusterState;
 use crate::text::{counted, escaped};
 
-pub(super) fn crowded(state: &ClusterState, votes: &Votes) -> Option<Notice> {
+pub(super) fn crowded(facts: &Facts<'_>) -> Vec<Finding> {
+    let (state, votes) = (facts.state, facts.votes);
     let mut machines: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for node in state.nodes().filter(|node| node.status.is_live()) {
         if let Some(machine) = state.machine_of(node.raft_id) {
@@ -19,7 +19,7 @@ pub(super) fn crowded(state: &ClusterState, votes: &Votes) -> Option<Notice> {
         }
     }
     machines.retain(|_, nodes| nodes.len() > 1);
-    machines.into_iter().find_map(|(machine, nodes)| {
+    let first = machines.into_iter().find_map(|(machine, nodes)| {
         let has_most = |members: &mut dyn Iterator<Item = RaftId>| {
             let (here, all) = members.fold((0, 0), |(here, all), member| {
                 (
@@ -48,6 +48,8 @@ pub(super) fn crowded(state: &ClusterState, votes: &Votes) -> Option<Notice> {
             "move {} to another machine; on Kubernetes, delete its pod",
             nodes.last()?.id
         );
-        Some(Notice::new("machine", text).with_next(next))
-    })
+        let finding = Finding::new("machine", Severity::Warning, text);
+        Some(finding.about(&nodes).advise(next).listed_as("machine"))
+    });
+    Vec::from_iter(first)
 }

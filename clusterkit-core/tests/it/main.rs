@@ -10,6 +10,7 @@ mod cost;
 mod deadlines;
 mod explain;
 mod feature_level;
+mod findings;
 mod fitness;
 mod generation;
 mod halts;

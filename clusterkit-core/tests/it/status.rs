@@ -7,7 +7,7 @@ use clusterkit_core::config::ConfigChange;
 use clusterkit_core::event::LeaveReason;
 use clusterkit_core::health::{ApplicationReport, Health, HealthReport};
 use clusterkit_core::id::RaftId;
-use clusterkit_core::notice::{Notice, Severity};
+use clusterkit_core::notice::{Impact, Notice};
 use clusterkit_core::operation::unsettled;
 use clusterkit_core::pause::Work;
 use clusterkit_core::status::{Status, Verdict, Votes};
@@ -62,7 +62,7 @@ fn the_verdict_names_the_worst_and_what_follows() {
         &world,
         Verdict::Healthy,
         all,
-        Some("repair is paused: a move"),
+        Some("repair is paused: a move; `clusterkit resume repair` ends the pause"),
         1,
     );
     world.down(&[3]);
@@ -85,7 +85,7 @@ fn the_verdict_names_the_worst_and_what_follows() {
     check(&larger, Verdict::Degraded, "n3 is down", Some(next), 0);
     let mut idle = World::placed(4, 4, &[1, 2, 3]);
     idle.down(&[4]);
-    let next = "n4 has no data and is down: start it again or remove it";
+    let next = "n4 has no data and is down; start it again or remove it";
     check(&idle, Verdict::Healthy, all, Some(next), 1);
     let mut small = World::placed(2, 4, &[1, 2]);
     small.configure(ConfigChange {
@@ -106,7 +106,9 @@ fn the_verdict_names_the_worst_and_what_follows() {
     );
     assert_eq!(
         lost.next.as_deref(),
-        Some("start n3 again; a node that runs says in /v1/ready what it waits for")
+        Some(
+            "start n3 again, or mend the network; a node that runs says in /v1/ready what it waits for"
+        )
     );
     world.down(&[1, 2]);
     let next = "start n1, n2 again: no other node has their newest data. If a node is permanently lost, \
@@ -134,7 +136,7 @@ fn a_flapping_node_is_not_taken_for_one_that_needs_a_start() {
     assert_eq!(
         next(false, 0),
         "n3 failed repeatedly: a flapping node that runs is marked up by itself, after at most 30 s of steady \
-         heartbeats. If it does not run: start n3 again; a node that runs says in /v1/ready what it waits for"
+         heartbeats. If it does not run: start n3 again, or mend the network; a node that runs says in /v1/ready what it waits for"
     );
     assert!(next(true, 59).starts_with("n3 failed repeatedly"));
     assert!(!next(true, 60).contains("flapping"));
@@ -352,8 +354,7 @@ fn a_node_that_crashes_and_restarts_before_it_is_marked_down_flaps() {
 #[test]
 fn the_notices_of_all_nodes_are_shown_until_their_processes_end() {
     let mut world = World::placed(3, 4, &[1, 2, 3]);
-    let failing =
-        Notice::new("requests", "requests keep failing").with_severity(Severity::Degraded);
+    let failing = Notice::new("requests", "requests keep failing").with_impact(Impact::Degraded);
     for node in ids(&[2, 3]) {
         let mut report = ApplicationReport::default();
         report.notices = vec![

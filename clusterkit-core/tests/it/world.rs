@@ -21,7 +21,7 @@ use crate::oracle::Oracle;
 pub(crate) struct World {
     pub(crate) state: ClusterState,
     pub(crate) oracle: Oracle,
-    index: u64,
+    pub(crate) index: u64,
     /// The applied commands, which tests can apply to a second state.
     pub(crate) log: Vec<(LogIndex, Command, Result<Applied, Rejected>)>,
 }

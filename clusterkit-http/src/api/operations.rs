@@ -318,9 +318,14 @@ pub struct MayStopDocument {
 impl MayStopDocument {
     /// Creates the document from the result of the check for `nodes`.
     #[must_use]
-    pub fn new(nodes: Vec<NodeId>, answer: MayStop) -> Self {
+    pub fn new(nodes: Vec<NodeId>, mut answer: MayStop) -> Self {
         let may_stop = answer.is_yes();
-        let risks = answer.risks.into_iter().map(StopRiskDocument::from);
+        let risks = std::mem::take(&mut answer.risks)
+            .into_iter()
+            .map(|risk| StopRiskDocument {
+                text: answer.describe(&risk),
+                risk,
+            });
         Self {
             epoch: answer.epoch,
             nodes,

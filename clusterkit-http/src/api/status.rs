@@ -26,13 +26,16 @@ pub struct StatusDocument {
     pub text: String,
     /// What happens next, or what the operator can do.
     pub next: Option<String>,
-    /// What the operator should know, whatever the state, such as nearly full disks and the alarms that `text` omits.
+    /// All that is wrong or worth knowing, the worst first. The fields above, `warnings`, `alarms` and `notices` follow from it.
+    #[serde(default)]
+    pub findings: Vec<FindingDocument>,
+    /// One line for each problem that `text` omits, whatever the state.
     #[serde(default)]
     pub warnings: Vec<String>,
     /// The alarms that are raised, the most urgent first.
     #[serde(default)]
     pub alarms: Vec<AlarmDocument>,
-    /// What waits, keeps failing or is set up wrongly, the worst first; absent if nothing does. `text` and `warnings` say the same.
+    /// What waits, keeps failing or is set up wrongly, the worst first; absent if nothing does. `findings` has them too.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub notices: Vec<NoticeDocument>,
     /// The partitions.
@@ -56,6 +59,27 @@ pub struct StatusDocument {
     pub epoch: Epoch,
 }
 
+/// Something that is wrong with the cluster, or worth knowing about it.
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct FindingDocument {
+    /// A stable name for programs, such as `node_down`. Later releases may add codes.
+    pub code: String,
+    /// `info`, `warning`, `moving`, `degraded` or `unavailable`. With the first two, the cluster can be healthy.
+    pub severity: String,
+    /// The ids of the nodes, or the names of the tokens, that it is about. Empty if it concerns the whole cluster.
+    pub subject: Vec<String>,
+    /// What is wrong, for people.
+    pub cause: String,
+    /// When it began, RFC 3339, if that is known.
+    pub since: Option<String>,
+    /// What the operator can do, or what happens next, unless `cause` says so.
+    pub advice: Option<String>,
+    /// The code of an earlier finding of which this one is a symptom. The advice of that one ends both.
+    pub part_of: Option<String>,
+}
+
 /// A danger to the data.
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -76,7 +100,7 @@ pub struct AlarmDocument {
 pub struct NoticeDocument {
     /// What it is about, such as `requests`, `link`, `hook` or `setting`. Later releases may add kinds.
     pub kind: String,
-    /// The ids of the nodes that report it. Empty if it concerns the whole cluster.
+    /// The ids of the nodes that report it, or that it is about. Empty if it concerns the whole cluster.
     pub nodes: Vec<String>,
     /// A description for people: what waits or fails, and for whom.
     pub text: String,
@@ -215,13 +239,24 @@ impl StatusDocument {
                 text: alarm.text.to_string(),
                 since: rfc3339(alarm.since),
             })),
-            notices: Vec::from_iter(status.notices.into_iter().map(|shown| NoticeDocument {
-                kind: shown.notice.kind.to_string(),
-                nodes: shown.nodes,
-                text: shown.notice.text.to_string(),
-                since: shown.notice.since.map(rfc3339),
-                last_error: shown.notice.last_error.as_deref().map(String::from),
-                next: shown.notice.next.as_deref().map(String::from),
+            notices: Vec::from_iter(status.findings.iter().filter_map(|finding| {
+                Some(NoticeDocument {
+                    kind: finding.notice_kind.as_deref()?.into(),
+                    nodes: finding.subject.clone(),
+                    text: finding.cause.clone(),
+                    since: finding.since.map(rfc3339),
+                    last_error: finding.last_error.as_deref().map(String::from),
+                    next: finding.advice.clone(),
+                })
+            })),
+            findings: Vec::from_iter(status.findings.into_iter().map(|finding| FindingDocument {
+                code: finding.code,
+                severity: finding.severity.as_str().into(),
+                subject: finding.subject,
+                cause: finding.cause,
+                since: finding.since.map(rfc3339),
+                advice: finding.advice,
+                part_of: finding.part_of,
             })),
             partitions: PartitionTotals {
                 total: status.partitions,

@@ -26,8 +26,8 @@ pub use super::security::{
     TokensDocument,
 };
 pub use super::status::{
-    AlarmDocument, ControlPlaneDocument, NodeTotals, NoticeDocument, PartitionTotals,
-    QuorumDocument, SpareDocument, StatusDocument,
+    AlarmDocument, ControlPlaneDocument, FindingDocument, NodeTotals, NoticeDocument,
+    PartitionTotals, QuorumDocument, SpareDocument, StatusDocument,
 };
 use super::topology::MemberDocument;
 

@@ -211,6 +211,10 @@ impl Reader {
         }
     }
 
+    pub(super) async fn cut_off(&self) {
+        self.backend.cut_off().await;
+    }
+
     /// Returns whether the node still serves the state of its cluster, which ends when it is removed.
     pub(super) fn is_served(&self) -> bool {
         self.backend.control().is_some()

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use clusterkit_core::command::{Applied, Expected};
 use clusterkit_core::config::{DATA_KEY_MAX_BYTES, DATA_KEYS_MAX};
+use clusterkit_core::control::View;
 use clusterkit_core::id::LogIndex;
 use clusterkit_core::state::DataEntry;
 
@@ -54,13 +55,13 @@ impl ClusterApi {
             .header(headers::REVISION, entry.version.to_string()))
     }
 
-    pub(super) fn data_list(&self, request: &Request) -> RouteResult {
+    pub(super) async fn data_list(&self, request: &Request) -> RouteResult {
         let limit = params::number(request, "limit", PAGE_DEFAULT, &PAGE_SIZES)?;
         let prefix = params::key(request, "prefix")?.unwrap_or_default();
         let after = params::key(request, "after")?.unwrap_or_default();
         Ok(Response::json(
             200,
-            &self.list_data(&prefix, &after, limit)?,
+            &self.list_data(&prefix, &after, limit).await?,
         ))
     }
 
@@ -98,21 +99,27 @@ impl ClusterApi {
         is_consistent: bool,
     ) -> Result<DataEntry, Problem> {
         check_key(key)?;
-        let view = match is_consistent {
-            true => self.consistent_view().await?,
-            false => self.formed()?.view,
-        };
+        let view = self.data_view(is_consistent).await?;
         view.state.data(key).cloned().ok_or_else(|| unknown(key))
     }
 
+    /// A restarted node applies its last entries only when a leader confirms them, and must not go back in time until then.
+    async fn data_view(&self, is_consistent: bool) -> Result<Arc<View>, Problem> {
+        if is_consistent || self.backend.is_resuming() {
+            self.consistent_view().await
+        } else {
+            Ok(self.formed()?.view)
+        }
+    }
+
     /// Returns up to `limit` keys that have `prefix` and sort after `after`.
-    pub(super) fn list_data(
+    pub(super) async fn list_data(
         &self,
         prefix: &str,
         after: &str,
         limit: usize,
     ) -> Result<DataListDocument, Problem> {
-        let view = self.formed()?.view;
+        let view = self.data_view(false).await?;
         let mut entries = view
             .state
             .data_with_prefix(prefix)

@@ -43,7 +43,7 @@ impl ClusterApi {
         }
         match rpc {
             Rpc::GetTopology => self.rpc_get_topology(decode(request)?),
-            Rpc::Watch => self.rpc_watch(request, decode(request)?),
+            Rpc::Watch => self.rpc_watch(request, decode(request)?).await,
             Rpc::Locate => self.rpc_locate(decode(request)?),
             Rpc::GetStatus => {
                 let proto::GetStatusRequest {} = decode(request)?;
@@ -53,7 +53,7 @@ impl ClusterApi {
             Rpc::GetData => self.rpc_get_data(decode(request)?).await,
             Rpc::PutData => self.rpc_put_data(request, decode(request)?).await,
             Rpc::DeleteData => self.rpc_delete_data(request, decode(request)?).await,
-            Rpc::ListData => self.rpc_list_data(&decode(request)?),
+            Rpc::ListData => self.rpc_list_data(&decode(request)?).await,
             Rpc::HealthCheck => self.rpc_health_check(&decode(request)?),
             Rpc::HealthWatch => self.rpc_health_watch(request, decode(request)?),
             Rpc::Reflection | Rpc::ReflectionV1Alpha => reflection::call(request, rpc).await,
@@ -79,8 +79,10 @@ impl ClusterApi {
         Ok(response::unary(shared))
     }
 
-    fn rpc_watch(&self, request: &Request, message: proto::WatchRequest) -> RouteResult {
-        let watch = self.open_watch(request, Epoch(message.after_epoch), Encoding::Grpc)?;
+    async fn rpc_watch(&self, request: &Request, message: proto::WatchRequest) -> RouteResult {
+        let watch = self
+            .open_watch(request, Epoch(message.after_epoch), Encoding::Grpc)
+            .await?;
         let messages = stream::try_unfold(watch, |mut watch| async move {
             let message = match watch.next().await? {
                 Update::Topology(message) | Update::Delta(message) => message,
@@ -140,12 +142,14 @@ impl ClusterApi {
         Ok(unary(&proto::DeleteDataResponse {}))
     }
 
-    fn rpc_list_data(&self, message: &proto::ListDataRequest) -> RouteResult {
+    async fn rpc_list_data(&self, message: &proto::ListDataRequest) -> RouteResult {
         let limit = match message.limit {
             0 => PAGE_DEFAULT,
             limit => params::within("limit", limit as usize, &PAGE_SIZES)?,
         };
-        let page = self.list_data(&message.prefix, &message.after, limit)?;
+        let page = self
+            .list_data(&message.prefix, &message.after, limit)
+            .await?;
         Ok(unary(&proto::ListDataResponse::from(page)))
     }
 

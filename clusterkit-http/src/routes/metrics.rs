@@ -10,6 +10,7 @@ use clusterkit_core::node::NodeStatus;
 use clusterkit_core::operation::Operation;
 use clusterkit_core::pause::Work;
 use clusterkit_core::status::Verdict;
+use clusterkit_core::status::codes::CODES;
 use clusterkit_core::time::UnixMillis;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder};
@@ -138,6 +139,16 @@ fn status_metrics(registry: &mut Registry, status: &StatusDocument) {
         "1 for the state of the cluster, 0 for the others",
         verdicts,
     );
+    // Every known code has a series. A node of a later release may report others.
+    let mut findings = BTreeMap::new();
+    for code in CODES {
+        findings.insert([("code", *code)], 0);
+    }
+    for finding in &status.findings {
+        *findings.entry([("code", &*finding.code)]).or_default() += 1_usize;
+    }
+    let help = "Findings in the status by code";
+    gauges(registry, "findings", help, findings);
     let alarms = AlarmKind::ALL.iter().map(|kind| {
         let raised = status
             .alarms

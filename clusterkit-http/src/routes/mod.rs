@@ -280,7 +280,7 @@ impl ClusterApi {
             Endpoint::Status => self.status(),
             Endpoint::Ui(file) => Ok(file.response(request)),
             Endpoint::Watch => self.watch(request).await,
-            Endpoint::Events => self.events(request),
+            Endpoint::Events => self.events(request).await,
             Endpoint::Members => self.members(),
             Endpoint::Locate => self.locate(request),
             Endpoint::Node(id) if request.method() == Method::Post => {
@@ -315,7 +315,7 @@ impl ClusterApi {
             Endpoint::Prestop => self.prestop(request).await,
             Endpoint::Pauses => self.pauses().await,
             Endpoint::Pause(work) => self.pause(request, work).await,
-            Endpoint::DataList => self.data_list(request),
+            Endpoint::DataList => self.data_list(request).await,
             Endpoint::Data(key) => self.data(request, key).await,
             Endpoint::Manifest => self.manifest().await,
             Endpoint::AllData => self.all_data().await,
@@ -603,9 +603,14 @@ impl Handler for ClusterApi {
             Err(problem) => (problem.status(), self.problem_response(&request, problem)),
         };
         self.record(endpoint, status, begun_at);
-        match is_named {
-            true => response.header(headers::NODE, self.backend.info().id.as_str()),
-            false => response,
+        if !is_named {
+            return response;
+        }
+        let response = response.header(headers::NODE, self.backend.info().id.as_str());
+        if self.backend.has_majority() {
+            response
+        } else {
+            response.header(headers::STALE, "1")
         }
     }
 

@@ -1,7 +1,8 @@
 //! The endpoints for the topology and the events, with watches, long polls and event streams.
 //!
 //! A stream produces data only when its connection can send it. So a slow watcher does not delay others, and
-//! its next document is always the newest topology.
+//! its next document is always the newest topology. A node that is cut off from the quorum ends its watches, because
+//! their silence would say that nothing has changed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -64,21 +65,22 @@ impl ClusterApi {
         let watch = TopologyWatch {
             interval: Duration::from_millis(interval_ms),
             sends_deltas: prefers(request, "deltas"),
-            ..self.open_watch(request, after, Encoding::Json)?
+            ..self.open_watch(request, after, Encoding::Json).await?
         };
         Ok(unbuffered(topologies(watch)))
     }
 
     /// Opens a watch with deltas for the sender of `head`, which has the epoch `after`.
-    pub(super) fn open_watch(
+    pub(super) async fn open_watch(
         &self,
         head: &Request,
         after: Epoch,
         encoding: Encoding,
     ) -> Result<TopologyWatch, Problem> {
-        let Formed { control, view } = self.formed()?;
+        let permit = self.watcher()?;
+        let (Formed { control, view }, after) = self.start_of_watch(after).await?;
         Ok(TopologyWatch {
-            _permit: self.watcher()?,
+            _permit: permit,
             reader: self.reader(head),
             control,
             rendered: Arc::clone(&self.rendered),
@@ -92,23 +94,39 @@ impl ClusterApi {
         })
     }
 
+    /// Returns where a watch after the epoch `after` begins. An epoch that the cluster has not reached is that of another
+    /// cluster, whose client needs the present topology.
+    async fn start_of_watch(&self, after: Epoch) -> Result<(Formed, Epoch), Problem> {
+        if self.backend.is_cut_off() {
+            return Err(cut_off());
+        }
+        let mut formed = self.formed()?;
+        if after > formed.view.topology.epoch() {
+            // This node may only be behind.
+            formed.view = self.consistent_view().await?;
+        }
+        let is_foreign = after > formed.view.topology.epoch();
+        Ok((formed, if is_foreign { NO_EPOCH } else { after }))
+    }
+
     async fn long_poll(&self, request: &Request, after: Epoch) -> RouteResult {
         let range = 0..=POLL_WAIT_MAX_MS;
         let wait_ms = params::number(request, "wait_ms", POLL_WAIT_DEFAULT_MS, &range)?;
-        let formed = self.formed()?;
         let _permit = self.watcher()?;
+        let (formed, after) = self.start_of_watch(after).await?;
         let deadline = clock::deadline(Duration::from_millis(wait_ms));
         let closing = request.closing();
         let mut view = formed.view;
         while view.topology.epoch() <= after {
             let newer = async {
                 tokio::select! {
-                    newer = formed.control.changed_for(view.version, None) => Some(newer),
+                    newer = formed.control.changed_for(view.version, None) => Some(Ok(newer)),
+                    () = self.backend.cut_off() => Some(Err(cut_off())),
                     () = closing.closed() => None,
                 }
             };
             match timeout_at(deadline, newer).await {
-                Ok(Some(newer)) => view = newer,
+                Ok(Some(newer)) => view = newer?,
                 Ok(None) | Err(_) => return Ok(not_modified(&etag(view.topology.epoch()))),
             }
         }
@@ -118,16 +136,28 @@ impl ClusterApi {
         Ok(Response::json_bytes(200, document).header("etag", etag(view.topology.epoch())))
     }
 
-    pub(super) fn events(&self, request: &Request) -> RouteResult {
+    pub(super) async fn events(&self, request: &Request) -> RouteResult {
         let range = 1..=EVENTS_PAGE_MAX;
         let limit = params::number(request, "limit", EVENTS_PAGE_DEFAULT, &range)?;
         let last = params::number(request, "last", 0, &(0..=EVENTS_PAGE_MAX))?;
         let kinds = Kinds::read(request)?;
-        let formed = self.formed()?;
-        let state = &formed.view.state;
+        let mut formed = self.formed()?;
         let cursor = after(request, "after")?.map(EventSeq);
         if cursor.is_some() && last > 0 {
             return Err(Problem::invalid("last", last, "left out beside `after`"));
+        }
+        if accepts(request, EVENT_STREAM) && self.backend.is_cut_off() {
+            return Err(cut_off());
+        }
+        if cursor > Some(formed.view.state.last_event()) {
+            // This node may only be behind.
+            formed.view = self.consistent_view().await?;
+        }
+        let state = &formed.view.state;
+        if let Some(cursor) = cursor.filter(|cursor| *cursor > state.last_event()) {
+            let newest = state.last_event();
+            let message = format!("event {cursor} is of another cluster: the newest is {newest}");
+            return Err(Problem::new(ProblemCode::CursorExpired, message));
         }
         let (mut events, missed) = state.events_after(cursor.unwrap_or_default());
         // A client with a cursor must learn that it missed events. Without a cursor, it gets all kept events.
@@ -189,6 +219,12 @@ impl ClusterApi {
     }
 }
 
+fn cut_off() -> Problem {
+    let message =
+        "this node has no contact with a quorum, and learns of no changes: watch another one";
+    Problem::new(ProblemCode::NotReady, message)
+}
+
 /// Returns the cursor: the header `Last-Event-ID` of a client that reconnects, or the parameter `name`.
 fn after(request: &Request, name: &str) -> Result<Option<u64>, Problem> {
     let resumed = request.header("last-event-id").map(str::to_owned);
@@ -243,11 +279,11 @@ pub(super) enum Update {
 }
 
 impl TopologyWatch {
-    /// Waits for the next update. Fails if the client may no longer read, or if the node was removed.
+    /// Waits for the next update. Fails if the client may no longer read, or if the node was removed or is cut off.
     pub(super) async fn next(&mut self) -> Result<Update, Problem> {
         sleep_until(self.next_at).await;
         let is_newer = |view: &View| view.topology.epoch() > self.known;
-        let view = wait_for_view(&*self.control, self.keep_alive, is_newer).await;
+        let view = wait_for_view(&*self.control, &self.reader, self.keep_alive, is_newer).await?;
         if !self.reader.may_read() {
             let message = "the credentials of this watch are no longer valid";
             return Err(Problem::new(ProblemCode::Unauthorized, message));
@@ -283,19 +319,26 @@ fn topologies(watch: TopologyWatch) -> impl Stream<Item = Bytes> + Send {
     })
 }
 
-/// Returns the first view that `is_wanted`, or `None` after `limit`. Other views do not extend the wait.
+/// Returns the first view that `is_wanted`, or `None` after `limit`. Other views do not extend the wait. Fails if the node
+/// is cut off.
 async fn wait_for_view(
     control: &dyn ControlPlane,
+    reader: &Reader,
     limit: Duration,
     is_wanted: impl Fn(&View) -> bool,
-) -> Option<Arc<View>> {
-    let deadline = clock::deadline(limit);
-    let mut view = control.view();
-    while !is_wanted(&view) {
-        let newer = timeout_at(deadline, control.changed_for(view.version, None));
-        view = newer.await.ok()?;
+) -> Result<Option<Arc<View>>, Problem> {
+    let wanted = async {
+        let mut view = control.view();
+        while !is_wanted(&view) {
+            view = control.changed_for(view.version, None).await;
+        }
+        view
+    };
+    tokio::select! {
+        biased;
+        view = timeout_at(clock::deadline(limit), wanted) => Ok(view.ok()),
+        () = reader.cut_off() => Err(cut_off()),
     }
-    Some(view)
 }
 
 /// A stream of events.
@@ -318,7 +361,9 @@ async fn next_events(mut feed: Feed) -> Option<(Bytes, Feed)> {
         return None;
     }
     let has_events = |view: &View| view.state.last_event() > feed.cursor;
-    let view = wait_for_view(&*feed.control, feed.keep_alive, has_events).await;
+    let view = wait_for_view(&*feed.control, &feed.reader, feed.keep_alive, has_events)
+        .await
+        .ok()?;
     if !feed.reader.may_read() {
         return None;
     }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clusterkit_core::command::Command;
+use clusterkit_core::control::ControlPlane as _;
 use clusterkit_http::api::v1::{EventDocument, EventsDocument};
 use clusterkit_http::api::{TopologyDelta, TopologyDocument};
 use clusterkit_http::client::{HttpClient, HttpError, HttpRequest, HttpResponse, ServerEvents};
@@ -305,7 +306,8 @@ async fn shutdown_ends_watches_and_polls() {
     let served = Cluster::default().serve().await;
     let epoch = served.node.control.view_epoch();
     let mut watch = served.open(&format!("/v1/watch?after={epoch}")).await;
-    let mut events = served.open("/v1/events?after=99999").await;
+    let newest = served.node.control.view().state.last_event();
+    let mut events = served.open(&format!("/v1/events?after={newest}")).await;
     let request = HttpRequest::get(format!("/v1/watch?after={epoch}&wait_ms=60000"))
         .header("accept", "application/json")
         .within(LIMIT);

@@ -20,7 +20,7 @@ use clusterkit_core::lease::LeaseTiming;
 use clusterkit_core::load::{BalanceMode, Balancing, LoadMeasure};
 use clusterkit_core::member::joining::Peer;
 use clusterkit_core::node::{NodeSpec, NodeStatus};
-use clusterkit_core::notice::{Notice, Severity};
+use clusterkit_core::notice::{Impact, Notice};
 use clusterkit_core::pause::Work;
 use clusterkit_core::security::{Authority, Grant, Succession, TokenFlaw, TokenRecord};
 use clusterkit_core::slowness::Resource;
@@ -378,9 +378,9 @@ fn liveness_commands() -> Vec<Command> {
         .since(AT)
         .with_error(&"error")
         .with_next("next");
-    let severities = [Severity::Warning, Severity::Degraded, Severity::Unready];
+    let severities = [Impact::Warning, Impact::Degraded, Impact::Unready];
     report.notices = severities
-        .map(|severity| notice.clone().with_severity(severity))
+        .map(|severity| notice.clone().with_impact(severity))
         .into();
     report.awaits_replicas = Some(true);
     report.machine = Some("machine-1".into());
@@ -733,6 +733,72 @@ fn a_state_with_alarms_and_losses_is_read() {
     state.begin_generation(&[lost], state.applied(), AT);
     assert!(state.last_loss(PartitionId(0)).is_some());
     check("state-alarms", &[state]);
+}
+
+#[test]
+fn a_state_with_a_presumed_loss_is_read() {
+    let mut state = ClusterState::new();
+    let apply = |state: &mut ClusterState, command: Command| {
+        state
+            .apply(LogIndex(state.applied().0 + 1), &command)
+            .unwrap();
+    };
+    let (cluster, at) = (ClusterId::from_bytes([5; 16]), AT);
+    let config = ClusterConfig {
+        partition_count: 1,
+        replication_factor: 2,
+        ..ClusterConfig::default()
+    };
+    let node = spec(1);
+    apply(
+        &mut state,
+        Command::Bootstrap {
+            cluster,
+            config,
+            node,
+            at,
+        },
+    );
+    apply(
+        &mut state,
+        Command::Join {
+            node: spec(2),
+            replaces: None,
+            at,
+        },
+    );
+    apply(
+        &mut state,
+        Command::Activate {
+            node: RaftId(2),
+            at,
+        },
+    );
+    let plan = Command::Plan {
+        base: state.epoch(),
+        eligibility_changed_at: state.eligibility_changed_at(),
+        trigger: PlanTrigger::Rebalance,
+        trigger_node: None,
+        basis: state.plan_basis(),
+        targets: [(PartitionId(0), vec![RaftId(1), RaftId(2)])]
+            .into_iter()
+            .collect(),
+        at,
+        by: Some(Arc::from("alice")),
+    };
+    apply(&mut state, plan);
+    apply(
+        &mut state,
+        Command::MarkDown {
+            nodes: vec![RaftId(2)],
+            promotions: Vec::new(),
+            at,
+        },
+    );
+    let partitions = vec![(PartitionId(0), state.partitions()[0].epoch)];
+    apply(&mut state, Command::GiveUpReplicas { partitions, at });
+    assert!(format!("{state:?}").contains("witnesses: [RaftId(2)]"));
+    check("state-presumed-loss", &[state]);
 }
 
 #[test]

@@ -227,6 +227,10 @@ impl<'a> ClusterView<'a> {
         self.state().last_set_aside()
     }
 
+    pub(crate) fn last_possible_loss(&self, partition: PartitionId) -> Option<Loss> {
+        self.state().last_possible_loss(partition)
+    }
+
     pub(crate) fn last_loss(&self, partition: PartitionId) -> Option<Loss> {
         self.state().last_loss(partition)
     }

@@ -68,8 +68,8 @@ impl Holdback {
                 .or_insert_with(|| (now, host.node().wall().saturating_since(at)));
             Some(wait.saturating_sub(age + now.saturating_since(met)))
         };
-        let after_loss =
-            left_of(view.last_loss(partition), grace).max(left_of(view.last_set_aside(), grace));
+        let after_loss = left_of(view.last_possible_loss(partition), grace)
+            .max(left_of(view.last_set_aside(), grace));
         let after_restore = left_of(view.last_restore(), grace.min(ttl));
         // A restore raises the epoch, but keeps the primary.
         let epoch = view.epoch_of(partition);

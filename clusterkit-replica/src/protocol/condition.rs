@@ -186,7 +186,7 @@ mod tests {
 
     #[test]
     fn the_manual_has_the_same_table() {
-        let page = include_str!("../../../docs/guides/replica/conditions.md");
+        let page = include_str!("../../../docs/guides/operations/troubleshooting.md");
         for flaw in Flaw::ALL {
             let condition = Condition(|other| other == flaw);
             let [reads, source, synced, applies] = [

@@ -64,7 +64,7 @@ impl Replication {
     /// Catches up under the stage of `copying`, until the replica is admitted or no longer needed.
     pub(crate) async fn catch_up(self: Arc<Self>, copying: Copying) {
         let (partition, stage) = (copying.partition(), copying.stage());
-        let (mut has_warned, mut begun) = (false, self.host.now());
+        let mut begun = self.host.now();
         let epoch = loop {
             // A request to a paused primary would only end with its timeout.
             let primary = self.host.primary(partition);
@@ -87,9 +87,6 @@ impl Replication {
             };
             tracing::debug!(%partition, %stage, %reason, "replica has not caught up yet");
             let lacks_space = reason.is::<NoSpace>();
-            if lacks_space && !std::mem::replace(&mut has_warned, true) {
-                tracing::warn!(%partition, "{reason}; retrying every {NO_SPACE_BACKOFF:?}");
-            }
             let backoff = if lacks_space {
                 NO_SPACE_BACKOFF
             } else {

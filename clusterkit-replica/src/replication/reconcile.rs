@@ -209,12 +209,30 @@ impl Replication {
                 .map(|limit| limit.max(STARTUP_GRACE));
             // The limit counts from when it applies: a member that restarts needs a moment to report its setting again.
             alone_since = limit.map(|_| alone).unwrap_or_default();
+            let limit_of = |partition: PartitionId| {
+                // Without the bypass, the response of the slow node would have ended the wait, unless that is for
+                // the holders of quorum writes.
+                let slow = view
+                    .partition(partition)
+                    .and_then(PartitionView::slow_follower);
+                let was_bypassed = slow
+                    .is_some_and(|slow| responses.contains_key(&(partition, slow)))
+                    && self
+                        .partitions
+                        .peek(partition, |local| local.replica.may_lack())
+                        == Some(0);
+                limit.map(|limit| if was_bypassed { STARTUP_GRACE } else { limit })
+            };
             if awaited.is_empty() {
                 alarm_at = None;
                 self.host.clear_alarm(AlarmKind::AwaitsReplica);
             } else if now >= *alarm_at.get_or_insert(now + ALARM_DELAY) {
                 let names = Vec::from_iter(awaited.iter().map(|node| view.name_of(*node)));
-                let end = limit.filter(|_| alone_since.len() == without_quorum.len());
+                let limits = alone_since
+                    .keys()
+                    .map(|(partition, _)| limit_of(*partition));
+                let end = limits.max().flatten();
+                let end = end.filter(|_| alone_since.len() == without_quorum.len());
                 let end = end.map_or_else(
                     || String::from("without a limit"),
                     |limit| format!("for at most {} s", limit.as_secs()),
@@ -229,20 +247,7 @@ impl Replication {
                     .raise_alarm(AlarmKind::AwaitsReplica, &text, without_quorum.len());
             }
             let overdue = alone_since.iter().filter(|((partition, _), since)| {
-                // Without the bypass, the response of the slow node would have ended the wait, unless that is for
-                // the holders of quorum writes.
-                let slow = view
-                    .partition(*partition)
-                    .and_then(PartitionView::slow_follower);
-                let was_bypassed = slow
-                    .is_some_and(|slow| responses.contains_key(&(*partition, slow)))
-                    && self
-                        .partitions
-                        .peek(*partition, |local| local.replica.may_lack())
-                        == Some(0);
-                limit.is_some_and(|limit| {
-                    now >= **since + if was_bypassed { STARTUP_GRACE } else { limit }
-                })
+                limit_of(*partition).is_some_and(|limit| now >= **since + limit)
             });
             let overdue = Vec::from_iter(overdue.map(|(partition, _)| *partition));
             if !overdue.is_empty() {

@@ -155,7 +155,7 @@ impl Discovery {
             why = format!(
                 "{why}. If most voters were restored from backups or are damaged, then continue from the newest data with \
                  `clusterkit recover --connect {}`",
-                running.join(",")
+                clusterkit_core::text::shell_word(&running.join(","))
             );
         }
         let (now, after) = (self.clock.now(), self.settings.join_timeout);

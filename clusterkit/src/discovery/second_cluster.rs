@@ -10,7 +10,7 @@ use bytes::Bytes;
 use clusterkit_core::collections::SharedSort as _;
 use clusterkit_core::member::joining::{Greeting, Peer, SearchState};
 use clusterkit_core::member::{GREET_EVERY, IDENTIFY_LIMIT};
-use clusterkit_core::notice::{Notice, Severity};
+use clusterkit_core::notice::{Impact, Notice};
 use clusterkit_core::time::UnixMillis;
 use clusterkit_http::client::ClientLimits;
 use clusterkit_http::transport::HttpTransport;
@@ -122,14 +122,14 @@ impl Discovery {
                 "this is a second cluster: {node} at {address} is in an older one with the members {shared}"
             );
             Notice::new("second_cluster", text)
-                .with_severity(Severity::Unready)
+                .with_impact(Impact::Unready)
                 .with_next(format!(
                     "{way_back}. To keep the second cluster instead, stop the nodes of the first"
                 ))
         } else {
             let text = format!("a second cluster has formed on other data directories of {shared}");
             Notice::new("second_cluster", text)
-                .with_severity(Severity::Degraded)
+                .with_impact(Impact::Degraded)
                 .with_next(way_back)
         };
         self.show(notice);

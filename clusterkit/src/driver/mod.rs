@@ -26,7 +26,7 @@ use clusterkit_core::member::{
     Input, Member, MemberView, NoReply, Note, Output, Participation, PeerReply, PeerRequest,
     Receiver, RequestId, Ticket, Time,
 };
-use clusterkit_core::notice::{Notice, Severity};
+use clusterkit_core::notice::{Impact, Notice};
 use clusterkit_core::text::describe;
 use clusterkit_core::time::Instant;
 use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport, TransportError};
@@ -75,6 +75,7 @@ pub(crate) async fn run(inner: Arc<Inner>, member: Member, inbox: mpsc::Receiver
         () = Box::pin(inner.clocks.compare_clocks()) => {}
         () = Box::pin(inner.alarms.publish(&inner.raft, inner.local.spec.incarnation, inner.settings.application.clone(), &*inner.clock)) => {}
         () = Box::pin(inner.release_notices()) => {}
+        () = Box::pin(inner.contact.check_while_silent()) => {}
         () = Box::pin(inner.relays.maintain_routes()) => {}
         () = Box::pin(inner.balancer.balance_load()) => {}
         () = Box::pin(inner.slow_nodes.measure_distances()) => {}
@@ -459,11 +460,11 @@ fn is_connection_refused(error: &TransportError) -> bool {
     causes.any(|cause| cause.kind() == io::ErrorKind::ConnectionRefused)
 }
 
-/// Shows the `nodes` that get no lease from this leader, although they are up.
+/// Shows the `nodes` that get no lease from this leader, although they run.
 fn show_unheard(nodes: &[RaftId], view: &View, inner: &Inner) {
     let notice = (!nodes.is_empty()).then(|| {
         let text = format!(
-            "{} leads, but gets no heartbeats from {}, whose primaries cannot serve",
+            "{} leads, but gets no heartbeats from {}, which other nodes reach",
             inner.local.spec.id,
             names(view, nodes)
         );
@@ -474,10 +475,10 @@ fn show_unheard(nodes: &[RaftId], view: &View, inner: &Inner) {
             .seen_by_others_limit
             .as_secs();
         Notice::new("link", text)
-            .with_severity(Severity::Degraded)
+            .with_impact(Impact::Degraded)
             .since(inner.clock.wall())
             .with_next(format!(
-                "another node takes the leadership, or the primaries fail over after {limit} s"
+                "repair the link; meanwhile another node takes the leadership, or the primaries fail over after {limit} s"
             ))
     });
     inner.notices.set("heartbeats", notice);
@@ -501,8 +502,7 @@ fn log(note: &Note, view: &View, inner: &Inner) {
         }
         Note::SeenByOthers(nodes) => tracing::warn!(
             nodes = names(view, nodes),
-            "no heartbeats reach this leader, but other members still reach the node: not marking \
-             it down"
+            "no heartbeats reach this leader, but other members still reach the node"
         ),
         Note::DownAlthoughSeen(nodes) => tracing::warn!(
             nodes = names(view, nodes),

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clusterkit_core::notice::{Notice, Severity};
+use clusterkit_core::notice::{Impact, Notice};
 use clusterkit_core::state::ClusterState;
 use clusterkit_core::time::Instant;
 use clusterkit_http::limit::LimitWatch;
@@ -75,7 +75,7 @@ impl Inner {
             }
             if let Some(message) = limits.newly_reached() {
                 let notice = Notice::new("limit", "clients keep reaching a limit")
-                    .with_severity(Severity::Degraded)
+                    .with_impact(Impact::Degraded)
                     .with_error(&message)
                     .with_next("raise the limit (for connections, ulimit -n), or spread the clients over more nodes");
                 self.notices
@@ -86,7 +86,7 @@ impl Inner {
             let notices = self.own_notices(&view.state);
             let refresh = REFRESH.max(Duration::from_secs(view.state.nodes().len() as u64));
             self.alarms.notices.send_if_modified(|released| {
-                let kind = |notice: &Notice| (Arc::clone(&notice.kind), notice.severity);
+                let kind = |notice: &Notice| (Arc::clone(&notice.kind), notice.impact);
                 let wording =
                     |notice: &Notice| (Arc::clone(&notice.text), notice.last_error.clone());
                 let is_due = released.iter().map(kind).ne(notices.iter().map(kind))

@@ -16,6 +16,7 @@ use crate::node::{ClusterKit, Life, Running, Stopping};
 use crate::rt::runtime::Runtimes;
 use crate::rt::tasks::{Ended, Task};
 use crate::security::{external_cert, renewal};
+use crate::service::status::log_findings;
 
 impl ClusterKit {
     /// Starts a node: bootstraps a cluster, joins one, or resumes as the member that its data directory belongs to.
@@ -78,6 +79,7 @@ impl ClusterKit {
                 run(discovery::run(Arc::clone(&inner.discovery)).boxed()),
                 run(renewal::run(Arc::clone(&inner.security)).boxed()),
                 run(external_cert::run(Arc::clone(&inner.security)).boxed()),
+                run(log_findings(Arc::clone(&inner)).boxed()),
                 run(watchdog::run(Arc::clone(&inner), stop).boxed()),
             ];
             Life {

@@ -18,7 +18,7 @@ use clusterkit_core::hooks::HookKind;
 use clusterkit_core::id::{DiskId, Incarnation, NodeId};
 use clusterkit_core::member::joining::{ClusterSearch, Peer, Rules};
 use clusterkit_core::node::NodeSpec;
-use clusterkit_core::text::clean;
+use clusterkit_core::text::{clean, shell_word};
 use clusterkit_http::server::RunningServer;
 use clusterkit_raft::storage::{Identity, RedbStorage, Storage, StorageError};
 
@@ -243,7 +243,9 @@ fn warn_of_untrimmed_zones(inner: &Inner) {
     if let Some(node) = view.state.nodes().find(|it| clean(&it.zone) != &*it.zone) {
         let (id, zone, trimmed) = (&node.id, &node.zone, clean(&node.zone));
         tracing::warn!(
-            "zone {zone:?} differs from {trimmed:?}: run `clusterkit set {id} --zone {trimmed:?}`"
+            "zone {zone:?} differs from {trimmed:?}: run `clusterkit set {} --zone {}`",
+            shell_word(id.as_str()),
+            shell_word(trimmed)
         );
     }
 }

@@ -47,7 +47,7 @@ impl OwnAlarms {
             match raised.get(&alarm.kind) {
                 Some(known) if known.text == alarm.text => return false,
                 Some(known) => alarm.since = known.since,
-                None => tracing::error!(alarm = alarm.kind.as_str(), "{}", alarm.text),
+                None => {}
             }
             raised.insert(alarm.kind, alarm);
             true
@@ -55,12 +55,8 @@ impl OwnAlarms {
     }
 
     pub(crate) fn clear(&self, kind: AlarmKind) {
-        if self
-            .raised
-            .send_if_modified(|raised| raised.remove(&kind).is_some())
-        {
-            tracing::info!(alarm = kind.as_str(), "the alarm has ended");
-        }
+        self.raised
+            .send_if_modified(|raised| raised.remove(&kind).is_some());
     }
 
     /// Waits until the log has the last alarm of `kind`, which needs an acknowledgement.

@@ -11,6 +11,7 @@ use clusterkit_core::id::{PartitionId, RaftId};
 use clusterkit_core::partition::Partition;
 use clusterkit_core::planted;
 use clusterkit_core::state::ClusterState;
+use clusterkit_core::text::shell_word;
 
 /// How many nodes a message names.
 const NAMED_MAX: usize = 5;
@@ -60,7 +61,8 @@ pub(crate) fn forbids_replacement(state: &ClusterState, member: RaftId) -> Optio
     (count > 0).then(|| {
         format!(
             "node `{id}` had another data directory, with {count} partitions whose last writes the live nodes may lack: \
-             start it on that directory. If its disk is lost, or the node has found it stale, run `clusterkit remove {id} --force`"
+             start it on that directory. If its disk is lost, or the node has found it stale, run `clusterkit remove {} --force`",
+            shell_word(id.as_str())
         )
     })
 }

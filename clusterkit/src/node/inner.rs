@@ -27,6 +27,7 @@ use crate::member::local::LocalNode;
 use crate::member::parts::SharedParts;
 use crate::member::peer_addresses::Routes;
 use crate::member::raft::RaftHandle;
+use crate::ownership::contact::Contact;
 use crate::ownership::lease::OwnershipManager;
 use crate::peers::clocks::ClockCheck;
 use crate::peers::deaths::Deaths;
@@ -64,6 +65,7 @@ pub(crate) struct Inner {
     pub(crate) discovery: Arc<Discovery>,
     pub(crate) security: Arc<SecurityManager>,
     pub(crate) ownership: Arc<OwnershipManager>,
+    pub(crate) contact: Contact,
     pub(crate) hook_counters: Arc<HookCounters>,
     /// The progress of the partition copies to this node.
     pub(crate) copies: Arc<Copies>,
@@ -165,6 +167,7 @@ impl Inner {
         let planner = Arc::new(Planner::new(&shared));
         let recovery = Arc::new(Recovery::new(&shared, &ownership, &discovery));
         Self {
+            contact: Contact::new(&shared, &ownership),
             relays: Relays::new(&shared, &messenger),
             slow_nodes: Arc::new(SlowNodes::new(&shared, &messenger, &delays)),
             clocks: ClockCheck::new(&shared, &cluster_clock, &ownership, &delays),

@@ -20,7 +20,6 @@ use std::time::Duration;
 
 use clusterkit_core::command::Command;
 use clusterkit_core::control::{ControlStats, View};
-use clusterkit_core::event::ClusterHealth;
 use clusterkit_core::health::{Health, HealthReport};
 use clusterkit_core::id::{Epoch, Incarnation, LogIndex, NodeId, PartitionId, RaftId};
 use clusterkit_core::lease::{NoToken, OwnershipToken};
@@ -436,12 +435,6 @@ impl ClusterKit {
             partition_count: topology.partition_count(),
             replication_factor: topology.replication_factor(),
         }
-    }
-
-    /// Returns the health of the cluster according to the Raft log.
-    #[must_use]
-    pub fn health(&self) -> ClusterHealth {
-        self.view().state.health().clone()
     }
 
     /// Returns counters of this node since it started.

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use clusterkit_core::health::Health;
 use clusterkit_core::node::NodeStatus;
-use clusterkit_core::notice::Severity;
+use clusterkit_core::notice::Impact;
 use clusterkit_core::operation::unsettled;
 use clusterkit_core::platform::{outdated, unsynced};
 
@@ -167,7 +167,7 @@ impl Inner {
         if let Some((_, notice)) = view
             .state
             .notices()
-            .find(|(_, notice)| notice.severity == Severity::Unready)
+            .find(|(_, notice)| notice.impact == Impact::Unready)
         {
             return Some(notice.text.to_string());
         }

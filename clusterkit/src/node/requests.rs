@@ -6,7 +6,7 @@ use std::fmt::Display;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use clusterkit_core::notice::{Notice, Severity};
+use clusterkit_core::notice::{Impact, Notice};
 use clusterkit_core::planted;
 use clusterkit_core::time::Instant;
 use clusterkit_http::limit::ProcessLimit;
@@ -59,7 +59,7 @@ impl<'a> Attempt<'a> {
         planted!(StatusIgnoresRequests => return);
         self.node.requests.count_failure();
         let notice = Notice::new("requests", "requests keep failing")
-            .with_severity(Severity::Degraded)
+            .with_impact(Impact::Degraded)
             .with_error(error)
             .with_next("this ends a few seconds after the last failure");
         self.node

@@ -179,6 +179,14 @@ impl OwnershipManager {
         renewed_at.unwrap_or(self.local.started)
     }
 
+    /// Returns whether this process has ever had a lease. Its state then includes all that came before its start.
+    pub(crate) fn has_had_lease(&self) -> bool {
+        let member = self.member.published.load();
+        member
+            .as_ref()
+            .is_some_and(|member| member.lease.renewed_at().is_some())
+    }
+
     /// Proves something from the lease and the applied state, without a lock.
     pub(crate) fn prove<T>(
         &self,

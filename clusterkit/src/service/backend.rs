@@ -43,7 +43,6 @@ use crate::planning::balancer::LoadBalancer;
 use crate::planning::planner::{Explained, Rebalance};
 use crate::security::ca::Overlap;
 use crate::service::peer_handler::Peers;
-use crate::service::status::RESTORING;
 
 /// This node, as the endpoints see it.
 #[derive(Debug)]
@@ -183,7 +182,10 @@ impl Backend for NodeBackend {
 
     fn unready_because(&self) -> Option<String> {
         // Not part of `is_ready`: an application may wait for that before it continues the restore.
-        let restoring = || RestoreMarker::of(&self.inner.view().state).map(|_| RESTORING);
+        let restoring = || {
+            RestoreMarker::of(&self.inner.view().state)
+                .map(|_| "a restore is unfinished: replicated partitions serve no requests")
+        };
         // A load balancer must drop a leaving node before that stops responding.
         let stopping = || {
             self.inner
@@ -217,7 +219,19 @@ impl Backend for NodeBackend {
     }
 
     fn status(&self, view: &View) -> StatusDocument {
-        self.inner.status(view)
+        self.inner.status_document(view)
+    }
+
+    fn is_cut_off(&self) -> bool {
+        self.inner.contact.is_lost()
+    }
+
+    async fn cut_off(&self) {
+        self.inner.contact.lost().await;
+    }
+
+    fn is_resuming(&self) -> bool {
+        !self.inner.ownership.has_had_lease()
     }
 
     fn figures(&self) -> Vec<Figure> {

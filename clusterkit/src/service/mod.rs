@@ -6,6 +6,6 @@ pub(crate) mod bind;
 pub(crate) mod client;
 mod peer_handler;
 pub(crate) mod server;
-mod status;
+pub(crate) mod status;
 #[cfg(feature = "tower")]
 pub(crate) mod tower;

@@ -1,117 +1,185 @@
-//! The status of the cluster as this node sees it: core's `Status`, and what only this process knows.
+//! The status of the cluster as this node sees it: core's rules, applied to the state and to what only this process knows.
+
+use std::sync::Arc;
+use std::time::Duration;
 
 use clusterkit_core::control::View;
+use clusterkit_core::event::{ClusterHealth, HealthStatus};
 use clusterkit_core::health::Health;
+use clusterkit_core::id::RaftId;
 use clusterkit_core::member::joining::HOLD;
-use clusterkit_core::status::{LocalFacts, Status, Verdict, Votes};
-use clusterkit_core::time::UnixMillis;
-use clusterkit_http::api::backup::RestoreMarker;
+use clusterkit_core::planted;
+use clusterkit_core::status::{ExternalOutage, Finding, LocalFacts, Status, Verdict, Votes};
+use clusterkit_core::time::{Instant, UnixMillis};
 use clusterkit_http::api::v1::StatusDocument;
 use clusterkit_raft::engine::ExternalLog;
 
 use crate::member::control::Control;
 use crate::node::ClusterKit;
 use crate::node::inner::Inner;
+use crate::telemetry::findings::FindingLog;
 use crate::telemetry::notices::earlier;
 
-pub(super) const RESTORING: &str =
-    "a restore is unfinished: replicated partitions serve no requests";
+/// How often the log and the watchers look at the status.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How often the log does so while the state stays the same. Some findings depend on the time.
+const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 
 impl ClusterKit {
+    /// Returns how the cluster is, as far as this node knows: the findings and the verdict that `clusterkit status` shows.
+    ///
+    /// Each call looks at all partitions. See [`status`](crate::status) for an example.
+    #[must_use]
+    pub fn status(&self) -> Status {
+        self.inner.status(&self.inner.view(), &self.inner.votes())
+    }
+
+    /// Waits until a finding of `known` has ended, or has another severity or subject, or until there is a new one. Returns
+    /// the new status. A change that lasts for less than a second may be missed.
+    ///
+    /// # Cancel safety
+    /// Dropping the future changes nothing.
+    pub async fn status_changed(&self, known: &Status) -> Status {
+        let is_same = |(old, new): (&Finding, &Finding)| {
+            (&old.code, old.severity, &old.subject) == (&new.code, new.severity, &new.subject)
+        };
+        loop {
+            let status = self.status();
+            let (old, new) = (&known.findings, &status.findings);
+            if old.len() != new.len() || !old.iter().zip(new).all(is_same) {
+                return status;
+            }
+            let pause = std::future::pending::<()>();
+            let _ = self.inner.runtimes.timeout(POLL_INTERVAL, pause).await;
+        }
+    }
+
+    /// Returns a summary of [`status`](Self::status), with the nodes that are down or unhealthy. It is `Healthy` only if the
+    /// verdict is, `Critical` if that is `unavailable`, and otherwise `Degraded`.
+    #[must_use]
+    pub fn health(&self) -> ClusterHealth {
+        let view = self.inner.view();
+        let mut health = view.state.health().clone();
+        planted!(HealthIgnoresFindings => return health);
+        health.status = match self.inner.status(&view, &self.inner.votes()).verdict {
+            // A node without data may be down.
+            Verdict::Healthy => health.status,
+            Verdict::Moving | Verdict::Degraded => HealthStatus::Degraded,
+            Verdict::Unavailable => HealthStatus::Critical,
+        };
+        health
+    }
+
     /// Returns the response to `GET /v1/status`.
     ///
     /// Unstable: only for the crates of ClusterKit.
     #[doc(hidden)]
     #[must_use]
     pub fn status_document(&self) -> StatusDocument {
-        self.inner.status(&self.inner.view())
+        self.inner.status_document(&self.inner.view())
+    }
+}
+
+/// Logs each finding when it begins and when it ends, until the node begins to stop.
+pub(crate) async fn log_findings(inner: Arc<Inner>) {
+    let logging = async {
+        let (mut log, mut version, mut due) = (FindingLog::default(), 0, Instant::ZERO);
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let (view, now) = (inner.view(), inner.clock.now());
+            let is_idle =
+                view.version == version && inner.ownership.has_lease() && log.is_settled();
+            if !is_idle || now >= due {
+                (version, due) = (view.version, now + IDLE_INTERVAL);
+                let votes = inner.votes();
+                let findings = inner.status(&view, &votes).findings;
+                log.update(&findings, votes.have_majority, now);
+            }
+        }
+    };
+    tokio::select! {
+        () = logging => {}
+        () = inner.local.stopping.cancelled() => {}
+        () = inner.local.stop.cancelled() => {}
     }
 }
 
 impl Inner {
     /// Returns when this node last heard from a leader.
     pub(super) fn last_sync(&self) -> UnixMillis {
-        earlier(
-            self.clock.wall(),
-            self.clock
-                .now()
-                .saturating_since(self.ownership.last_contact()),
-        )
+        earlier(self.clock.wall(), self.silence())
     }
 
-    /// Returns the command that continues without the members that do not respond, if they have the quorum.
-    fn recovery_advice(&self, view: &View, votes: &Votes) -> Option<String> {
-        let (me, now) = (self.local.raft_id()?, self.clock.now());
-        let is_silent = |node| node != me && !self.discovery.search().has_met(node, now);
-        let silent_voters = votes
-            .voters
-            .iter()
-            .filter(|voter| is_silent(**voter))
-            .count();
-        let is_lasting = now.saturating_since(self.ownership.last_contact()) > HOLD;
-        let silent = view.state.nodes().filter(|node| is_silent(node.raft_id));
-        let names = Vec::from_iter(silent.map(|node| node.id.as_str())).join(" ");
-        (is_lasting && !names.is_empty() && !votes.voters.is_empty() && silent_voters * 2 >= votes.voters.len())
-            .then(|| format!(". Only if those nodes and their disks are gone for good, run `clusterkit recover {names}` on this node"))
+    fn silence(&self) -> Duration {
+        let last_contact = self.ownership.last_contact();
+        self.clock.now().saturating_since(last_contact)
     }
 
-    pub(super) fn status(&self, view: &View) -> StatusDocument {
+    fn external_log(&self) -> Option<&dyn ExternalLog> {
+        self.raft.try_control().and_then(Control::external)
+    }
+
+    fn votes(&self) -> Votes {
         let stats = self.raft.try_control().map(|control| control.stats());
         let stats = stats.map(|stats| (stats.voters, stats.learners));
         let (voters, standbys) = stats.unwrap_or_default();
-        let external = self.raft.try_control().and_then(Control::external);
-        let mut votes = Votes {
+        Votes {
             voters,
             have_majority: self.ownership.has_lease(),
-            // The standbys of an external log do not limit the failures: any member can lead.
-            standbys: external.map_or_else(|| standbys.clone(), |_| Vec::new()),
+            standbys,
+        }
+    }
+
+    /// Returns the members that have not responded to this node, if that has long been without a leader.
+    fn silent_members(&self, view: &View) -> Vec<RaftId> {
+        let Some(me) = self.local.raft_id().filter(|_| self.silence() > HOLD) else {
+            return Vec::new();
         };
+        let (search, now) = (self.discovery.search(), self.clock.now());
+        let members = view.state.nodes().map(|node| node.raft_id);
+        let silent = members.filter(|node| *node != me && !search.has_met(*node, now));
+        silent.collect()
+    }
+
+    fn status(&self, view: &View, votes: &Votes) -> Status {
+        let mut votes = votes.clone();
+        if self.external_log().is_some() {
+            // The standbys of an external log do not limit the failures: any member can lead.
+            votes.standbys.clear();
+        }
         let mut notices = self.own_notices(&view.state);
         notices.extend(self.alarms.uncommitted(&view.state));
+        let own = self.health.borrow().reported.clone();
         let local = LocalFacts {
             node: Some(self.local.spec.id.clone()),
             notices,
             operations: self.operations(),
             max_voters: self.settings.max_voters as usize,
+            last_contact: Some(self.last_sync()),
+            silent: self.silent_members(view),
+            has_ordered_recovery: self.recovery.is_ordered(),
+            down_reason: (own.health == Health::Down).then_some(own.reason),
+            external_outage: self.external_log().and_then(|log| {
+                Some(ExternalOutage {
+                    cause: log.outage()?,
+                    control_plane: self.settings.control_plane_name().into(),
+                    needs_recovery: log.is_halted(),
+                })
+            }),
+            is_on_kubernetes: self.settings.is_on_kubernetes,
         };
-        let mut status = Status::on_node(&view.state, &votes, &local, self.clock.wall());
-        votes.standbys = standbys;
-        votes
-            .standbys
-            .retain(|standby| view.state.is_live(*standby));
-        if !votes.have_majority {
-            status.since = Some(self.last_sync());
-            if let Some((next, advice)) =
-                status.next.as_mut().zip(self.recovery_advice(view, &votes))
-            {
-                next.push_str(&advice);
-            }
-            // Such a node asks for no lease, so it cannot tell whether there is a quorum.
-            let own = self.health.borrow().reported.clone();
-            if own.health == Health::Down {
-                status.text = format!("this node reports itself as down: {}", own.reason);
-                status.next = Some(
-                    "mend its application; another node knows the state of the cluster".into(),
-                );
-            }
-        }
-        if RestoreMarker::of(&view.state).is_some() && status.verdict != Verdict::Unavailable {
-            status.verdict = Verdict::Degraded;
-            status.text = RESTORING.into();
-            status.next = Some("if `clusterkit restore` has ended, run it again".into());
-        }
-        let outage = external.and_then(ExternalLog::outage);
+        Status::on_node(&view.state, &votes, &local, self.clock.wall())
+    }
+
+    pub(super) fn status_document(&self, view: &View) -> StatusDocument {
+        let mut votes = self.votes();
+        let status = self.status(view, &votes);
+        let mut findings = status.findings.iter();
+        let outage = findings.find(|finding| finding.code == "control_plane");
+        let outage = outage.map(|finding| finding.cause.clone());
+        votes.standbys.retain(|node| view.state.is_live(*node));
         let name = self.settings.control_plane_name();
-        if let Some(outage) = &outage {
-            if votes.have_majority && status.verdict != Verdict::Unavailable {
-                status.verdict = Verdict::Degraded;
-            }
-            status.text.clone_from(outage);
-            status.next = Some(match external.is_some_and(ExternalLog::is_halted) {
-                true => String::from("run `clusterkit recover --connect` with all running nodes"),
-                false => format!("repair {name}: the nodes then continue by themselves"),
-            });
-        }
         StatusDocument::new(status, &votes, view).on_control_plane(name, outage)
     }
 }

@@ -1,5 +1,6 @@
 //! Metrics and log lines of a node.
 
+pub(crate) mod findings;
 pub(crate) mod load;
 pub(crate) mod logging;
 pub(crate) mod meter;

@@ -74,6 +74,35 @@ async fn a_healthy_cluster_logs_no_warnings_but_each_node_that_joins_or_returns(
 }
 
 #[tokio::test]
+async fn a_lost_quorum_is_logged_when_it_begins_and_when_it_ends() {
+    let mut cluster = Nodes::form(3, 32).await;
+    for node in &cluster.nodes {
+        node.shutdown().await;
+    }
+    let mut restart = async |index: usize| {
+        let old = &cluster.nodes[index];
+        let options = Options::new(old.node_id().as_str(), old.address());
+        cluster.nodes[index] = ClusterKit::start(options.data_dir(cluster.dir(index)))
+            .await
+            .unwrap();
+    };
+    let (log, scope) = Log::start();
+    restart(0).await;
+    drop(scope);
+    let lines = || log.lines(r#"finding="no_quorum""#);
+    wait_until("the beginning is logged", || !lines().is_empty()).await;
+    restart(1).await;
+    wait_until("the end is logged", || lines().len() > 1).await;
+    let lines = lines();
+    assert!(
+        lines[0].contains("ERROR") && lines[0].contains("no majority"),
+        "{lines:?}"
+    );
+    assert!(lines[1].contains("the finding has ended"), "{lines:?}");
+    cluster.stop().await;
+}
+
+#[tokio::test]
 async fn a_node_that_is_scheduled_late_says_so_in_its_log_status_and_metrics() {
     let (log, _scope) = Log::start();
     let (node, clock, _directory) = start_on_stepped_clock().await;

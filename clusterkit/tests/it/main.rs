@@ -59,6 +59,7 @@ mod rules;
 mod secured;
 mod seeds;
 mod services;
+mod status;
 mod stepped_clock;
 mod stopping;
 mod stores;

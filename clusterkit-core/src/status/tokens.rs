@@ -1,0 +1,77 @@
+//! The rules about tokens that expire.
+
+use alloc::format;
+use alloc::string::ToString;
+use alloc::vec;
+use alloc::vec::Vec;
+use core::time::Duration;
+
+use super::facts::Facts;
+use super::finding::{Finding, Severity};
+use super::text::rounded;
+use crate::security::{Grant, TokenRecord};
+use crate::text::{escaped, shell_word};
+use crate::time::UnixMillis;
+
+/// The longest warning before an expiry, as for certificates.
+const NOTICE_MAX: Duration = Duration::from_hours(4 * 24);
+
+/// A short-lived token warns only for the last part of its life.
+const NOTICE_PART: u32 = 4;
+
+/// `clusterkit token list` shows all of them.
+const TOKENS_SHOWN_MAX: usize = 5;
+
+/// Warns if no join token will be left, until there is a new one. Revoking all of them is a decision, and no finding.
+pub(super) fn join(facts: &Facts<'_>) -> Vec<Finding> {
+    let tokens = usable(facts).filter(|token| token.grant == Grant::Join);
+    let last = tokens.max_by_key(|token| token.expires_at.unwrap_or(UnixMillis(u64::MAX)));
+    Vec::from_iter(last.and_then(|token| {
+        let advice = "no node can join without one, or replace a lost disk: \
+                      make another with `clusterkit token create --role join`";
+        Some(expiry(token, "the last join token", facts.now)?.advise(advice))
+    }))
+}
+
+/// Warns of client tokens, until they are revoked, or have been expired for as long as they have warned before.
+pub(super) fn clients(facts: &Facts<'_>) -> Vec<Finding> {
+    let tokens = usable(facts).filter(|token| token.grant != Grant::Join);
+    let findings = tokens.filter_map(|token| {
+        let end = token.expires_at?;
+        let finding = expiry(token, "the token", facts.now);
+        let advice = format!(
+            "give its clients a new one from `clusterkit token create`, and run `clusterkit token revoke {}`",
+            shell_word(&escaped(&token.name))
+        );
+        Some(finding.filter(|_| facts.now < end + notice(token, end))?.advise(advice))
+    });
+    findings.take(TOKENS_SHOWN_MAX).collect()
+}
+
+/// Returns the tokens that nothing but their expiry ends.
+fn usable<'a>(facts: &Facts<'a>) -> impl Iterator<Item = &'a TokenRecord> {
+    let tokens = facts.state.security().tokens.iter();
+    tokens.filter(|token| !token.revoked && token.uses_left != Some(0))
+}
+
+fn notice(token: &TokenRecord, end: UnixMillis) -> Duration {
+    NOTICE_MAX.min(end.saturating_since(token.created_at) / NOTICE_PART)
+}
+
+fn expiry(token: &TokenRecord, what: &str, now: UnixMillis) -> Option<Finding> {
+    let end = token.expires_at?;
+    let (left, name) = (end.saturating_since(now), escaped(&token.name));
+    if left > notice(token, end) {
+        return None;
+    }
+    let cause = if left.is_zero() {
+        format!("{what} `{name}` has expired")
+    } else {
+        format!("{what} `{name}` expires in {}", rounded(left))
+    };
+    let finding = Finding {
+        subject: vec![token.name.to_string()],
+        ..Finding::new("token_expiry", Severity::Warning, cause)
+    };
+    Some(finding.since(left.is_zero().then_some(end)))
+}
