@@ -131,6 +131,14 @@ groups:
           summary: "A certificate of {{ $labels.instance }} expires in less than 4 days."
           description: Replace the files of CLUSTERKIT_CERTIFICATE, if that is set. Otherwise the node could not renew its own, and its log says why. If every copy of the CA key is lost, run `clusterkit authority rotate`.
           runbook: docs/guides/operations/alerts.md#clusterkitcertificateends
+      - alert: ClusterKitTokenEnds
+        expr: max by (cluster) (clusterkit_findings{code="token_expiry"}) > 0
+        for: 10m
+        labels: { severity: ticket }
+        annotations:
+          summary: "A token of the cluster {{ $labels.cluster }} is about to expire, or has expired."
+          description: To see which one, run `clusterkit status`. Make another with `clusterkit token create`.
+          runbook: docs/guides/operations/alerts.md#clusterkittokenends
       - alert: ClusterKitBackupOverdue
         # For daily backups. A cluster that has never had one has no such metric.
         expr: time() - max by (cluster) (clusterkit_last_backup_timestamp_seconds) > 26 * 3600

@@ -246,6 +246,21 @@ tests:
               description: Replace the files of CLUSTERKIT_CERTIFICATE, if that is set. Otherwise the node could not renew its own, and its log says why. If every copy of the CA key is lost, run `clusterkit authority rotate`.
               runbook: docs/guides/operations/alerts.md#clusterkitcertificateends
 
+  - name: the last join token expires
+    interval: 1m
+    input_series:
+      - { series: 'clusterkit_findings{cluster="main", instance="a", code="token_expiry"}', values: 0x10 1x20 }
+    alert_rule_test:
+      - { eval_time: 15m, alertname: ClusterKitTokenEnds }
+      - eval_time: 25m
+        alertname: ClusterKitTokenEnds
+        exp_alerts:
+          - exp_labels: { severity: ticket, cluster: main }
+            exp_annotations:
+              summary: A token of the cluster main is about to expire, or has expired.
+              description: To see which one, run `clusterkit status`. Make another with `clusterkit token create`.
+              runbook: docs/guides/operations/alerts.md#clusterkittokenends
+
   - name: the daily backup fails
     interval: 1m
     input_series:
