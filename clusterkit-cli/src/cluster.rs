@@ -1,6 +1,6 @@
-//! [`Cluster`]: sends each request to the nodes that the user named, in order, until one responds.
+//! [`Cluster`]: sends each request to the nodes that the user named, in order, until one with a quorum responds.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -11,7 +11,7 @@ use clusterkit_http::Method;
 use clusterkit_http::api::compat::{ConsensusStatsDocument, ReadyDocument};
 use clusterkit_http::api::v1::{NodeDetailDocument, NodeListDocument, StatusDocument};
 use clusterkit_http::api::{MemberDocument, ProblemCode};
-use clusterkit_http::headers::OPERATOR;
+use clusterkit_http::headers::{OPERATOR, STALE};
 use clusterkit_http::query::escape;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -32,6 +32,9 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The nodes that the user named.
 pub(crate) struct Cluster {
     nodes: RefCell<Vec<String>>,
+    /// Whether the last response came from a node without a quorum.
+    is_stale: Cell<bool>,
+    has_sent: Cell<bool>,
     token_file: Option<PathBuf>,
     /// The token, and the client that authenticates with it.
     client: RefCell<(Option<String>, HttpClient)>,
@@ -135,6 +138,8 @@ impl Cluster {
         }
         Ok(Self {
             nodes: RefCell::new(nodes),
+            is_stale: Cell::new(false),
+            has_sent: Cell::new(false),
             token_file: common.token_file.clone(),
             client: RefCell::new((token, http)),
             operator: common.operator.clone(),
@@ -329,14 +334,44 @@ impl Cluster {
         self.decode(self.send(method, path, with_body).await?)
     }
 
-    /// Sends a request to each node in turn, until one responds. `build` adds headers and the body.
+    /// Says so if the last response came from a node without a quorum.
+    pub(crate) fn tell_if_stale(&self) {
+        if self.is_stale.get() && self.format != Format::Json {
+            output::tell("No quorum. This is the node's last known state.");
+        }
+    }
+
+    /// Sends further requests to `node` first.
+    fn prefer(&self, node: &str) {
+        let mut nodes = self.nodes.borrow_mut();
+        let index = nodes.iter().position(|other| other == node);
+        nodes.rotate_left(index.unwrap_or_default());
+    }
+
+    /// Prefers the first node with a quorum. Another one may take the whole timeout, and leave the outcome of a change unknown.
+    async fn prefer_quorum(&self) {
+        let (http, nodes) = (self.http(), self.nodes.borrow().clone());
+        for node in nodes.iter().filter(|_| nodes.len() > 1) {
+            let request = HttpRequest::get("/v1/status").within(PROBE_TIMEOUT);
+            let response = http.send(node, request).await;
+            if response.is_ok_and(|response| response.header(STALE).is_none()) {
+                return self.prefer(node);
+            }
+        }
+    }
+
+    /// Sends a request to each node in turn, until one responds. A read takes the response of a node without a quorum only
+    /// if there is no other. `build` adds headers and the body.
     pub(crate) async fn send(
         &self,
         method: Method,
         path: &str,
         build: impl Fn(HttpRequest) -> HttpRequest,
     ) -> Result<HttpResponse, Failure> {
-        let mut failed: Option<HttpError> = None;
+        if !self.has_sent.replace(true) || method != Method::Get {
+            self.prefer_quorum().await;
+        }
+        let (mut failed, mut stale) = (None, None);
         let (http, nodes) = (self.http(), self.nodes.borrow().clone());
         for node in &nodes {
             let mut request = build(HttpRequest::new(method, path).within(self.request_timeout));
@@ -344,8 +379,20 @@ impl Cluster {
                 request = request.header(OPERATOR, operator);
             }
             let sent = http.send(node, request).await;
+            let is_stale = method == Method::Get
+                && sent
+                    .as_ref()
+                    .is_ok_and(|response| response.header(STALE).is_some());
+            self.is_stale.set(false);
             match sent.and_then(|response| response.require_success(node)) {
-                Ok(response) => return Ok(response),
+                // Even the absence of a key may be outdated.
+                result if is_stale && !result.as_ref().is_err_and(HttpError::is_retryable) => {
+                    stale.get_or_insert(result);
+                }
+                Ok(response) => {
+                    self.prefer(node);
+                    return Ok(response);
+                }
                 // After an unknown outcome, only a read may be retried.
                 Err(error)
                     if error.is_retryable()
@@ -356,6 +403,10 @@ impl Cluster {
                 Err(error) => return Err(self.explain(error)),
             }
         }
+        if let Some(result) = stale {
+            self.is_stale.set(true);
+            return result.map_err(|error| self.explain(error));
+        }
         self.reload_token();
         Err(match failed.map(|error| self.explain(error)) {
             Some(failure) if method == Method::Get => read_failure(failure),
@@ -364,18 +415,25 @@ impl Cluster {
         })
     }
 
-    /// Opens a stream of events.
+    /// Opens a stream of events. Returns `None` if the cluster lacks the events after the cursor.
     pub(crate) async fn events(
         &self,
         path: &str,
-    ) -> Result<clusterkit_client::http::ServerEvents, Failure> {
+    ) -> Result<Option<clusterkit_client::http::ServerEvents>, Failure> {
         let silence = Duration::from_secs(30);
         let mut failed = Failure::Usage(String::from("--connect names no node"));
         let nodes = self.nodes.borrow().clone();
         for node in &nodes {
             let request = HttpRequest::get(path).within(self.request_timeout);
             match self.http().events(node, request, silence).await {
-                Ok(events) => return Ok(events),
+                Ok(events) => return Ok(Some(events)),
+                Err(error)
+                    if error
+                        .problem()
+                        .is_some_and(|problem| problem.code == ProblemCode::CursorExpired) =>
+                {
+                    return Ok(None);
+                }
                 Err(error) => failed = self.explain(error),
             }
         }

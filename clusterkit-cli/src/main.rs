@@ -104,7 +104,9 @@ async fn run(Cli { common, command }: Cli) -> Result<Answer, Failure> {
         }
     }
     let cluster = Cluster::new(&common, command.waits()).await?;
-    match command {
+    // The status says so itself.
+    let tells_if_stale = !matches!(command, Command::Status(_));
+    let answer = match command {
         Command::Status(args) => commands::inspect::status(&cluster, &args).await,
         Command::Ready { wait, synced } => commands::inspect::ready(&cluster, wait, synced).await,
         Command::Prestop => commands::prestop::prestop(&cluster).await,
@@ -168,5 +170,9 @@ async fn run(Cli { common, command }: Cli) -> Result<Answer, Failure> {
         #[cfg(unix)]
         Command::Run { .. } => Ok(Answer::Yes),
         Command::New(_) | Command::Dev(_) | Command::Completions { .. } => Ok(Answer::Yes),
+    };
+    if tells_if_stale {
+        cluster.tell_if_stale();
     }
+    answer
 }

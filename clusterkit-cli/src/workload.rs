@@ -6,13 +6,16 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit_http::api::v1::{NodeListDocument, StatusDocument};
 use clusterkit_http::client::{ClientLimits, HttpClient, HttpRequest};
-use clusterkit_http::input;
+use clusterkit_http::input::{self, shell_word};
 use clusterkit_http::net::TcpNetwork;
 use clusterkit_http::query::escape;
 use clusterkit_tls::TlsClient;
+use futures_util::future::join_all;
 use serde::Deserialize;
 
+use crate::clock::since;
 use crate::cluster::Cluster;
 use crate::output::{escaped_lines, tell};
 
@@ -21,6 +24,9 @@ const VARIABLE: &str = "CLUSTERKIT_WORKLOAD";
 
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A pod that has been down for less may just be restarting.
+const STUCK_AFTER: Duration = Duration::from_secs(60);
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -65,7 +71,16 @@ struct Selector {
 struct Status {
     replicas: u32,
     updated_replicas: u32,
+    current_revision: String,
     update_revision: String,
+    conditions: Vec<Condition>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Condition {
+    r#type: String,
+    message: String,
 }
 
 impl Workload {
@@ -151,8 +166,31 @@ impl Workload {
             .then(|| surplus.map(String::as_str).collect())
     }
 
-    /// Returns what ends an outage of the cluster with these `members`, if Kubernetes does not end it by itself.
-    fn advice(&self, members: &[String]) -> Option<String> {
+    /// Returns whether the pod `node` has the newest revision of an unfinished rollout, if the status of the workload tells.
+    fn is_updated(&self, node: &str) -> Option<bool> {
+        let status = &self.status;
+        if !self.is_stateful() {
+            // This condition quotes the newest ReplicaSet, after which its pods are named.
+            let progress = status
+                .conditions
+                .iter()
+                .find(|condition| condition.r#type == "Progressing")?;
+            let newest = progress.message.split('"').nth(1)?;
+            return Some(node.rsplit_once('-')?.0 == newest);
+        }
+        // A rollout updates the highest ordinals first. After it is taken back, those are the outdated ones.
+        let first_updated =
+            (self.spec.ordinals.start + self.size()).saturating_sub(status.updated_replicas);
+        let ordinal = self.ordinal(node)?;
+        if status.current_revision == status.update_revision {
+            return Some(ordinal < self.spec.ordinals.start + status.updated_replicas);
+        }
+        Some(ordinal >= first_updated)
+    }
+
+    /// Returns what ends the trouble of a cluster with these `members`, of which some are `failing`, if Kubernetes does not
+    /// end it by itself.
+    fn advice(&self, members: &[String], failing: &[String]) -> Option<String> {
         let Metadata {
             name, namespace, ..
         } = &self.metadata;
@@ -166,17 +204,50 @@ impl Workload {
                 "Members have no pod. Start them, and scale in once the cluster is healthy:\n  kubectl -n {namespace} scale statefulset/{name} --replicas={needed}"
             ));
         }
-        let labels = self.spec.selector.match_labels.iter();
-        let pods = Vec::from_iter(labels.map(|(key, value)| format!("{key}={value}"))).join(",");
-        // An empty selector would match the pods of other applications.
-        if self.status.updated_replicas >= self.status.replicas || pods.is_empty() {
+        if self.status.updated_replicas >= self.status.replicas {
             return None;
         }
-        let command = if self.is_stateful() {
-            format!(
-                "delete pods -l '{pods},controller-revision-hash!={}'",
+        let kubectl = format!("kubectl -n {namespace}");
+        let all_are = |is_updated| {
+            !failing.is_empty()
+                && failing
+                    .iter()
+                    .all(|node| self.is_updated(node) == Some(is_updated))
+        };
+        let names = Vec::from_iter(failing.iter().map(|node| shell_word(node))).join(" ");
+        if all_are(true) {
+            let kind = self.kind.to_ascii_lowercase();
+            return Some(format!(
+                "The newest revision fails in {names}, which holds up its rollout. Take it back with `helm rollback`, or with:\n  {kubectl} rollout undo {kind}/{name}"
+            ));
+        }
+        if all_are(false) {
+            return Some(format!(
+                "An older revision fails in {names}, which holds up the rollout. Do not undo the rollout. This updates those pods and keeps their data:\n  {kubectl} {}",
+                self.update_command(&names)
+            ));
+        }
+        let labels = self.spec.selector.match_labels.iter();
+        let mut selector = Vec::from_iter(labels.map(|(key, value)| format!("{key}={value}")));
+        // An empty selector would match the pods of other applications.
+        selector.first()?;
+        if self.is_stateful() {
+            selector.push(format!(
+                "controller-revision-hash!={}",
                 self.status.update_revision
-            )
+            ));
+        }
+        let pods = format!("-l {}", shell_word(&selector.join(",")));
+        Some(format!(
+            "{STALLED}\n  {kubectl} {}",
+            self.update_command(&pods)
+        ))
+    }
+
+    /// Returns the arguments of `kubectl` that give `pods` the newest revision, and keep their data.
+    fn update_command(&self, pods: &str) -> String {
+        if self.is_stateful() {
+            format!("delete pods {pods}")
         } else {
             let containers = ["initContainers", "containers"]
                 .into_iter()
@@ -188,31 +259,65 @@ impl Workload {
                     container["image"].as_str()?
                 ))
             });
-            format!(
-                "set image pods -l {pods} {}",
-                Vec::from_iter(images).join(" ")
-            )
-        };
-        Some(format!("{STALLED}\n  kubectl -n {namespace} {command}"))
+            let images = Vec::from_iter(images.map(|image| shell_word(&image)));
+            format!("set image pods {pods} {}", images.join(" "))
+        }
     }
 }
 
 const STALLED: &str = "A rollout is unfinished. If its newest revision is the one that fails, first take it back with `helm rollback` or \
     `rollout undo`, and read this status again.\nOnly if the pods of an older revision crash, this updates them and keeps their data:";
 
-/// In a pod, prints the `kubectl` command that may end an outage. `cluster` is `None` if the node does not respond.
-pub(crate) async fn advise(cluster: Option<&Cluster>) {
-    let Some(name) = Workload::configured() else {
+/// In a pod, prints the `kubectl` command that may end an outage or a stalled rollout. `found` is `None` if the node does
+/// not respond.
+pub(crate) async fn advise(found: Option<(&Cluster, &StatusDocument)>) {
+    let is_due = found.is_none_or(|(_, status)| may_be_stuck(status));
+    let Some(name) = Workload::configured().filter(|_| is_due) else {
         return;
     };
-    let advice = match (Workload::read(&name).await, cluster) {
-        (Ok(Some(workload)), Some(cluster)) => workload.advice(&cluster.member_ids().await),
-        (Ok(workload), _) => workload.and_then(|workload| workload.advice(&[])),
-        (Err(_), _) => Some(general_advice(&name)),
+    let advice = match (Workload::read(&name).await, found) {
+        (Ok(Some(workload)), Some((cluster, status))) => {
+            workload.advice(&cluster.member_ids().await, &failing(cluster, status).await)
+        }
+        (Ok(workload), _) => workload.and_then(|workload| workload.advice(&[], &[])),
+        (Err(_), _) => {
+            let is_outage = found.is_none_or(|(_, status)| status.state == "unavailable");
+            is_outage.then(|| general_advice(&name))
+        }
     };
     if let Some(advice) = advice {
         tell(escaped_lines(&advice));
     }
+}
+
+/// Returns whether `status` shows more than the restart of a pod in a rollout.
+fn may_be_stuck(status: &StatusDocument) -> bool {
+    status.findings.iter().any(|finding| match &*finding.code {
+        "flapping" => true,
+        "node_down" | "lost_redundancy" if finding.severity != "info" => {
+            let is_announced = |node| status.departures.contains_key(node);
+            let age = finding.since.as_deref().and_then(since);
+            age >= Some(STUCK_AFTER) || !finding.subject.iter().all(is_announced)
+        }
+        _ => false,
+    }) || status.state == "unavailable"
+}
+
+/// Returns the members that flap, or do not respond. Without a quorum, the status does not know which ones are down.
+async fn failing(cluster: &Cluster, status: &StatusDocument) -> Vec<String> {
+    let Ok(found) = cluster.get::<NodeListDocument>("/v1/nodes").await else {
+        return Vec::new();
+    };
+    let flapping = status
+        .findings
+        .iter()
+        .filter(|finding| finding.code == "flapping");
+    let flapping = Vec::from_iter(flapping.flat_map(|finding| &finding.subject));
+    let probes = found.read.nodes.iter().map(async |member| {
+        let id = member.node.id.to_string();
+        (flapping.contains(&&id) || cluster.node_detail(&member.node).await.is_none()).then_some(id)
+    });
+    join_all(probes).await.into_iter().flatten().collect()
 }
 
 /// Returns [`Workload::advice`] for a pod that may not read its workload `name`.
@@ -266,11 +371,39 @@ mod tests {
             ),
             ("StatefulSet", "kv-5", "scale statefulset/kv --replicas=5"),
         ] {
-            let advice = workload(kind).advice(&[member.into()]).unwrap();
+            let advice = workload(kind).advice(&[member.into()], &[]).unwrap();
             assert!(
                 advice.ends_with(&format!("kubectl -n shop {command}")),
                 "{advice}"
             );
         }
+    }
+
+    #[test]
+    fn only_a_failing_newest_revision_is_to_be_undone() {
+        let command = |workload: &Workload, pod: &str| {
+            let advice = workload.advice(&[], &[pod.into()]).unwrap();
+            advice.rsplit_once("kubectl -n shop ").unwrap().1.to_owned()
+        };
+        let mut set = workload("StatefulSet");
+        assert_eq!(command(&set, "kv-2"), "rollout undo statefulset/kv");
+        assert_eq!(command(&set, "kv-1"), "delete pods kv-1");
+        // The rollout has been undone, and the bad pod is left.
+        set.status.current_revision = set.status.update_revision.clone();
+        assert_eq!(command(&set, "kv-2"), "delete pods kv-2");
+
+        let mut deployment = workload("Deployment");
+        deployment.status.conditions.push(Condition {
+            r#type: "Progressing".into(),
+            message: "ReplicaSet \"kv-7d\" is progressing.".into(),
+        });
+        assert_eq!(
+            command(&deployment, "kv-7d-x2"),
+            "rollout undo deployment/kv"
+        );
+        assert_eq!(
+            command(&deployment, "kv-5c-q9"),
+            "set image pods kv-5c-q9 kv=kv:1"
+        );
     }
 }

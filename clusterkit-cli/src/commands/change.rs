@@ -362,7 +362,8 @@ pub(crate) async fn drain(cluster: &Cluster, args: &DrainArgs) -> Result<Answer,
         tell(match args.remove {
             true => format!("{node} has left the cluster"),
             false => format!(
-                "{node} is empty. Stop its process permanently, then run:  clusterkit remove {node}"
+                "{node} is empty. Stop its process permanently, then run:  clusterkit remove {}",
+                clusterkit_http::input::shell_word(node)
             ),
         });
     }

@@ -14,7 +14,7 @@ use clusterkit_http::input::escaped;
 use clusterkit_http::query::escape;
 
 use crate::args::{AuthorityCommand, DataCommand, TokenCommand};
-use crate::clock::{human, local, stamp};
+use crate::clock::{human, local, since, stamp};
 use crate::cluster::{Cluster, Document};
 use crate::commands::change::{NONE, done};
 use crate::failure::{Answer, Failure};
@@ -141,7 +141,16 @@ pub(crate) async fn token(cluster: &Cluster, command: TokenCommand) -> Result<An
             cluster.show(&found, |it| {
                 let rows = it.tokens.iter().map(|token| {
                     let ends = token.expires_at.as_deref().map_or_else(String::new, local);
-                    let state = if token.revoked { "revoked" } else { "" };
+                    let age = token.expires_at.as_deref().and_then(since);
+                    let state = if token.revoked {
+                        "revoked"
+                    } else if age.is_some_and(|age| !age.is_zero()) {
+                        "expired"
+                    } else if token.uses_left == Some(0) {
+                        "used up"
+                    } else {
+                        ""
+                    };
                     vec![
                         token.name.clone(),
                         token.grant.clone(),

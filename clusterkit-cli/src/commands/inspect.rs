@@ -6,11 +6,12 @@ use std::io::BufRead;
 use std::time::Duration;
 
 use clusterkit_client::{Node, Topology};
+use clusterkit_core::id::EventSeq;
 use clusterkit_http::Method;
 use clusterkit_http::api::v1::{
-    EventDocument, EventsDocument, ExplainDocument, LocateDocument, MayStopDocument,
-    NodeDetailDocument, NodeListDocument, OperationDocument, OperationsDocument, PausesDocument,
-    PlansDocument, StatusDocument,
+    EventDocument, EventsDocument, ExplainDocument, FindingDocument, LocateDocument,
+    MayStopDocument, NodeDetailDocument, NodeListDocument, OperationDocument, OperationsDocument,
+    PausesDocument, PlansDocument, StatusDocument,
 };
 use clusterkit_http::api::{TopologyDocument, counted, rfc3339};
 use clusterkit_http::input::{clean, escaped};
@@ -64,10 +65,10 @@ pub(crate) async fn status(cluster: &Cluster, args: &StatusArgs) -> Result<Answe
             cluster.wait_until(fetch, left).await?
         }
     };
-    cluster.show(&found, describe);
-    if found.read.state == "unavailable" {
-        workload::advise(Some(cluster)).await;
-    }
+    cluster.show(&found, |status| {
+        describe(status, cluster.format == Format::Wide)
+    });
+    workload::advise(Some((cluster, &found.read))).await;
     let is_fine = matches!(found.read.state.as_str(), "healthy" | "moving");
     Ok(Answer::is(is_fine || args.wait.is_some()))
 }
@@ -91,9 +92,16 @@ pub(crate) fn headline(status: &StatusDocument) -> String {
     )
 }
 
-/// Returns the cluster status with the figures behind it.
-fn describe(status: &StatusDocument) -> String {
+/// Returns the cluster status with the figures behind it, and one line for each further problem. With `is_wide`, each
+/// finding gets a line.
+fn describe(status: &StatusDocument, is_wide: bool) -> String {
     let mut text = headline(status);
+    let mut findings = status.findings.iter();
+    if status.state != "healthy"
+        && let Some(worst) = findings.next()
+    {
+        text += &format!(" [{}]", escaped(&worst.code));
+    }
     let mut line = |name: &str, value: String| {
         // Writing to a string cannot fail.
         let _ = write!(text, "\n  {name:<11} {}", escaped(&value));
@@ -154,10 +162,33 @@ fn describe(status: &StatusDocument) -> String {
     if let Some(next) = &status.next {
         line("next", next.clone());
     }
-    for warning in &status.warnings {
+    let is_blocker = |finding: &FindingDocument| {
+        finding.part_of.is_none() && !matches!(&*finding.severity, "info" | "moving")
+    };
+    for finding in findings.filter(|finding| is_wide || is_blocker(finding)) {
+        line(&escaped(&finding.severity), finding_line(finding));
+    }
+    // A node of an earlier release has no findings.
+    for warning in status
+        .warnings
+        .iter()
+        .filter(|_| status.findings.is_empty())
+    {
         line("warning", warning.clone());
     }
     text
+}
+
+fn finding_line(finding: &FindingDocument) -> String {
+    let age = finding.since.as_deref().and_then(since);
+    let age = age.map(|age| format!(", for {}", human(age)));
+    let advice = finding.advice.as_ref().map(|advice| format!("; {advice}"));
+    let cause = finding
+        .part_of
+        .as_ref()
+        .map(|code| format!(", part of {code}"));
+    let [age, advice, part_of] = [age, advice, cause].map(Option::unwrap_or_default);
+    format!("{}{age}{advice} [{}{part_of}]", finding.cause, finding.code)
 }
 
 pub(crate) async fn ready(cluster: &Cluster, wait: bool, synced: bool) -> Result<Answer, Failure> {
@@ -193,7 +224,7 @@ pub(crate) async fn watch(cluster: &Cluster) -> Result<Answer, Failure> {
         }
         let shown = match &status {
             Ok(status) if term.is_term() => {
-                let mut shown = describe(&status.read);
+                let mut shown = describe(&status.read, false);
                 for part in [nodes_now(cluster).await, operations_now(cluster).await] {
                     shown.push_str("\n\n");
                     shown.push_str(&part.unwrap_or_else(|failure| failure.to_string()));
@@ -272,12 +303,6 @@ pub(crate) async fn nodes(cluster: &Cluster, args: &NodesArgs) -> Result<Answer,
         });
         nodes_table(listed, cluster.format == Format::Wide)
     });
-    if cluster.format != Format::Json {
-        let status = cluster.get::<StatusDocument>("/v1/status").await;
-        if status.is_ok_and(|status| !status.read.quorum.ok) {
-            tell("No quorum. This is the node's last known state.");
-        }
-    }
     Ok(Answer::Yes)
 }
 
@@ -588,7 +613,11 @@ pub(crate) async fn events(cluster: &Cluster, args: &EventsArgs) -> Result<Answe
     }
     loop {
         let mut stream = match cluster.events(&format!("/v1/events?after={after}")).await {
-            Ok(stream) => stream,
+            Ok(Some(stream)) => stream,
+            Ok(None) => {
+                after = skip_expired(cluster).await?;
+                continue;
+            }
             Err(Failure::Unreachable(text)) => {
                 tell(text);
                 sleep(POLL * 4).await;
@@ -596,12 +625,10 @@ pub(crate) async fn events(cluster: &Cluster, args: &EventsArgs) -> Result<Answe
             }
             Err(failure) => return Err(failure),
         };
-        // A stream ends when its node stops. The next stream resumes after the last event.
+        // A stream ends when its node stops, or loses the quorum. The next stream resumes after the last event.
         while let Ok(Some(event)) = stream.next().await {
             if event.kind == "expired" {
-                tell("some events expired before they were received");
-                let newest: Document<EventsDocument> = cluster.get("/v1/events?last=1").await?;
-                after = newest.read.next_after;
+                after = skip_expired(cluster).await?;
                 break;
             }
             let read: EventDocument = match serde_json::from_str(&event.data) {
@@ -619,6 +646,13 @@ pub(crate) async fn events(cluster: &Cluster, args: &EventsArgs) -> Result<Answe
             }
         }
     }
+}
+
+/// Returns the cursor of the newest event.
+async fn skip_expired(cluster: &Cluster) -> Result<EventSeq, Failure> {
+    tell("some events expired before they were received, or the cluster was replaced");
+    let newest: Document<EventsDocument> = cluster.get("/v1/events?last=1").await?;
+    Ok(newest.read.next_after)
 }
 
 pub(crate) async fn operations(

@@ -7,6 +7,7 @@
 mod dev;
 mod guide;
 mod new;
+mod quorum;
 #[cfg(target_os = "linux")]
 mod run;
 #[allow(dead_code, reason = "as for `template`")]
