@@ -143,6 +143,8 @@ checkers! {
     Availability = "availability" [0, 50, 50] "stays-unavailable";
     QuorumServes = "quorum-serves" [0, 80, 0];
     StatusShowsFailures = "status-shows-failures" [0, 5, 0];
+    AnswersAgree = "answers-agree" [0, 900, 900];
+    AllowedStopKeepsWrites = "allowed-stop-keeps-writes" [0, 400, 400];
     WarningsEnd = "warnings-end" [0, 700, 700];
     PrimariesKeepTheirZone = "primaries-keep-their-zone" [0, 30, 30];
     SlowNodeIsBypassed = "slow-node-is-bypassed" [0, 20, 0];

@@ -82,7 +82,7 @@ impl World {
         for (&partition, evidence) in losses {
             // The alarm about data that was set aside names no partition.
             let is_covered =
-                state.last_loss(partition).is_some() || state.last_set_aside().is_some();
+                state.last_possible_loss(partition).is_some() || state.last_set_aside().is_some();
             if !(has_alarm && is_covered) {
                 let detail =
                     format!("partition {partition} has lost a write without an alarm: {evidence}");

@@ -32,6 +32,7 @@
 )]
 
 mod accidents;
+mod answers;
 mod availability;
 mod builds;
 mod clock;

@@ -478,6 +478,7 @@ impl World {
             self.give_up_lost_disks();
             self.reset_time_if_ahead();
             self.check_failures_shown()?;
+            self.check_answers(self.turns / TEND_EVERY)?;
         }
         for client in &mut self.clients {
             client.drive(self.now);

@@ -147,3 +147,12 @@ pub(super) const ROLLING_RESTART: &str = "\
     2s restart node=1 older=false lasts=0.1s\n\
     4s restart node=2 older=false lasts=0.1s\n\
     6s restart node=3 older=false lasts=0.1s\n";
+
+/// One of three disks is full.
+pub(super) const ONE_FULL_DISK: &str = "2s full-disk node=3 lasts=6s\n";
+
+/// The first leader restarts, and never reaches node 3, which may have succeeded it.
+pub(super) const RESTART_BEHIND_A_CUT: &str = "\
+    2s crash node=1 unsynced=kept operation=0 lasts=3s\n\
+    4.8s cut from=n1 to=n3 both=true lasts=0.5s\n\
+    5.1s stay\n";

@@ -691,6 +691,33 @@ pub(super) const TABLE: &[Row] = &[
     )
     .with_scene(3, scenes::POWER_FAILS_WHILE_BEHIND),
     full(
+        "down-node-is-not-sighted",
+        Checker::QuorumServes,
+        20,
+        "a restarted node stays down behind a broken link",
+    )
+    .with_scene(3, scenes::RESTART_BEHIND_A_CUT),
+    full(
+        "stop-counts-full-disks",
+        Checker::AllowedStopKeepsWrites,
+        50,
+        "a stop beside a full disk ends all writes",
+    )
+    .with_scene(3, scenes::ONE_FULL_DISK),
+    full(
+        "may-fail-counts-full-disks",
+        Checker::AnswersAgree,
+        50,
+        "a node may fail, but may not stop",
+    )
+    .with_scene(3, scenes::ONE_FULL_DISK),
+    full(
+        "health-ignores-findings",
+        Checker::AnswersAgree,
+        10,
+        "a cluster without a quorum is called healthy",
+    ),
+    full(
         "forward-without-relay",
         Checker::QuorumServes,
         10,
