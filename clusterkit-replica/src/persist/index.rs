@@ -54,6 +54,14 @@ pub(crate) struct Indexed {
 }
 
 impl Index {
+    /// Returns the replicas, after the last change.
+    pub(super) fn into_replicas(mut self) -> BTreeMap<PartitionId, Indexed> {
+        self.replicas
+            .values_mut()
+            .for_each(Indexed::skip_lost_entries);
+        self.replicas
+    }
+
     pub(super) fn add(&mut self, change: Change, check: CheckOperation<'_>) {
         self.changes += 1;
         let (number, size) = (self.changes, change.size());
@@ -66,6 +74,9 @@ impl Index {
             Change::Log(partition, after, entries) => {
                 let replica = self.replicas.entry(partition);
                 let replica = replica.or_insert_with(|| empty(false));
+                if after > replica.last().seq {
+                    replica.skip_lost_entries();
+                }
                 replica.truncate(number, after.saturating_sub(replica.position.seq));
                 for entry in entries.iter().skip(replica.covered(after)) {
                     replica.push(entry, check);
@@ -129,6 +140,22 @@ impl Index {
 }
 
 impl Indexed {
+    /// Lets the log begin at the pages of the snapshot, if it ends before them. A compaction writes the entries in between
+    /// after the pages, so a WAL that loses its end can keep the pages alone. A primary would otherwise send those entries
+    /// again, and the store would apply them twice.
+    fn skip_lost_entries(&mut self) {
+        if self.last().seq < self.layout.pages_at.seq {
+            (self.position, self.count) = (self.layout.pages_at, 0);
+            // A durable store that is behind the pages cannot reach them any more, and must not match.
+            for (_, kept) in &mut self.layout.kept {
+                *kept = self.position;
+            }
+            self.epochs.clear();
+            self.truncations.clear();
+            self.unreadable = None;
+        }
+    }
+
     fn push(&mut self, entry: &Entry, check: CheckOperation<'_>) {
         if self.epochs.last().is_none_or(|it| it.1 != entry.epoch()) {
             self.epochs.push((self.count, entry.epoch()));
@@ -177,5 +204,34 @@ impl Indexed {
         let count = position.seq.saturating_sub(self.position.seq);
         let epoch = self.epochs.iter().rfind(|(before, _)| *before < count);
         count <= self.count && epoch.is_some_and(|it| it.1 == position.epoch)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_log_that_ends_before_the_pages_of_its_snapshot_continues_after_them() {
+        let (partition, epoch) = (PartitionId(1), Epoch(3));
+        let at = |seq| Position { epoch, seq };
+        let log = |after| Change::Log(partition, after, vec![Entry(epoch, UnixMillis(0), None)]);
+        for (later, last) in [
+            (vec![], 20),
+            (vec![log(10)], 20),
+            (vec![log(10), log(20)], 21),
+        ] {
+            let layout = Layout {
+                pages_at: at(20),
+                kept: Vec::new(),
+            };
+            let mut index = Index::default();
+            let snapshot = Change::Mixed(partition, at(10), UnixMillis(0), layout, Vec::new());
+            for change in [snapshot].into_iter().chain(later) {
+                index.add(change, &|_| Ok(()));
+            }
+            let replica = &index.into_replicas()[&partition];
+            assert_eq!((replica.position, replica.last()), (at(20), at(last)));
+        }
     }
 }

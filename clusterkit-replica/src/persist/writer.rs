@@ -92,8 +92,8 @@ impl File {
             // The next label derives from this one. It takes the replicas out of the ISR, even after a further restart.
             *text = label.after_lost_writes().to_string();
         }
-        let owner = Mutex::new(index.owner);
-        Ok((Self { wal, owner }, index.replicas))
+        let owner = Mutex::new(index.owner.clone());
+        Ok((Self { wal, owner }, index.into_replicas()))
     }
 
     fn owner(&self) -> MutexGuard<'_, Owner> {
