@@ -33,8 +33,8 @@ pub(crate) struct LeaderHistory {
 /// A reported answer to a probe.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Seen {
-    /// Virtual time of the question, and the process that answered.
-    pub(crate) asked_at: Duration,
+    /// How long before its report the probe was sent.
+    pub(crate) age: Duration,
     pub(crate) process: (Slot, u32),
     /// When the report arrived, by the leader's clock.
     pub(crate) told_at: Instant,

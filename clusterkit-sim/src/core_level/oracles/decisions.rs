@@ -27,8 +27,7 @@ impl World {
         let sightings = report.sightings.iter().filter_map(|seen| {
             let process = self.runs_as(seen.node)?;
             let is_present = self.process(process.0).disk.incarnation == seen.incarnation;
-            let asked_at = now.saturating_sub(seen.age);
-            is_present.then_some((seen.node, asked_at, process))
+            is_present.then_some((seen.node, seen.age, process))
         });
         let sightings: Vec<_> = sightings.collect();
         let is_straggler = self.is_straggler(report.applied);
@@ -46,9 +45,9 @@ impl World {
         if heard.len() > TIMES_KEPT {
             heard.pop_front();
         }
-        for (of, asked_at, process) in sightings {
+        for (of, age, process) in sightings {
             let seen = Seen {
-                asked_at,
+                age,
                 process,
                 told_at,
             };
@@ -216,7 +215,8 @@ impl World {
                 && seen.told_at <= decided_at
                 && process.view.is_live(by)
                 && heard_within(by, config.lease)
-                && self.now.saturating_sub(seen.asked_at) < config.lease
+                // The leader can measure the age only by its own clock, which may run fast.
+                && seen.age + decided_at.saturating_since(seen.told_at) < config.lease
                 && self.runs_as(of) == Some(seen.process)
         };
         let speaks = process.leader_history.seen.iter().find(speaks);
