@@ -41,6 +41,10 @@ impl World {
             self.await_end_of_faults()?;
             self.play_releases()?;
         } else {
+            // A planned step deletes pods too.
+            if self.faults.has(FaultKind::CrashMany) {
+                self.await_end_of_faults()?;
+            }
             self.play_planned_steps(platform)?;
             self.await_end_of_faults()?;
             self.await_no_dead_member()?;
