@@ -36,7 +36,10 @@ impl Contact {
     }
 
     pub(crate) fn is_lost(&self) -> bool {
-        *self.has_failed.borrow() && self.clock.now() >= self.check_due()
+        // The cluster's leases may be longer than those of this node's profile.
+        *self.has_failed.borrow()
+            && !self.ownership.has_lease()
+            && self.clock.now() >= self.check_due()
     }
 
     /// Waits until the contact is lost.
