@@ -162,7 +162,7 @@ def undo_late_crash(release: Release) -> None:
         pod.signal(signal.SIGKILL)
     time.sleep(kubelet.RESTART_DELAY)
     shell(f"helm rollback {release.name}")
-    shell(release.advice("kubectl .*"))
+    shell(release.advice("kubectl -n .*"))
     release.settle()
 
 
