@@ -127,7 +127,7 @@ pub struct Coordinator {
     /// When this process last asked to hand leadership over because other members hear more nodes.
     silence_handover_at: Option<Instant>,
     /// For which nodes it has done so, until it hears them again.
-    attempts: BTreeMap<RaftId, succession::Attempt>,
+    attempts: BTreeMap<RaftId, decision::Attempt>,
     /// When this process last asked to hand leadership over because its node stops or hands its
     /// roles over.
     role_handover_at: Option<Instant>,

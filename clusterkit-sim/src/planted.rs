@@ -2,13 +2,13 @@
 
 mod row;
 mod scenes;
+mod status;
 mod table;
 
 use clusterkit_sim::{FaultSchedule, Level, SeedOutcome};
 use console::style;
 
 use self::row::Row;
-use self::table::TABLE;
 use crate::cli::Cli;
 use crate::clock::Stopwatch;
 use crate::runner::Pool;
@@ -16,9 +16,7 @@ use crate::runner::Pool;
 /// Plants every bug of the table in turn. Returns true if all were found within their limits.
 pub(crate) fn run(cli: &Cli) -> Result<bool, String> {
     let watch = Stopwatch::start();
-    let rows = TABLE
-        .iter()
-        .filter(|row| cli.plant.as_deref().is_none_or(|only| only == row.name));
+    let rows = table::rows().filter(|row| cli.plant.as_deref().is_none_or(|only| only == row.name));
     let (mut found_all, mut bugs) = (true, 0);
     println!(
         "{:<26} {:<5} {:>8} {:>7}  {:<33} breaks",

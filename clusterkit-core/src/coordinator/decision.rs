@@ -5,7 +5,7 @@ use core::time::Duration;
 
 use super::request::PlanRequest;
 use crate::command::Command;
-use crate::id::RaftId;
+use crate::id::{Incarnation, RaftId};
 use crate::time::Instant;
 
 /// The most partitions that one command names. Limits the size of a log entry.
@@ -34,4 +34,14 @@ pub struct LeaderDecision {
     /// The nodes to transfer Raft leadership to, best first. Empty unless these nodes reach a node in
     /// `seen_by_others`, or this node is about to stop or to hand its roles over.
     pub next_leaders: Vec<RaftId>,
+}
+
+/// A handover for a node that runs, and that this leader does not hear.
+#[derive(Clone, Debug)]
+pub(super) struct Attempt {
+    pub(super) process: Incarnation,
+    /// The members that were offered the leadership.
+    pub(super) successors: Vec<RaftId>,
+    /// The term that the handover was to end.
+    pub(super) term: Option<u64>,
 }

@@ -11,8 +11,9 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use super::Coordinator;
+use super::decision::Attempt;
 use crate::detector::{Liveness, Verdicts};
-use crate::id::{Incarnation, RaftId};
+use crate::id::RaftId;
 use crate::node::Node;
 use crate::planted;
 use crate::state::ClusterState;
@@ -23,16 +24,6 @@ const ASKS_AGAIN: Duration = Duration::from_secs(2);
 
 /// How often the leader checks whether a successor has been heard, and whether the new primaries can get ownership tokens.
 const LOOKS_AGAIN: Duration = Duration::from_millis(10);
-
-/// What has been tried for a node that runs, and that this process does not hear.
-#[derive(Clone, Debug)]
-pub(super) struct Attempt {
-    process: Incarnation,
-    /// The members that were offered the leadership.
-    successors: Vec<RaftId>,
-    /// The term that the handover was to end.
-    term: Option<u64>,
-}
 
 impl Coordinator {
     /// Returns the healthy members that can take over Raft leadership while this process stops or leaves, or

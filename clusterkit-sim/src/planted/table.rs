@@ -9,7 +9,12 @@ use clusterkit_sim::Checker;
 use super::row::{Row, core, etcd, full, objects};
 use super::scenes;
 
-pub(super) const TABLE: &[Row] = &[
+/// Returns all rows.
+pub(super) fn rows() -> impl Iterator<Item = &'static Row> {
+    TABLE.iter().chain(super::status::TABLE)
+}
+
+const TABLE: &[Row] = &[
     core(
         "promote-out-of-sync",
         Checker::StateInvariants,
@@ -698,44 +703,10 @@ pub(super) const TABLE: &[Row] = &[
     )
     .with_scene(3, scenes::RESTART_BEHIND_A_CUT),
     full(
-        "stop-counts-full-disks",
-        Checker::AllowedStopKeepsWrites,
-        50,
-        "a stop beside a full disk ends all writes",
-    )
-    .with_scene(3, scenes::ONE_FULL_DISK),
-    full(
-        "may-fail-counts-full-disks",
-        Checker::AnswersAgree,
-        50,
-        "a node may fail, but may not stop",
-    )
-    .with_scene(3, scenes::ONE_FULL_DISK),
-    full(
-        "health-ignores-findings",
-        Checker::AnswersAgree,
-        10,
-        "a cluster without a quorum is called healthy",
-    ),
-    full(
         "forward-without-relay",
         Checker::QuorumServes,
         10,
         "one broken link fails writes",
-    )
-    .with_scene(3, scenes::LINK_STAYS_BROKEN),
-    full(
-        "status-ignores-requests",
-        Checker::StatusShowsFailures,
-        10,
-        "a healthy cluster fails writes",
-    )
-    .with_scene(3, scenes::LINK_STAYS_BROKEN),
-    full(
-        "notice-stays",
-        Checker::WarningsEnd,
-        10,
-        "the status names a repaired link",
     )
     .with_scene(3, scenes::LINK_STAYS_BROKEN),
     full(
@@ -806,12 +777,12 @@ pub(super) const TABLE: &[Row] = &[
 mod tests {
     use clusterkit_core::planted::Bug;
 
-    use super::TABLE;
+    use super::rows;
 
     #[test]
     fn every_bug_that_can_be_planted_is_in_the_table() {
         for bug in Bug::SIMULATED {
-            let row = TABLE.iter().find(|row| row.name == bug.name());
+            let row = rows().find(|row| row.name == bug.name());
             assert!(row.is_some(), "{}", bug.name());
         }
     }
