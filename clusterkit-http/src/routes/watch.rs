@@ -38,6 +38,8 @@ const INTERVAL_MAX_MS: u64 = 5_000;
 /// Largest and default number of events on a page.
 const EVENTS_PAGE_MAX: usize = 1_000;
 const EVENTS_PAGE_DEFAULT: usize = 100;
+/// No cluster reaches this cursor, the largest exact number of JavaScript. From it on, a client asks for new events only.
+const FROM_NOW_ON: EventSeq = EventSeq((1 << 53) - 1);
 
 impl ClusterApi {
     pub(super) fn topology(&self, request: &Request) -> RouteResult {
@@ -146,10 +148,18 @@ impl ClusterApi {
         if cursor.is_some() && last > 0 {
             return Err(Problem::invalid("last", last, "left out beside `after`"));
         }
+        let newest = formed.view.state.last_event();
+        let cursor = cursor.map(|cursor| {
+            if cursor >= FROM_NOW_ON {
+                newest
+            } else {
+                cursor
+            }
+        });
         if accepts(request, EVENT_STREAM) && self.backend.is_cut_off() {
             return Err(cut_off());
         }
-        if cursor > Some(formed.view.state.last_event()) {
+        if cursor > Some(newest) {
             // This node may only be behind.
             formed.view = self.consistent_view().await?;
         }

@@ -82,6 +82,8 @@ async fn a_cursor_of_another_cluster_gets_the_present_topology_or_410() {
     let node = &cluster.nodes[0];
     assert_eq!(get(node, "/v1/watch?after=4100").await.status(), 200);
     assert_eq!(get(node, "/v1/events?after=4100").await.status(), 410);
+    let from_now_on = format!("/v1/events?after={}", u64::MAX);
+    assert_eq!(get(node, &from_now_on).await.status(), 200);
     let (http, watch) = (
         HttpClient::default(),
         HttpRequest::get("/v1/watch?after=4100"),
