@@ -79,19 +79,12 @@ async fn a_lost_quorum_is_logged_when_it_begins_and_when_it_ends() {
     for node in &cluster.nodes {
         node.shutdown().await;
     }
-    let mut restart = async |index: usize| {
-        let old = &cluster.nodes[index];
-        let options = Options::new(old.node_id().as_str(), old.address());
-        cluster.nodes[index] = ClusterKit::start(options.data_dir(cluster.dir(index)))
-            .await
-            .unwrap();
-    };
     let (log, scope) = Log::start();
-    restart(0).await;
+    cluster.restart(0).await;
     drop(scope);
     let lines = || log.lines(r#"finding="no_quorum""#);
     wait_until("the beginning is logged", || !lines().is_empty()).await;
-    restart(1).await;
+    cluster.restart(1).await;
     wait_until("the end is logged", || lines().len() > 1).await;
     let lines = lines();
     assert!(

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clusterkit::status::Verdict;
-use clusterkit::{ClusterKit, Health, HealthStatus, Options};
+use clusterkit::{ClusterKit, Health, HealthStatus};
 use clusterkit_http::client::{HttpClient, HttpRequest, HttpResponse};
 use clusterkit_http::headers::STALE;
 use tokio::time::timeout;
@@ -59,17 +59,9 @@ async fn without_a_quorum_every_answer_says_so_and_streams_end() {
 
     // A process that has never reached a leader may have less than its predecessor.
     node.shutdown().await;
-    let mut restart = async |index: usize| {
-        let old = &cluster.nodes[index];
-        let options = Options::new(old.node_id().as_str(), old.address());
-        cluster.nodes[index] = ClusterKit::start(options.data_dir(cluster.dir(index)))
-            .await
-            .unwrap();
-        cluster.nodes[index].clone()
-    };
-    let node = restart(0).await;
+    let node = cluster.restart(0).await;
     assert_eq!(get(&node, "/v1/data/colour").await.status(), 503);
-    restart(1).await;
+    cluster.restart(1).await;
     node.wait_ready(LIMIT).await.unwrap();
     assert_eq!(&get(&node, "/v1/data/colour").await.body()[..], b"red");
     assert_eq!(get(&node, "/v1/watch").await.status(), 200);

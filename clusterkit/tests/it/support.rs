@@ -100,6 +100,14 @@ impl Nodes {
         self.homes[node].0.path()
     }
 
+    /// Starts the stopped node at `index` again, with default options, on its directory and its address.
+    pub(crate) async fn restart(&mut self, index: usize) -> ClusterKit {
+        let old = &self.nodes[index];
+        let options = Options::new(old.node_id().as_str(), old.address()).data_dir(self.dir(index));
+        self.nodes[index] = ClusterKit::start(options).await.unwrap();
+        self.nodes[index].clone()
+    }
+
     pub(crate) async fn stop(&self) {
         join_all(self.nodes.iter().map(ClusterKit::shutdown)).await;
     }
