@@ -160,8 +160,9 @@ impl Compactor {
         let logs_last_write = self.host.view().has_level(LIVENESS);
         self.partitions.update(partition, |local| {
             if let Ok(seq) = written {
-                local.replica.persist_again_after(seq);
+                let bytes = local.replica.persist_again_after(seq);
                 self.disk.submit(partition, &mut local.replica, None);
+                self.disk.space().resubmitted(bytes);
                 if logs_last_write && let Some(write) = local.replica.last_known_write() {
                     self.disk.stage(
                         partition,

@@ -47,6 +47,9 @@ const HOLD_TICKS: u32 = 20;
 /// The shortest pause between two compactions on a full disk, in ticks: 1 s.
 const PAUSE_TICKS: u32 = 4;
 
+/// After this many ticks without a write, the WAL is idle: 1 s.
+const IDLE_TICKS: u32 = 4;
+
 /// What becomes of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Admission {
@@ -63,6 +66,10 @@ pub(crate) struct Space {
     wal: i64,
     /// The size of the WAL after the last compaction.
     compacted: i64,
+    /// How much of `compacted` may stem from writes during that compaction. It postpones the next one only under load.
+    concurrent: i64,
+    /// The ticks since the last write.
+    idle_ticks: u32,
     /// The size of the write buffers of the stores. A compaction empties them, so the WAL may grow by as much.
     buffer_capacity: i64,
     /// What was submitted to the WAL and is not written yet.
@@ -94,9 +101,11 @@ pub(crate) struct Space {
     is_blocked: bool,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Compaction {
     copied: i64,
+    /// The size of the entries that were first submitted while it ran.
+    new_entries: i64,
     /// The available space that it must leave.
     floor: i64,
     ticks: u32,
@@ -201,6 +210,17 @@ impl Space {
         self.resize(partition, self.size(partition) + signed(bytes));
         self.pending += signed(bytes);
         self.is_dirty = true;
+        self.idle_ticks = 0;
+        if let Some(compaction) = &mut self.compaction {
+            compaction.new_entries += signed(bytes);
+        }
+    }
+
+    /// Records that `bytes` of the appended entries are old ones, which the compaction has submitted again.
+    pub(crate) fn resubmitted(&mut self, bytes: usize) {
+        if let Some(compaction) = &mut self.compaction {
+            compaction.new_entries -= signed(bytes);
+        }
     }
 
     /// Sets space aside for the stores, which will apply these entries of `partition`.
@@ -265,6 +285,11 @@ impl Space {
         self.backoff = self.backoff.saturating_sub(1);
         if let Some(compaction) = &mut self.compaction {
             compaction.ticks += 1;
+        }
+        self.idle_ticks = self.idle_ticks.saturating_add(1);
+        if self.idle_ticks >= IDLE_TICKS {
+            self.compacted -= self.concurrent;
+            self.concurrent = 0;
         }
     }
 
@@ -388,6 +413,7 @@ impl Space {
             (self.is_dirty, self.is_requested, self.failed_with) = (false, false, None);
             self.compaction = Some(Compaction {
                 copied: 0,
+                new_entries: 0,
                 floor: (self.reserve() / 4).min(self.available / 2),
                 ticks: 0,
             });
@@ -404,9 +430,16 @@ impl Space {
 
     /// Records the end of the compaction, with the `available` space and the size of the `wal` after it.
     pub(crate) fn end_compaction(&mut self, is_complete: bool, available: Option<u64>, wal: u64) {
-        let ticks = self.compaction.take().map_or(0, |it| it.ticks);
+        let ended = self.compaction.take().unwrap_or_default();
+        let ticks = ended.ticks;
         self.measured(available, wal, 0);
         self.compacted = self.wal;
+        self.concurrent = if is_complete {
+            // An entry that arrives while its partition is being copied is in the file twice.
+            (2 * ended.new_entries).min(self.wal - ended.copied).max(0)
+        } else {
+            0
+        };
         self.is_full |= self.is_low();
         if !is_complete {
             (self.failed_with, self.backoff) = (Some(self.available), ticks.max(HOLD_TICKS));
@@ -447,6 +480,26 @@ mod tests {
         assert!(accepts(0) && !accepts(1));
         drop(claim);
         assert!(accepts(1));
+    }
+
+    #[test]
+    fn writes_during_a_compaction_postpone_the_next_one_only_until_the_wal_is_idle() {
+        const PLENTY: Option<u64> = Some(1 << 30);
+        const WAL: usize = 20 << 20;
+        for are_new in [true, false] {
+            let mut space = Space::default();
+            space.measured(PLENTY, WAL as u64, 0);
+            assert!(space.start_compaction());
+            space.appended(PartitionId(0), WAL);
+            space.resubmitted(if are_new { 0 } else { WAL });
+            space.measured(PLENTY, 2 * WAL as u64, WAL);
+            space.end_compaction(true, PLENTY, WAL as u64);
+            for _ in 0..IDLE_TICKS {
+                assert!(!space.start_compaction());
+                space.tick();
+            }
+            assert_eq!(space.start_compaction(), are_new);
+        }
     }
 
     #[test]

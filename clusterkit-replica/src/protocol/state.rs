@@ -384,10 +384,11 @@ impl ReplicaState {
         Some((after, entries, self.mark()))
     }
 
-    /// Makes [`Self::take_unpersisted`] return all entries after `seq` again, for a compaction.
-    pub(crate) fn persist_again_after(&mut self, seq: u64) {
+    /// Makes [`Self::take_unpersisted`] return all entries after `seq` again, for a compaction. Returns their size.
+    pub(crate) fn persist_again_after(&mut self, seq: u64) -> usize {
         self.log.persist_again_after(seq);
         self.checkpoint = None;
+        self.log.size_after(seq)
     }
 
     /// Records that the WAL is durable up to `mark`.
