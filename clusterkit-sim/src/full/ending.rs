@@ -5,7 +5,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use clusterkit_core::control::View;
-use clusterkit_core::id::RaftId;
+use clusterkit_core::id::{PartitionId, RaftId};
+use clusterkit_core::lease::NoToken;
 use clusterkit_core::node::Node;
 use clusterkit_core::operation::unsettled;
 use clusterkit_core::state::ClusterState;
@@ -76,6 +77,7 @@ impl World {
         if let Some(state) = self.oracle.newest().filter(|_| !self.is_lost) {
             super::policy::check_zones(state, self.now)?;
         }
+        self.await_fence()?;
         let excuses = self.durability.excuses(self.oracle.newest());
         if excuses.partitions() > 0 {
             self.note(format_args!("excused: {excuses}"));
@@ -88,6 +90,25 @@ impl World {
         self.run_client(|client| async move { program.verify(client).await })??;
         self.check_losses_shown()?;
         self.check_warnings_end()
+    }
+
+    /// Waits while a new primary lacks the fence, for at most one lease and its margin. A leader
+    /// that cannot account for the lease of a crashed process takes that long, which exceeds a client's deadline with `wan`.
+    fn await_fence(&mut self) -> Result<(), Violation> {
+        let terms = self.oracle.newest().and_then(ClusterState::lease_terms);
+        let limit = self.now + terms.map_or(Duration::ZERO, |terms| terms.wait);
+        let lacks_fence = |node: &super::world::Node| {
+            let _entered = node.machine.enter();
+            node.probe.cluster().is_some_and(|cluster| {
+                let mut partitions = (0..cluster.topology().partition_count()).map(PartitionId);
+                partitions
+                    .any(|id| matches!(cluster.ownership(id), Err(NoToken::NotReleased { .. })))
+            })
+        };
+        while self.now < limit && self.nodes.iter().any(lacks_fence) {
+            self.turn()?;
+        }
+        Ok(())
     }
 
     /// Cancels the crashes that wait for a disk operation.
