@@ -268,10 +268,12 @@ impl Feeds {
                     supplied.insert(holder);
                 }
             }
+            let changed = node.changed(topology.epoch());
             if supplied == all {
-                node.changed(topology.epoch()).await;
+                changed.await;
             } else {
-                sleep(RETRY_BACKOFF).await;
+                // Once a holder that was starting is in sync, this node may be stopped at once.
+                let _ = timeout(RETRY_BACKOFF, changed).await;
             }
         }
     }
