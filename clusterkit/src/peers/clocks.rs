@@ -30,7 +30,7 @@ use crate::member::round_trips::RoundTrips;
 use crate::ownership::lease::OwnershipManager;
 use crate::rt::clock::Clock;
 use crate::rt::cluster_clock::ClusterClock;
-use crate::rt::cluster_clock::{Offset, Reading, vote};
+use crate::rt::cluster_clock::{Offset, Reading, is_guess, vote};
 
 /// The name under which members exchange these messages. The request is the sender's [`Periods`].
 pub(crate) const PROTOCOL: &str = "clusterkit-clock-1";
@@ -43,6 +43,9 @@ const INTERVAL: Duration = Duration::from_secs(5);
 
 /// A slower response says too little about the other clock.
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(1);
+
+/// How long a node that could only guess the time waits for further members. Those that restart together return within it.
+const GUESS_DELAY: Duration = Duration::from_secs(1);
 
 /// How many members are asked about a clock that is in doubt. One that confirms it is enough.
 const WITNESSES: usize = 4;
@@ -124,6 +127,7 @@ impl ClockCheck {
     pub(crate) async fn compare_clocks(&self) {
         let (clock, control) = (&self.cluster_clock, self.raft.control());
         let (mut due, mut turn, mut members) = (Instant::ZERO, 0, 0);
+        let mut guess_at = None;
         loop {
             let (view, was_checked) = (self.raft.view(), clock.is_checked());
             let is_right = clock
@@ -142,7 +146,7 @@ impl ClockCheck {
                 let others = self.others_in_turn(&view, turn);
                 let is_disputed = !is_right && clock.anchor().is_some();
                 if let Some(results) = self.consult(&others, is_in_doubt, is_disputed).await {
-                    self.vote_on_time(&view, results);
+                    self.vote_on_time(&view, results, &mut guess_at);
                 }
                 due = self.clock.now() + INTERVAL;
             }
@@ -235,23 +239,33 @@ impl ClockCheck {
         Some(results)
     }
 
-    fn vote_on_time(&self, view: &View, results: Readings) {
+    /// `guess_at` is when this process stops waiting for better readings.
+    fn vote_on_time(&self, view: &View, results: Readings, guess_at: &mut Option<Instant>) {
         let (clock, is_alone) = (&self.cluster_clock, results.is_empty());
         let has_older = results
             .iter()
             .any(|result| matches!(result, Err(NoReading::OlderBuild)));
         let mut readings = vec![clock.reading()];
         readings.extend(results.into_iter().flatten());
+        // The lease shows that the state is current, so the other members are down.
+        let is_last = is_alone && self.ownership.has_lease();
+        let now = self.clock.now();
+        if (is_last || readings.len() > 1)
+            && readings.len() < view.state.nodes().len()
+            && is_guess(&readings)
+            && now < *guess_at.get_or_insert(now + GUESS_DELAY)
+        {
+            return;
+        }
         if readings.len() > 1 {
             let reached = view.state.events().next_back().map(|event| event.at);
             clock.set_anchor(vote(
                 &readings,
-                Offset::of(reached.unwrap_or_default(), self.clock.now()),
+                Offset::of(reached.unwrap_or_default(), now),
             ));
         } else if has_older || view.state.nodes().len() == 1 {
             clock.set_anchor(None);
-        } else if is_alone && self.ownership.has_lease() {
-            // The lease shows that the state is current, so the other members are down.
+        } else if is_last {
             clock.set_anchor(clock.anchor());
         }
     }

@@ -110,6 +110,14 @@ impl Clock for ClusterClock {
     }
 }
 
+/// Returns whether nothing supports any of the `readings`: no node uses a time yet, and no two machines agree.
+pub(crate) fn is_guess(readings: &[Reading]) -> bool {
+    readings.iter().all(|reading| {
+        let agrees = |other: &&Reading| other.system.agrees(reading.system);
+        reading.cluster.is_none() && readings.iter().filter(agrees).count() == 1
+    })
+}
+
 /// Returns the time of the cluster: that of the first of `readings` with which most machines agree.
 ///
 /// Without such a majority, the time in use continues. Of several, the earliest one wins, because an expiry cannot be
@@ -147,6 +155,18 @@ mod tests {
     fn the_majority_decides_even_against_the_time_in_use() {
         assert_eq!(winner(&[(DAY, None), (5, None), (0, None)]), 5);
         assert_eq!(winner(&[(0, Some(0)), (DAY, Some(0)), (DAY, Some(0))]), DAY);
+    }
+
+    #[test]
+    fn a_time_is_a_guess_until_a_node_uses_it_or_two_machines_agree() {
+        let reading = |system, cluster| Reading {
+            system: Offset(system),
+            cluster,
+        };
+        let (wrong, right) = (reading(DAY, None), reading(0, None));
+        assert!(is_guess(&[wrong]) && is_guess(&[wrong, right]));
+        assert!(!is_guess(&[wrong, right, right]));
+        assert!(!is_guess(&[wrong, reading(0, Some(Offset(0)))]));
     }
 
     #[test]
