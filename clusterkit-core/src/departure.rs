@@ -201,6 +201,12 @@ impl Departure {
         self.has(Reason::Leaving)
     }
 
+    /// Returns whether the platform ends the process after a grace period, even if its data has not moved by then.
+    #[must_use]
+    pub fn has_deadline(self) -> bool {
+        self.is_leaving() && self.was_asked_to_stop()
+    }
+
     pub(crate) const fn is_evicted(self) -> bool {
         self.is_evicted
     }

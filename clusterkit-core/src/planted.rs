@@ -242,6 +242,20 @@ bugs! {
         StorePanicIsSkipped = "store-panic-is-skipped",
         /// A replica that needs a snapshot stays in the ISR if `min_in_sync` requires it.
         StrandedReplicaStays = "stranded-replica-stays",
+        /// A node keeps running after one of its tasks has panicked.
+        DeadTaskIsIgnored = "dead-task-is-ignored",
+        /// A node does not notice that its data directory was deleted.
+        DirectoryIsNotChecked = "directory-is-not-checked",
+        /// A directory that was refused as a copy starts when the original is away.
+        RefusalIsForgotten = "refusal-is-forgotten",
+        /// The tails of the logs ignore the memory of the node.
+        TailsIgnoreBudget = "tails-ignore-budget",
+        /// No move starts while any node is unhealthy.
+        SickNodeStopsMoves = "sick-node-stops-moves",
+        /// Data on a node that is about to be ended moves at the limited rate.
+        DeadlineIsPaced = "deadline-is-paced",
+        /// A workload of size zero lets a node stop with its data, although other members stay.
+        SizeZeroStops = "size-zero-stops",
         /// A repeated write is not recognised while the first one is still in flight.
         IgnoreIdsInFlight = "ignore-ids-in-flight",
         /// A subscriber whose position has left the history continues at its start.

@@ -1,7 +1,7 @@
 //! Chooses the moves of the active plan that start now: the most urgent first, within the limits.
 //!
 //! [`plan_steps`] gives the order. A partition moves as a whole, so its most urgent step decides
-//! its place. The limits count concurrent transfers: in the whole cluster, into one node, and out of
+//! its place. While nodes leave under a deadline, the partitions with the fewest replicas that stay come first. The limits count concurrent transfers: in the whole cluster, into one node, and out of
 //! one node. Each limit is the lower of the operator's limit and the current adaptive window (`window`).
 //!
 //! Invariant: a move that waits for a busy node does not block the moves after it.
@@ -18,6 +18,7 @@ use crate::alarm::AlarmKind;
 use crate::collections::SharedSort as _;
 use crate::command::MoveStart;
 use crate::id::{PartitionId, PlanId, RaftId};
+use crate::node::Node;
 use crate::partition::Partition;
 use crate::placement::{PlacementInput, Rows, plan_steps};
 use crate::planted;
@@ -214,6 +215,7 @@ fn nodes_digest(state: &ClusterState) -> u64 {
     for node in state.nodes() {
         text.extend(node.raft_id.0.to_be_bytes());
         text.push(u8::from(node.status.is_live()) | u8::from(node.takes_data()) << 1);
+        text.push(u8::from(state.departure(node).has_deadline()));
         text.extend(node.zone.as_bytes());
         text.push(0);
     }
@@ -252,5 +254,16 @@ fn order(state: &ClusterState, plan: &Plan) -> Vec<PartitionId> {
     // A row that changes only the order of its nodes has no step and copies nothing.
     let all = plan.targets().iter().map(|(&id, _)| id);
     order.extend(all.filter(|id| !seen.contains(id)));
+    let has_deadline = |node: &Node| state.departure(node).has_deadline();
+    if state.nodes().any(|node| has_deadline(node)) {
+        let stays = |node: &RaftId| {
+            let node = state.node(*node);
+            node.is_some_and(|node| node.status.is_live() && !has_deadline(node))
+        };
+        order.order_by_key(|id| {
+            let partition = state.partition(*id);
+            partition.map(|partition| partition.in_sync().filter(stays).count())
+        });
+    }
     order
 }

@@ -126,6 +126,11 @@ impl<'a> ClusterView<'a> {
             .then_some(node.status_since)
     }
 
+    fn has_deadline(&self, node: RaftId) -> bool {
+        self.node(node)
+            .is_some_and(|node| self.state().departure(node).has_deadline())
+    }
+
     pub(crate) fn repair_delay(&self) -> Duration {
         Duration::from_millis(self.state().config().repair_delay_ms)
     }
@@ -403,10 +408,16 @@ impl<'a> PartitionView<'a> {
             .is_some_and(|me| self.record.leaving().contains(&me))
     }
 
-    /// Returns whether the ISR has as many live replicas as the cluster wants, so that a further one is no repair.
+    /// Returns whether an in-sync replica is on a node that its platform is about to end.
+    pub(crate) fn has_deadline(self) -> bool {
+        clusterkit_core::planted!(DeadlineIsPaced => return false);
+        self.in_sync().any(|node| self.cluster.has_deadline(node))
+    }
+
+    /// Returns whether the ISR has as many replicas that stay as the cluster wants, so that a further one is no repair.
     pub(crate) fn is_fully_replicated(self) -> bool {
         self.in_sync()
-            .filter(|node| self.cluster.is_live(*node))
+            .filter(|node| self.cluster.is_live(*node) && !self.cluster.has_deadline(*node))
             .count()
             >= self.cluster.planned_replicas()
     }

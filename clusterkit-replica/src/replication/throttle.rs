@@ -1,5 +1,5 @@
 //! [`Throttle`]: paces the snapshots that `catch_up` fetches. They keep to the cluster's `move_bytes_per_second`. Without
-//! that limit, a move that repairs nothing yields to the users' writes.
+//! that limit, a move that repairs nothing yields to the users' writes. Data with a deadline is never paced.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -81,10 +81,10 @@ impl Replication {
         requested_at: Instant,
     ) -> Option<Duration> {
         let (view, now) = (self.host.view(), self.host.now());
-        // Otherwise the partition takes no write without this replica.
+        // Otherwise the partition takes no write without this replica, or may lose its other ones first.
         let record = view
             .partition(partition)
-            .filter(|record| !record.is_below_min_in_sync())?;
+            .filter(|record| !record.is_below_min_in_sync() && !record.has_deadline())?;
         let at_rate = |per_second: u64| {
             Duration::from_nanos(bytes.saturating_mul(1_000_000_000) / per_second)
         };
