@@ -68,11 +68,16 @@ pub fn prestop(state: &ClusterState, me: RaftId, facts: StopFacts<'_>, now: Unix
     let Some(node) = state.node(me).filter(|node| node.status.is_live()) else {
         return Prestop::Stop;
     };
-    if facts.desired.is_some_and(|desired| desired.nodes == 0) {
-        return Prestop::Stop;
-    }
     let surplus = facts.desired.iter().flat_map(|desired| &desired.surplus);
     let surplus = Vec::from_iter(surplus.filter_map(|id| state.node_by_id(id.as_str())));
+    let (cluster, voters) = (Others { state, me, now }, facts.voters);
+    // The size is that of one workload. Another controller, such as Argo Rollouts, may run members that stay.
+    let is_surplus = |node: &Node| surplus.iter().any(|other| other.raft_id == node.raft_id);
+    let is_last = cluster.staying().all(is_surplus);
+    planted!(SizeZeroStops => let is_last = true);
+    if facts.desired.is_some_and(|desired| desired.nodes == 0) && is_last {
+        return Prestop::Stop;
+    }
     let undrained = surplus
         .iter()
         .filter(|node| !state.departure(node).is_leaving());
@@ -89,8 +94,7 @@ pub fn prestop(state: &ClusterState, me: RaftId, facts: StopFacts<'_>, now: Unix
         // That voter ends its process within seconds, and would take the quorum with it.
         return Prestop::Wait("a node that has left is still a voter".into());
     }
-    let (cluster, voters) = (Others { state, me, now }, facts.voters);
-    let staying = cluster.staying();
+    let staying = cluster.staying().count();
     let leaver = surplus.iter().find(|node| node.status.is_live());
     if staying == 0 && leaver.is_none() {
         planted!(LastCopyStops => return Prestop::Stop);
@@ -175,15 +179,15 @@ impl Others<'_> {
         self.state.departure(node).wants_to_stop(self.now)
     }
 
-    /// Returns how many nodes keep running, and can take data.
-    fn staying(&self) -> usize {
+    /// Returns the nodes that keep running, and can take data.
+    fn staying(&self) -> impl Iterator<Item = &Node> {
         let stays = |node: &&Node| {
             self.state.departure(node).takes_data()
                 && node.weight > 0
                 && !self.is_stopped(node)
                 && !self.wants_to_stop(node)
         };
-        self.all().filter(stays).count()
+        self.all().filter(stays)
     }
 
     /// Returns whether another node is leaving for its stop, or the cluster could not spare `me` beside the other stopped

@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use clusterkit_core::alarm::{Alarm, AlarmKind};
 use clusterkit_core::command::Command;
+use clusterkit_core::config::ClusterConfig;
 use clusterkit_core::id::{NodeId, PartitionId, RaftId};
 use clusterkit_core::intent::Intent;
+use clusterkit_core::partition::Partition;
 use clusterkit_core::platform::{
     DesiredSize, Prestop, STOP_REQUEST_TTL, StopFacts, outdated, prestop, unsynced,
 };
@@ -157,6 +159,75 @@ fn with_the_desired_size_only_the_surplus_leaves_and_a_restart_waits_for_it() {
     world.run(Duration::from_secs(3));
     assert_eq!(world.state.nodes().len(), 1);
     assert_eq!(step_towards(&world, 1, 1), Prestop::Stop);
+}
+
+#[test]
+fn a_size_of_zero_lets_no_node_stop_with_its_data_while_others_stay() {
+    let mut world = Cluster::settled(5, 3);
+    let desired = DesiredSize {
+        nodes: 0,
+        surplus: Vec::new(),
+    };
+    let facts = StopFacts {
+        is_ephemeral: true,
+        desired: Some(&desired),
+        ..StopFacts::default()
+    };
+    let step = |world: &Cluster| prestop(&world.state, world.nth(1), facts, world.wall());
+    (1..=3).for_each(|node| request_stop(&mut world, node));
+    assert_eq!(step(&world), Prestop::Leave(vec![world.nth(1)]));
+    (4..=5).for_each(|node| request_stop(&mut world, node));
+    assert_eq!(step(&world), Prestop::Stop);
+}
+
+#[test]
+fn under_a_deadline_the_partitions_with_the_fewest_replicas_that_stay_move_first() {
+    let mut world = Cluster::with(ClusterConfig {
+        partition_count: 36,
+        replication_factor: 2,
+        moves_in_flight: 1,
+        ..ClusterConfig::default()
+    });
+    for number in 2..=5 {
+        world.join(&format!("node-{number}"));
+    }
+    world.run(Duration::from_secs(10));
+    world.slow = true;
+    let leavers = [4, 5].map(|number| {
+        request_stop(&mut world, number);
+        drain(&mut world, &format!("node-{number}"), true)
+    });
+    let is_endangered =
+        |partition: &&Partition| partition.members().all(|node| leavers.contains(&node));
+    let count = world
+        .state
+        .partitions()
+        .iter()
+        .filter(is_endangered)
+        .count();
+    assert!(count > 1);
+    world.run(Duration::from_secs(1));
+    let moving = world
+        .state
+        .partitions()
+        .iter()
+        .filter(|partition| !partition.joining().is_empty());
+    assert_eq!(
+        Vec::from_iter(moving.map(|partition| is_endangered(&partition))),
+        [true]
+    );
+}
+
+#[test]
+fn a_node_that_had_joined_long_before_a_failure_replaces_nobody() {
+    let mut world = Cluster::settled(3, 3);
+    world.slow = true;
+    world.join("node-4");
+    world.run(Duration::from_secs(7));
+    world.kill(world.nth(3));
+    world.run(Duration::from_secs(3));
+    let failed = world.state.node(world.nth(3)).unwrap();
+    assert!(!failed.status.is_live() && !failed.evicted);
 }
 
 #[test]
