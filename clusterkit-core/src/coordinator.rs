@@ -481,6 +481,7 @@ impl Coordinator {
         let Some(plan) = state.shared_plan() else {
             return;
         };
+        planted!(SickNodeStopsMoves if state.nodes().any(|node| state.unhealthy_report(node.raft_id).is_some()) => return);
         let is_current = state.plan_basis() == state.planned_basis();
         if !is_current && rescue.is_empty() {
             return;
@@ -589,24 +590,30 @@ pub(crate) fn may_plan_roles(state: &ClusterState) -> bool {
     !state.is_paused(Work::Balance) && !must_stay && state.plan_id().is_none() && is_steady(state)
 }
 
-/// Returns whether every node is up and not stopping (evicted nodes do not count), every copy is in
-/// sync or bypassed, and every partition has a primary that keeps its role. Only then are primary roles rebalanced.
+/// Returns whether a new assignment of the primaries can be carried out, and will last: every partition has a primary that
+/// keeps its role, and every node that a plan could choose is up and has caught up. A sick node holds no other one up.
 fn is_steady(state: &ClusterState) -> bool {
     if state.handovers().len() > 0 {
         return false;
     }
-    let up = |node: &Arc<Node>| {
+    let at = state.planned_at();
+    let best_rank = state.best_zone_rank(at);
+    let is_settled = |node: &Arc<Node>| {
         let departure = state.departure(node);
-        departure.is_evicted() || (node.status != NodeStatus::Down && !departure.is_imminent())
+        if node.status == NodeStatus::Down {
+            // The primaries of a better zone do not wait for its return.
+            departure.is_evicted() || state.zone_rank(node.raft_id, at) > best_rank
+        } else {
+            !departure.is_imminent()
+        }
     };
-    state.nodes().all(up)
-        && state.partitions().unsettled().all(|(id, partition)| {
-            let bypassed = state.bypassed_replica(id);
-            partition.primary.is_some()
-                && partition
-                    .behind
-                    .iter()
-                    .all(|behind| Some(behind.node) == bypassed)
+    // If no node is eligible, a plan chooses among all.
+    let has_eligible = state.nodes().any(|node| state.may_be_primary(node.raft_id));
+    let may_be_chosen = |node: RaftId| !has_eligible || state.may_be_primary(node);
+    state.nodes().all(is_settled)
+        && state.partitions().unsettled().all(|(_, partition)| {
+            let mut behind = partition.behind.iter();
+            partition.primary.is_some() && !behind.any(|behind| may_be_chosen(behind.node))
         })
 }
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use clusterkit_core::command::Command;
 use clusterkit_core::config::{ConfigChange, WritePolicy};
+use clusterkit_core::health::{Health, HealthReport};
 use clusterkit_core::operation::unsettled;
 
 use crate::cluster::Cluster;
@@ -104,4 +105,37 @@ fn a_node_in_a_crash_loop_loses_the_preference_of_its_zone() {
         world.run(SETTLES);
         assert_eq!(sixths(&world), expected);
     }
+}
+
+#[test]
+fn primaries_return_to_their_zone_while_a_node_elsewhere_is_down() {
+    let mut world = in_zones("cba", 3);
+    world.kill(world.nth(3));
+    world.run(Duration::from_secs(1));
+    world.restart(world.nth(2));
+    world.run(SETTLES);
+    assert_eq!(sixths(&world), [0, 6, 0]);
+}
+
+#[test]
+fn primaries_return_to_their_zone_while_a_full_node_stays_behind() {
+    let mut world = in_zones("abc", 3);
+    let full = world.nth(1);
+    let report = HealthReport::new(Health::Unhealthy, "disk full").unwrap();
+    world.reports.insert(full, (report, false));
+    world.slow = true;
+    world.restart(full);
+    world.run(Duration::from_secs(1));
+    world.lose(Some(full));
+    world.hurry();
+    world.restart(world.nth(2));
+    world.run(SETTLES);
+    assert!(
+        world
+            .state
+            .partitions()
+            .iter()
+            .all(|partition| partition.is_behind(full))
+    );
+    assert_eq!(sixths(&world), [0, 6, 0]);
 }
