@@ -19,12 +19,26 @@ use crate::time::{Instant, UnixMillis};
 /// How long an ephemeral node without data may be down. If its process is restarted in place, it stays the same member.
 const EPHEMERAL_FORGET_DELAY: Duration = Duration::from_secs(10);
 
+/// A crashed node is marked down up to this long after its end, so its replacement may have joined as much earlier.
+const DETECTION_MAX: Duration = Duration::from_secs(6);
+
 /// Returns the down nodes whose replicas go to new, empty nodes at once: one for each, the longest absent first.
 pub(super) fn replaced_by_new_nodes(state: &ClusterState) -> Vec<RaftId> {
     let mut down = Vec::from_iter(state.awaited_nodes());
     down.order_by_key(|node| node.status_since);
-    let Some(since) = down.first().map(|node| node.status_since) else {
+    let Some(first) = down.first() else {
         return Vec::new();
+    };
+    // A node that has announced its stop was known to be running until then.
+    let uncertainty = if state.departure(first).should_run() {
+        DETECTION_MAX
+    } else {
+        Duration::ZERO
+    };
+    let has_joined_since = |node: &Node| {
+        node.joined_at >= first.status_since
+            || (state.holds_anything(node.raft_id)
+                && node.joined_at + uncertainty >= first.status_since)
     };
     let has_replica = |node: &Node| {
         let mut partitions = state.partitions().iter();
@@ -35,12 +49,12 @@ pub(super) fn replaced_by_new_nodes(state: &ClusterState) -> Vec<RaftId> {
         let mut partitions = state.partitions().iter();
         !partitions.any(|partition| partition.is_member(node.raft_id))
     };
-    // A node that has been idle for long, because there are too few partitions, is not new.
+    // A node that had joined before the failure, or has been idle because there are too few partitions, is no replacement.
     let is_new = |node: &&Arc<Node>| {
         node.takes_data()
             && node.status.is_live()
             && is_empty(node)
-            && (node.joined_at >= since || state.holds_anything(node.raft_id))
+            && has_joined_since(node)
             && state.has_new_name(node)
     };
     let new = state.nodes().filter(is_new).count();
