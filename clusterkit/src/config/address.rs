@@ -61,7 +61,7 @@ impl HostPort {
         !self.is_wildcard() && self.port != 0
     }
 
-    fn is_wildcard(&self) -> bool {
+    pub(crate) fn is_wildcard(&self) -> bool {
         self.host.is_empty()
             || self
                 .host
@@ -95,28 +95,46 @@ impl HostPort {
 /// Returns the address that a node announces when it is bound to `listen`.
 ///
 /// If `listen` means every interface, this is the loopback address when all seeds are on it, and
-/// otherwise the address of the interface that leads to the first seed. Without seeds, or while that
-/// one does not resolve, it is the address of the interface of the default route.
+/// otherwise the address of the interface that leads to the first seed on another interface: Debian maps a machine's own
+/// name to 127.0.1.1. Without such a seed, it is the address of the interface of the default route.
 pub(crate) fn advertised(listen: &HostPort, seeds: &[HostPort], network: &dyn Network) -> HostPort {
     if !listen.is_wildcard() {
         return listen.clone();
     }
     let local = !seeds.is_empty() && seeds.iter().all(HostPort::is_loopback);
-    let seed = seeds.first().map(|seed| (seed.host.as_str(), seed.port));
     // Only a default route leads to the addresses reserved for documentation (RFC 5737, RFC 3849).
-    let targets = seed
-        .into_iter()
+    let targets = seeds
+        .iter()
+        .map(|seed| (seed.host.as_str(), seed.port))
         .chain([("192.0.2.1", 9), ("2001:db8::1", 9)]);
     let is_ipv4_only = listen.host.parse::<Ipv4Addr>().is_ok();
     let routed = targets
         .filter(|_| !local)
         .filter_map(|(host, port)| network.address_toward(host, port))
-        .find(|ip| ip.is_ipv4() || !is_ipv4_only);
+        .find(|ip| !ip.is_loopback() && (ip.is_ipv4() || !is_ipv4_only));
     let ip = routed.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST));
     HostPort {
         host: ip.to_string(),
         port: listen.port,
     }
+}
+
+/// Returns a seed on another machine, which cannot reach a loopback address of this one.
+pub(crate) async fn remote_seed<'a>(
+    seeds: &'a [HostPort],
+    network: &dyn Network,
+) -> Option<&'a HostPort> {
+    for seed in seeds.iter().filter(|seed| !seed.is_loopback()) {
+        let is_remote = |ip: &IpAddr| {
+            let own = network.address_toward(&ip.to_string(), seed.port);
+            own.is_some_and(|own| own != *ip && !own.is_loopback())
+        };
+        let found = network.resolve(&seed.host).await.unwrap_or_default();
+        if found.iter().any(is_remote) {
+            return Some(seed);
+        }
+    }
+    None
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 use std::error::Error;
 
 use bytes::Bytes;
+use clusterkit_core::config::ConfigError;
 use clusterkit_core::id::DiskId;
 use clusterkit_core::member::IDENTIFY_LIMIT;
 use clusterkit_core::member::joining::{Greeting, Peer};
@@ -13,6 +14,7 @@ use clusterkit_http::transport::{HttpTransport, Inbox, PeerTransport};
 use clusterkit_raft::storage::Storage;
 use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport};
 
+use crate::config::address::remote_seed;
 use crate::config::options::{Protection, Settings};
 use crate::error::StartError;
 use crate::member::codec::decode;
@@ -25,7 +27,7 @@ pub(crate) async fn bind(
 ) -> Result<Server, StartError> {
     let address = settings.listen.to_string();
     let source = match Server::bind_on(&*settings.environment.network, &address).await {
-        Ok(server) => return Ok(server),
+        Ok(server) => return check_reachable(settings, &server).await.map(|()| server),
         Err(error) => Box::new(error),
     };
     let here = settings.listen.clone().or_loopback().to_string();
@@ -35,6 +37,28 @@ pub(crate) async fn bind(
         }
         _ => StartError::Bind { address, source },
     })
+}
+
+/// Refuses a host name that has bound `server` to the loopback interface, although seeds are on other machines.
+async fn check_reachable(settings: &Settings, server: &Server) -> Result<(), StartError> {
+    let (bound, listen) = (server.local_addr().ip(), &settings.listen);
+    let is_forwarded = settings.advertise.is_some() || settings.peer_address.is_some();
+    if !bound.is_loopback() || listen.is_loopback() || listen.is_wildcard() || is_forwarded {
+        return Ok(());
+    }
+    let Some(seed) = remote_seed(&settings.seeds, &*settings.environment.network).await else {
+        return Ok(());
+    };
+    let limit = format_args!(
+        "an address that the seed {seed} can reach, but this name is the loopback address {bound} here: \
+         set HTTP_ADDR=:{} and ADVERTISE_ADDR={listen}",
+        listen.port
+    );
+    Err(StartError::Config(ConfigError::new(
+        "HTTP_ADDR",
+        listen,
+        limit,
+    )))
 }
 
 /// Lets `server` listen on the peer address too. An address that cannot be bound is no error: a proxy or NAT may

@@ -234,3 +234,69 @@ async fn the_only_seed_finds_its_cluster_again_after_it_lost_its_disk() {
     assert_eq!(returned.cluster().id, second.cluster().id);
     join_all([&returned, &second, &third].map(ClusterKit::shutdown)).await;
 }
+
+/// The network of `node-1`, whose hosts file maps that name to a loopback address. It reaches no other machine.
+#[derive(Debug)]
+struct Debian(Arc<dyn Network>);
+
+#[async_trait]
+impl Network for Debian {
+    async fn connect(&self, _to: &Destination<'_>) -> io::Result<(BoxStream, Proof)> {
+        Err(io::ErrorKind::HostUnreachable.into())
+    }
+
+    async fn bind(&self, _host: &str, port: u16) -> io::Result<Box<dyn Listener>> {
+        self.0.bind("127.0.0.1", port).await
+    }
+
+    async fn resolve(&self, host: &str) -> io::Result<Vec<IpAddr>> {
+        let address = if host == "node-1" {
+            [127, 0, 1, 1]
+        } else {
+            [10, 0, 0, 2]
+        };
+        Ok(vec![address.into()])
+    }
+
+    fn is_own(&self, host: &str) -> bool {
+        host == "node-1"
+    }
+
+    fn address_toward(&self, host: &str, _port: u16) -> Option<IpAddr> {
+        let is_local = matches!(host, "node-1" | "127.0.1.1");
+        Some(
+            if is_local {
+                [127, 0, 0, 1]
+            } else {
+                [10, 0, 0, 1]
+            }
+            .into(),
+        )
+    }
+}
+
+#[tokio::test]
+async fn a_node_whose_own_name_is_a_loopback_address_never_announces_that() {
+    let directory = tempfile::tempdir().unwrap();
+    let start = |listen: &str| {
+        let mut environment = Environment::default();
+        environment.network = Arc::new(Debian(TcpNetwork::shared()));
+        let options = Options::new("node-1", listen)
+            .data_dir(directory.path())
+            .insecure_network();
+        let options = options.environment(environment).bootstrap(true);
+        ClusterKit::start(options.join("node-1:7000").join("node-2:7000"))
+    };
+    let refused = start("node-1:0").await.unwrap_err().to_string();
+    assert!(
+        refused.contains("seed node-2:7000") && refused.contains("ADVERTISE_ADDR"),
+        "{refused}"
+    );
+    let node = start(":0").await.unwrap();
+    assert!(
+        node.address().starts_with("10.0.0.1:"),
+        "{}",
+        node.address()
+    );
+    node.shutdown().await;
+}
