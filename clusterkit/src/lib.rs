@@ -156,6 +156,7 @@ pub mod platform {
 /// Unstable: only for the crates of ClusterKit.
 #[doc(hidden)]
 pub mod replica {
+    pub use crate::config::memory::{MemoryBudget, Pool};
     pub use crate::node::replica_handle::ReplicaHandle;
     pub use crate::node::requests::{Attempt, WaitPermit};
     pub use clusterkit_core::notice::{Impact, Notice};

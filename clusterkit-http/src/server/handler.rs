@@ -38,6 +38,9 @@ pub struct ServerLimits {
     /// How long writes to a connection may stall before it is closed. This happens, for example, if the remote machine
     /// has lost power. Default 30 s.
     pub write_stall_timeout: Duration,
+    /// The memory for the bodies of all requests, in bytes. One address gets at most half of it, and bodies up to 16 KiB
+    /// are exempt. When it is exhausted, further bodies get 429. Default 512 MiB.
+    pub body_budget: usize,
 }
 
 impl Default for ServerLimits {
@@ -49,6 +52,7 @@ impl Default for ServerLimits {
             greeting_timeout: Duration::from_secs(5),
             header_read_timeout: Duration::from_secs(30),
             write_stall_timeout: Duration::from_secs(30),
+            body_budget: 512 << 20,
         }
     }
 }

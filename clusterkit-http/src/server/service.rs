@@ -50,10 +50,6 @@ use shared::{BODY_TIMEOUT, REJECTED_BODY_TIMEOUT, Shared, overloaded};
 /// The response to a connection above the limit.
 const OVERLOADED: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nconnection: close\r\nretry-after: 1\r\nx-clusterkit-no-effect: 1\r\ncontent-length: 0\r\n\r\n";
 
-/// The body budget. One address gets at most half of it, and bodies up to 16 KiB are exempt. When it is exhausted,
-/// further bodies get 429.
-const BODY_BUDGET_BYTES: usize = 512 << 20;
-
 /// Serves connections. Clones share the handler and the limits.
 #[derive(Clone)]
 pub(crate) struct Service {
@@ -94,7 +90,7 @@ impl Service {
         Self {
             shared: Arc::new(Shared {
                 handler,
-                budget: Budget::new(BODY_BUDGET_BYTES),
+                budget: Budget::new(limits.body_budget),
                 parked: parked::Parked::new(limits.reserved_connections),
                 limits,
                 closing,

@@ -4,6 +4,7 @@ pub(crate) mod address;
 pub(crate) mod environment;
 pub(crate) mod files;
 pub(crate) mod handlers;
+pub(crate) mod memory;
 pub(crate) mod options;
 pub(crate) mod profile;
 pub(crate) mod program_store;

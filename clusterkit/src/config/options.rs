@@ -17,13 +17,14 @@ use clusterkit_core::id::{Epoch, PartitionId};
 use clusterkit_core::level::FEATURE_LEVEL;
 use clusterkit_core::placement::{MinimalMove, PlacementStrategy};
 use clusterkit_http::transport::PeerTransport;
-use clusterkit_raft::STANDBYS_MAX;
 use clusterkit_raft::disk::Directory;
 use clusterkit_raft::engine::ControlEngine;
 use clusterkit_raft::storage::Storage;
+use clusterkit_raft::{Execution, STANDBYS_MAX};
 
 use crate::config::environment::Environment;
 use crate::config::handlers::{Answerer, Answerers, Program};
+use crate::config::memory::MemoryBudget;
 use crate::config::profile::Profile;
 use crate::config::program_store::ProgramStore;
 use crate::hooks::{HookSettings, Hooks, Subscriber};
@@ -103,7 +104,9 @@ pub struct Options {
     stop_limit: Option<Duration>,
     blocked_limit: Duration,
     scrub_interval: Duration,
-    store_memory: usize,
+    lasting_files: Vec<String>,
+    memory: Option<usize>,
+    store_memory: Option<usize>,
     application: ApplicationReport,
     skipped_entries: Vec<(PartitionId, Epoch, u64)>,
     lock_grace: Duration,
@@ -177,7 +180,9 @@ impl Options {
             stop_limit: None,
             blocked_limit: Duration::from_secs(10),
             scrub_interval: Duration::from_hours(1),
-            store_memory: Self::DEFAULT_STORE_MEMORY,
+            lasting_files: Vec::new(),
+            memory: None,
+            store_memory: None,
             application: ApplicationReport::default(),
             skipped_entries: Vec::new(),
             lock_grace: Duration::from_secs(60),
@@ -579,9 +584,36 @@ impl Options {
     pub const DEFAULT_STORE_MEMORY: usize = 64 << 20;
 
     /// Sets the memory of each `OnDisk` store of `clusterkit-replica`: half for its write buffer, and half for its cache.
-    /// Default 64 MiB; at least 4 KiB.
+    /// Default: an eighth of [`memory`](Self::memory), and at most 64 MiB. It must be at least 4 KiB.
     pub const fn store_memory(mut self, bytes: usize) -> Self {
-        self.store_memory = bytes;
+        self.store_memory = Some(bytes);
+        self
+    }
+
+    /// Sets the memory by which the node sizes its logs, buffers, caches and request bodies. The application's own data is
+    /// not limited. Default: the limit of the container or service (its cgroup), if it has one. It must be at least 4 KiB.
+    pub const fn memory(mut self, bytes: usize) -> Self {
+        self.memory = Some(bytes);
+        self
+    }
+
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn memory_budget(&self) -> MemoryBudget {
+        // A simulation must not depend on its machine.
+        if self.memory.is_some() || self.environment.execution == Execution::Inline {
+            return MemoryBudget(self.memory);
+        }
+        MemoryBudget::of_cgroup()
+    }
+
+    /// Names a file in the data directory that, if it exists, must stay while the node runs.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    pub fn lasting_file(mut self, name: String) -> Self {
+        self.lasting_files.push(name);
         self
     }
 

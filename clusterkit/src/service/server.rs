@@ -11,6 +11,7 @@ use clusterkit_raft::Execution;
 use clusterkit_raft::transport::RpcKind;
 use tokio::runtime::Handle;
 
+use crate::config::memory::Pool;
 use crate::node::inner::Inner;
 use crate::service::backend::NodeBackend;
 
@@ -27,6 +28,7 @@ pub(crate) fn serve(server: Server, inner: &Arc<Inner>) -> RunningServer {
     };
     let mut limits = ServerLimits::default();
     limits.reserved_connections = limits.connections / 4;
+    limits.body_budget = inner.settings.memory.share(Pool::Bodies);
     server.serve(Arc::new(handler), limits)
 }
 

@@ -24,6 +24,7 @@ use non_structural_derive::non_structural_derive;
 use crate::config::address::HostPort;
 use crate::config::environment::Environment;
 use crate::config::handlers::{Answerers, Program};
+use crate::config::memory::MemoryBudget;
 use crate::config::profile::Timing;
 use crate::config::program_store::ProgramStore;
 use crate::hooks::{HookSettings, Subscriber};
@@ -71,6 +72,8 @@ pub struct Settings {
     pub(crate) stop_limit: Duration,
     pub(crate) blocked_limit: Duration,
     pub(crate) scrub_interval: Duration,
+    pub(crate) lasting_files: Vec<String>,
+    pub(crate) memory: MemoryBudget,
     pub(crate) store_memory: usize,
     pub(crate) application: ApplicationReport,
     pub(crate) lock_grace: Duration,

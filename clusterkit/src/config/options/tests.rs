@@ -161,6 +161,7 @@ fn outcome(variables: &[(&str, &str)]) -> String {
         it.load,
         it.application,
         it.is_on_kubernetes,
+        it.memory,
         it.store_memory,
     );
     format!("{:?}", (addresses, node, cluster, timeouts, rest))

@@ -15,6 +15,7 @@ use clusterkit_raft::disk::OsDirectory;
 use super::load::LOAD_INTERVALS;
 use super::{Options, Protection, Settings};
 use crate::config::address::HostPort;
+use crate::config::memory::Pool;
 use crate::config::profile::{
     BLOCKED_LIMITS, STOP_LIMIT, STOP_LIMITS, UP_TO_A_YEAR, check_time, grace,
 };
@@ -24,7 +25,7 @@ use crate::hooks::HookSettings;
 const HOOKS_AT_ONCE_MAX: usize = 10_000;
 
 /// Whoever gives a smaller number means megabytes.
-const STORE_MEMORY_MIN: usize = 4_096;
+const MEMORY_MIN: usize = 4_096;
 
 impl Options {
     /// Checks every option. Removes white space and quotes around the id, the names, the zone and the addresses.
@@ -107,10 +108,13 @@ impl Options {
             let limit = format_args!("1 to {HOOKS_AT_ONCE_MAX}");
             return Err(ConfigError::new("hooks_at_once", at_once, limit));
         }
-        if self.store_memory < STORE_MEMORY_MIN {
-            let limit = format_args!("at least {STORE_MEMORY_MIN} bytes");
-            return Err(ConfigError::new("store_memory", self.store_memory, limit));
+        for (field, bytes) in [("memory", self.memory), ("store_memory", self.store_memory)] {
+            if let Some(bytes @ ..MEMORY_MIN) = bytes {
+                let limit = format_args!("at least {MEMORY_MIN} bytes");
+                return Err(ConfigError::new(field, bytes, limit));
+            }
         }
+        let memory = self.memory_budget();
         let stop_limit = self.stop_limit.unwrap_or(STOP_LIMIT);
         check_time("stop_limit", stop_limit, STOP_LIMITS)?;
         check_time("blocked_limit", self.blocked_limit, BLOCKED_LIMITS)?;
@@ -178,7 +182,11 @@ impl Options {
             stop_limit,
             blocked_limit: self.blocked_limit,
             scrub_interval: self.scrub_interval,
-            store_memory: self.store_memory,
+            lasting_files: self.lasting_files.clone(),
+            memory,
+            store_memory: self
+                .store_memory
+                .unwrap_or_else(|| memory.share(Pool::Store)),
             application,
             lock_grace: self.lock_grace,
             request_id_window: self.request_id_window,

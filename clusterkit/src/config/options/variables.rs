@@ -250,7 +250,9 @@ variables! {
         |it, value| it.blocked_limit(value.millis()?);
     "CLUSTERKIT_LOCK_GRACE_MS" "MS" "For how long no lock is granted after a loss of data. Default: 60000",
         |options, value| options.lock_grace(value.millis()?);
-    "CLUSTERKIT_STORE_MEMORY" "BYTES" "Memory of each `OnDisk` store, for its write buffer and its cache. Default: 64MiB",
+    "CLUSTERKIT_MEMORY" "BYTES" "Memory by which the node sizes its logs, buffers, caches and bodies. Default: the limit of its container",
+        |options, value| options.memory(value.parse(input::bytes)?);
+    "CLUSTERKIT_STORE_MEMORY" "BYTES" "Memory of each `OnDisk` store, for its write buffer and its cache. Default: an eighth of the node's, at most 64MiB",
         |options, value| options.store_memory(value.parse(input::bytes)?);
     "CLUSTERKIT_SCRUB_INTERVAL_MS" "MS" "Shortest time for one check of all replicated data; 0 turns the scrub off. Default: 3600000",
         |options, value| options.scrub_interval(value.millis()?);

@@ -1,0 +1,111 @@
+//! [`MemoryBudget`]: divides the memory of the process among the pools of a node. The manual's page "Limits" has the table.
+
+use std::path::Path;
+
+use crate::config::files::read_file;
+
+/// The memory that the process may use, in bytes. The default has no limit.
+///
+/// Unstable: only for the crates of ClusterKit.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct MemoryBudget(pub(crate) Option<usize>);
+
+/// Memory that grows with the load, or with a fault of another node.
+///
+/// Unstable: only for the crates of ClusterKit.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug)]
+#[allow(clippy::exhaustive_enums, reason = "unstable")]
+pub enum Pool {
+    /// The bodies of requests.
+    Bodies,
+    /// The write buffer and the cache of one store.
+    Store,
+    RequestIds,
+    /// The operations in flight. Partitions that wait for an unresponsive peer have as much again.
+    Writes,
+    /// The entries that wait for a blocking store.
+    Backlog,
+    /// The pages of the snapshots that are being sent.
+    Snapshots,
+    /// The tails of all logs.
+    Tails,
+    /// The same, while a member is away that may return with its data.
+    LongTails,
+    /// The entries that a replica which has halted or is catching up has yet to apply.
+    Retained,
+}
+
+impl MemoryBudget {
+    /// Returns the size of `pool`, in bytes.
+    #[must_use]
+    #[rustfmt::skip]
+    pub fn share(self, pool: Pool) -> usize {
+        // A minimum leaves room for the largest operation.
+        let (divisor, min, max) = match pool {
+            Pool::Bodies     => (8,  32 << 20, 512 << 20),
+            Pool::Store      => (8,  4 << 10,  64 << 20),
+            Pool::RequestIds => (8,  1 << 20,  512 << 20),
+            Pool::Writes     => (16, 9 << 20,  64 << 20),
+            Pool::Backlog    => (16, 1 << 20,  32 << 20),
+            Pool::Snapshots  => (16, 1 << 20,  32 << 20),
+            Pool::Tails      => (16, 0,        64 << 20),
+            Pool::LongTails  => (8,  0,        256 << 20),
+            Pool::Retained   => (8,  9 << 20,  256 << 20),
+        };
+        self.0.map_or(max, |bytes| (bytes / divisor).clamp(min, max))
+    }
+
+    /// Returns the limit of the container or service in which this process runs.
+    pub(crate) fn of_cgroup() -> Self {
+        let read = |file: &Path| String::from_utf8(read_file(file).ok()?).ok();
+        Self(cgroup_limit(read))
+    }
+}
+
+/// Returns the lowest memory limit of the cgroup of this process and its ancestors, in version 1 or 2.
+fn cgroup_limit(read: impl Fn(&Path) -> Option<String>) -> Option<usize> {
+    let groups = read(Path::new("/proc/self/cgroup"))?;
+    let limit_of = |line: &str| {
+        let (controllers, group) = line.split_once(':')?.1.split_once(':')?;
+        let (root, file) = match controllers {
+            "" => ("/sys/fs/cgroup", "memory.max"),
+            "memory" => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes"),
+            _ => return None,
+        };
+        // A container may see its own group as the root, whatever the line says.
+        let groups = Path::new(group.trim_start_matches('/')).ancestors();
+        let limits = groups.filter_map(|group| read(&Path::new(root).join(group).join(file)));
+        limits.filter_map(|text| text.trim().parse().ok()).min()
+    };
+    groups.lines().filter_map(limit_of).min()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn limit(groups: &str, files: &[(&str, &str)]) -> Option<usize> {
+        cgroup_limit(|path| match path.strip_prefix("/sys/fs/cgroup") {
+            Ok(path) => Some(
+                files
+                    .iter()
+                    .find(|file| Path::new(file.0) == path)?
+                    .1
+                    .into(),
+            ),
+            Err(_) => Some(groups.into()),
+        })
+    }
+
+    #[test]
+    fn the_lowest_limit_of_the_cgroups_applies() {
+        assert_eq!(limit("0::/\n", &[("memory.max", "256\n")]), Some(256));
+        assert_eq!(limit("0::/\n", &[("memory.max", "max\n")]), None);
+        let service = [("a/memory.max", "7"), ("a/b/memory.max", "9")];
+        assert_eq!(limit("0::/a/b\n", &service), Some(7));
+        let version_1 = [("memory/memory.limit_in_bytes", "5")];
+        assert_eq!(limit("3:cpu:/x\n2:memory:/docker/1\n", &version_1), Some(5));
+    }
+}
