@@ -57,7 +57,8 @@ pub enum StartError {
     #[error("the application did not start")]
     Application(#[source] Box<dyn Error + Send + Sync>),
     /// The data directory is a copy, and a process still runs on the original. Nothing was changed
-    /// in the cluster. This node can start after the other process has stopped permanently.
+    /// in the cluster. If the directory has not kept its address, later starts are refused too, with [`Self::Storage`],
+    /// until an operator deletes its file `clusterkit.copy`.
     #[error(
         "the data directory {} is a copy: node `{node}` is running on the original at {address}",
         path.display()

@@ -4,9 +4,12 @@ use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 #[cfg(unix)]
 use std::fs::{remove_file, rename};
 use std::io;
+#[cfg(unix)]
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 #[cfg(unix)]
 use std::sync::OnceLock;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 #[cfg(unix)]
 use super::claim::Claim;
@@ -19,17 +22,71 @@ use super::{Directory, DirectoryLock, DiskFile};
 /// On Unix, a handle that has changed or synced its file keeps other processes from changing, syncing or removing it,
 /// until it is dropped. They get [`io::ErrorKind::ResourceBusy`].
 ///
+/// While it holds a lock, it changes nothing in another directory that has taken its path, such as a restored copy. It behaves
+/// as if the directory were deleted.
+///
 /// On Windows, replacing or removing a file may close its handles. Their methods then fail.
 #[derive(Clone, Debug)]
 pub struct OsDirectory {
     path: PathBuf,
+    /// The first lock, for as long as it is held.
+    held: Arc<Mutex<Weak<Held>>>,
+}
+
+/// The identities of a directory and of a lock file in it, when the lock was taken.
+#[derive(Debug)]
+struct Held {
+    directory: Option<(u64, u64)>,
+    lock: (PathBuf, Option<(u64, u64)>),
+}
+
+/// Returns the device and the inode of `path`. On other systems, a directory with open files cannot be replaced.
+fn identity(path: &Path) -> Option<(u64, u64)> {
+    let metadata = fs::metadata(path).ok().filter(|_| cfg!(unix));
+    #[cfg(unix)]
+    return metadata.map(|metadata| (metadata.dev(), metadata.ino()));
+    #[cfg(not(unix))]
+    metadata.and(None)
 }
 
 impl OsDirectory {
     /// Returns the directory at `path`, which need not exist yet: see [`Directory::make`].
     #[must_use]
     pub fn new(path: impl Into<PathBuf>) -> Self {
-        Self { path: path.into() }
+        Self {
+            path: path.into(),
+            held: Arc::default(),
+        }
+    }
+
+    /// Remembers the directory in which the lock `name` was taken, unless an earlier lock is still held.
+    fn hold(&self, name: &str) -> Arc<Held> {
+        let mut known = self.held.lock().unwrap_or_else(PoisonError::into_inner);
+        known.upgrade().unwrap_or_else(|| {
+            let file = self.path.join(name);
+            let held = Arc::new(Held {
+                directory: identity(&self.path),
+                lock: (file.clone(), identity(&file)),
+            });
+            *known = Arc::downgrade(&held);
+            held
+        })
+    }
+
+    /// Fails if the path leads to another directory now. Some file systems renumber directories, so its lock file must differ too.
+    fn check_not_replaced(&self) -> io::Result<()> {
+        let held = self
+            .held
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .upgrade();
+        if held.is_some_and(|held| {
+            identity(&self.path) != held.directory && identity(&held.lock.0) != held.lock.1
+        }) {
+            let text = "the directory was deleted or replaced";
+            return Err(io::Error::new(io::ErrorKind::NotFound, text));
+        }
+        Ok(())
     }
 
     /// Returns how files are opened. Other users of the machine cannot read new ones.
@@ -83,6 +140,7 @@ impl Directory for OsDirectory {
             Ok(()) => Ok(Some(Box::new(OsLock {
                 #[cfg(unix)]
                 _claim: Claim::new(&file)?,
+                _held: self.hold(name),
                 file,
             }))),
             Err(TryLockError::WouldBlock) => Ok(None),
@@ -111,6 +169,7 @@ impl Directory for OsDirectory {
     }
 
     fn create(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
+        self.check_not_replaced()?;
         let file = Self::options()
             .create(true)
             .truncate(false)
@@ -128,10 +187,14 @@ impl Directory for OsDirectory {
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        self.check_not_replaced()?;
         rename(self.path.join(from), self.path.join(to))
     }
 
     fn remove(&self, name: &str) -> io::Result<bool> {
+        if self.check_not_replaced().is_err() {
+            return Ok(false);
+        }
         let path = self.path.join(name);
         #[cfg(unix)]
         let _claim = File::open(&path)
@@ -182,6 +245,7 @@ struct OsLock {
     /// Tells the other handles of this process that the lock is their own.
     #[cfg(unix)]
     _claim: Claim,
+    _held: Arc<Held>,
     #[allow(dead_code, reason = "only Linux reads it")]
     file: File,
 }
@@ -189,7 +253,6 @@ struct OsLock {
 impl DirectoryLock for OsLock {
     #[cfg(target_os = "linux")]
     fn id(&self) -> Option<super::LockId> {
-        use std::os::unix::fs::MetadataExt;
         let boot = fs::read_to_string(super::LockId::BOOT_ID_PATH).ok()?;
         // Of the open file: its name may belong to another one by now.
         let file = self.file.metadata().ok()?;
@@ -417,6 +480,21 @@ mod tests {
         let other_process = File::open(directory.path().join("data")).unwrap();
         assert!(other_process.try_lock().is_err());
         assert!(directory.remove("data").unwrap());
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn the_holder_of_a_lock_leaves_a_directory_alone_that_has_replaced_its_own() {
+        let (temporary, directory) = directory();
+        let lock = directory.lock("lock").unwrap();
+        rename(directory.path(), temporary.path().join("old")).unwrap();
+        fs::create_dir(directory.path()).unwrap();
+        fs::write(directory.path().join("wal"), "restored").unwrap();
+        assert!(!directory.remove("wal").unwrap());
+        assert!(directory.publish("wal", b"").is_err());
+        assert_eq!(directory.read("wal").unwrap().unwrap(), b"restored");
+        drop(lock);
+        assert!(directory.remove("wal").unwrap());
     }
 
     #[test]

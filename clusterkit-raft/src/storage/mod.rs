@@ -25,6 +25,10 @@ pub use self::memory::MemoryStorage;
 pub use self::redb::{DATABASE_FILE, RedbStorage};
 use crate::disk::{Directory, DirectoryLock, LockId};
 
+/// Unstable: only for the crates of ClusterKit.
+#[doc(hidden)]
+pub const WAL_FILE: &str = wal::FILE;
+
 /// Creates `directory` if it is missing, and takes the lock `name`.
 ///
 /// # Errors

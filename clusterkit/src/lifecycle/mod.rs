@@ -3,6 +3,7 @@
 mod api;
 mod aside;
 mod closing;
+mod directory;
 pub(crate) mod identity;
 pub(crate) mod join;
 pub(crate) mod shutdown;

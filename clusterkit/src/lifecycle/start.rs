@@ -28,6 +28,7 @@ use crate::config::options::Settings;
 use crate::config::profile::Profile;
 use crate::error::StartError;
 use crate::lifecycle::aside::{report_aside, set_aside};
+use crate::lifecycle::directory::remember_refusal;
 use crate::lifecycle::identity::{claim_for_control_plane, forget_member};
 use crate::lifecycle::timing::Steps;
 use crate::member::peer_addresses::Routes;
@@ -49,6 +50,7 @@ type Started = (Arc<Inner>, RunningServer, Task<()>);
 
 /// Opens the storage, binds the port, and makes the node a member.
 pub(crate) async fn start(settings: Settings, runtimes: Runtimes) -> Result<Started, StartError> {
+    settings.check_directory()?;
     let storage = open_storage(&settings).await?;
     let started = start_on(&storage, &settings, &runtimes).await;
     if started.is_err() {
@@ -160,6 +162,9 @@ async fn open(
     spec.key = credentials.as_ref().map(|it| it.key().id());
     let is_self = |peer: &&Peer| peer.disk == identity.disk;
     let original = identity.members.iter().find(is_self).cloned();
+    let has_moved = original
+        .as_ref()
+        .is_some_and(|last| *last.address != *spec.peer_address());
     let others = identity.members.iter().filter(|peer| !is_self(peer));
     known.extend(others.map(|peer| Arc::clone(&peer.address)));
     let joining = search(&settings, &identity, &spec, last, environment.clock.now());
@@ -205,6 +210,9 @@ async fn open(
         (became, driver) => {
             let ended = became.err();
             let ended = ended.expect("invariant: a member has a driver");
+            if let Aborted::Failed(error) = &ended {
+                remember_refusal(&inner, error, has_moved);
+            }
             inner.local.stop.cancel();
             if let Some(mut driver) = driver {
                 driver.join().await;

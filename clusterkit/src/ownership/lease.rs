@@ -76,7 +76,11 @@ impl OwnershipManager {
         if self.settings.delegates_ownership {
             self.outlast_delegations().await;
         }
-        if !self.member.tell(Input::EndLease).await {
+        // The driver may hang. The process then leaves no farewell.
+        let told = self
+            .runtimes
+            .timeout(self.settings.stop_limit, self.member.tell(Input::EndLease));
+        if told.await != Ok(true) {
             self.member.changes.send_replace(());
         }
     }
@@ -143,7 +147,7 @@ impl OwnershipManager {
     }
 
     /// Returns the earlier process of this member that has held the same lock.
-    fn dead_predecessor(&self) -> Option<Incarnation> {
+    pub(crate) fn dead_predecessor(&self) -> Option<Incarnation> {
         let held = self.directory_lock()?;
         let record = self.settings.directory.read(ProcessRecord::FILE).ok()??;
         let record: ProcessRecord = serde_json::from_slice(&record).ok()?;

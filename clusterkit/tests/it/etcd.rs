@@ -312,6 +312,8 @@ async fn a_copied_directory_is_refused_while_the_original_runs_and_rejoins_after
     );
     running.shutdown().await;
 
+    // The first process may have ended before it recorded its address.
+    drop(std::fs::remove_file(copy.path().join("clusterkit.copy")));
     let restored = start(copy.path()).await.unwrap();
     restored.wait_ready(LIMIT).await.unwrap();
     assert!(restored.get_data("later").is_some());

@@ -16,6 +16,7 @@ mod data_watch;
 mod delegation;
 mod deltas;
 mod deprecated;
+mod directory;
 mod dns;
 #[cfg(unix)]
 mod etcd;

@@ -146,7 +146,7 @@ async fn all_nodes_that_return_with_other_addresses_find_each_other() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_copied_directory_is_refused_while_the_original_runs_and_may_take_its_place() {
+async fn a_copied_directory_is_refused_until_an_operator_adopts_it() {
     let mut cluster = Nodes::form(3, 16).await;
     let stopped = cluster.nodes.remove(2);
     let address = stopped.address().to_owned();
@@ -159,8 +159,8 @@ async fn a_copied_directory_is_refused_while_the_original_runs_and_may_take_its_
         .push(ClusterKit::start(original).await.unwrap());
     cluster.settled().await;
     let incarnation = cluster.nodes[2].incarnation();
-    // The copy starts at an address of its own, and at the address of the original.
-    for listen in ["127.0.0.1:0", address.as_str()] {
+    // The copy starts at the address of the original, and at one of its own.
+    for listen in [address.as_str(), "127.0.0.1:0"] {
         let twin = Options::new("node-3", listen).data_dir(copied.path());
         let refused = ClusterKit::start(twin).await.unwrap_err();
         let StartError::Copy { address: at, .. } = &refused else {
@@ -180,6 +180,10 @@ async fn a_copied_directory_is_refused_while_the_original_runs_and_may_take_its_
     let before = shown.raft_id;
     let gone = cluster.nodes.remove(2);
     gone.shutdown().await;
+    let refused = ClusterKit::start(options("node-3", copied.path())).await;
+    let refused = clusterkit::describe(&refused.unwrap_err());
+    assert!(refused.contains("clusterkit.copy to adopt"), "{refused}");
+    std::fs::remove_file(copied.path().join("clusterkit.copy")).unwrap();
     let twin = options("node-3", copied.path());
     cluster.nodes.push(ClusterKit::start(twin).await.unwrap());
     cluster.settled().await;

@@ -1,0 +1,204 @@
+//! Guards the data directory: refuses one that belongs to another node or was found to be a copy, and notices when that of
+//! a running node is deleted, replaced or made unwritable. Open files keep working then, until the process ends.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use clusterkit_core::lease::ProcessRecord;
+use clusterkit_core::notice::{Impact, Notice};
+use clusterkit_core::planted;
+use clusterkit_core::text::clean;
+use clusterkit_raft::disk::Directory;
+use clusterkit_raft::storage::{DATABASE_FILE, Identity, RedbStorage, WAL_FILE};
+
+use crate::config::options::Settings;
+use crate::error::StartError;
+use crate::node::inner::Inner;
+
+/// Marks a directory that was refused as a copy. An operator adopts the directory by deleting it.
+const COPY_FILE: &str = "clusterkit.copy";
+
+/// Has the id of the node. It is only a hint, which spares most starts a look into the database.
+const NODE_FILE: &str = "clusterkit.node";
+
+/// Exists for a moment, to find out whether files can be created.
+const PROBE_FILE: &str = "clusterkit.probe";
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+impl Settings {
+    /// Refuses a data directory that this node must not use, and changes no file.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    ///
+    /// # Errors
+    /// [`StartError::Storage`]. Other defects of the directory are found when it is opened.
+    #[doc(hidden)]
+    pub fn check_directory(&self) -> Result<(), StartError> {
+        let read = |name| {
+            let content = self
+                .directory
+                .read(name)
+                .ok()?
+                .filter(|_| self.storage.is_none())?;
+            Some(String::from_utf8_lossy(&content).into_owned())
+        };
+        if let Some(original) = read(COPY_FILE) {
+            let (path, original) = (self.directory.path(), original.trim().escape_debug());
+            let source = format!(
+                "it is a copy: an earlier start found {original}. If the original is permanently gone, delete {} to adopt this copy",
+                path.join(COPY_FILE).display()
+            );
+            return Err(StartError::Storage {
+                path,
+                source: source.into(),
+            });
+        }
+        let is_other = |node: &str| !self.generates_id && clean(node) != self.id.as_str();
+        if read(NODE_FILE).is_some_and(|node| is_other(&node))
+            && let Ok(Some(storage)) = RedbStorage::peek(Arc::clone(&self.directory))
+            && let Ok(Some(identity)) = Identity::load(&storage)
+            && identity.cluster.is_some()
+            && is_other(identity.node.as_str())
+            && let Err(error) = identity.check(&storage, &self.id, None)
+        {
+            let path = self.directory.path().join(DATABASE_FILE);
+            return Err(StartError::Storage {
+                path,
+                source: Box::new(error),
+            });
+        }
+        Ok(())
+    }
+}
+
+/// Keeps the directory refused if `error` says that another process has its membership. Otherwise a supervisor would let it
+/// take that over at the next restart of the original.
+///
+/// An original is refused too while its copy runs, and must return by itself. It is recognised by its lock, or because its
+/// address is the one that it has recorded (`has_moved` is false).
+pub(super) fn remember_refusal(inner: &Inner, error: &StartError, has_moved: bool) {
+    planted!(RefusalIsForgotten => return);
+    if let StartError::Copy { node, address, .. } = error
+        && has_moved
+        && inner.settings.storage.is_none()
+        && inner.ownership.dead_predecessor().is_none()
+    {
+        let original = format!("node `{node}` running on the original at {address}\n");
+        if let Err(error) = inner
+            .settings
+            .directory
+            .publish(COPY_FILE, original.as_bytes())
+        {
+            tracing::warn!(%error, "could not mark the data directory as a copy");
+        }
+    }
+}
+
+/// Shows in the status what is wrong with the data directory, until the node stops.
+pub(super) async fn watch(inner: Arc<Inner>) {
+    if inner.settings.storage.is_some() {
+        return;
+    }
+    let (execution, directory) = (
+        inner.settings.environment.execution,
+        &inner.settings.directory,
+    );
+    let names = [DATABASE_FILE, WAL_FILE].map(String::from).into_iter();
+    let names = names.chain(inner.settings.lasting_files.iter().cloned());
+    let files = Arc::new(Vec::from_iter(
+        names.map(|name| (name, AtomicBool::new(false))),
+    ));
+    let watching = async {
+        let (held, id) = (Arc::clone(directory), inner.local.spec.id.clone());
+        let known = Arc::clone(&files);
+        let first_look = move || {
+            drop(find_missing(&*held, &known));
+            write_hint(&*held, id.as_str())
+        };
+        drop(execution.run(first_look).await);
+        let mut since = None;
+        loop {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            planted!(DirectoryIsNotChecked => continue);
+            let (held, known) = (Arc::clone(directory), Arc::clone(&files));
+            let found =
+                execution.run(move || find_missing(&*held, &known).or_else(|| probe(&*held)));
+            let defect = found.await.ok().flatten();
+            since = defect
+                .as_ref()
+                .map(|_| since.unwrap_or_else(|| inner.clock.wall()));
+            let notice = defect
+                .zip(since)
+                .map(|(defect, since)| defect.notice().since(since));
+            inner.notices.set("data directory", notice);
+        }
+    };
+    inner.local.stop.run_until_cancelled(watching).await;
+}
+
+fn write_hint(directory: &dyn Directory, id: &str) -> io::Result<()> {
+    if directory.read(NODE_FILE)?.as_deref() == Some(id.as_bytes()) {
+        return Ok(());
+    }
+    directory.create(NODE_FILE)?.write(0, id.as_bytes())
+}
+
+enum Defect {
+    Lost,
+    Unwritable(io::Error),
+}
+
+impl Defect {
+    fn notice(&self) -> Notice {
+        let notice = |text: &str| Notice::new("data_directory", text).with_impact(Impact::Degraded);
+        match self {
+            Self::Lost => notice("the files of the data directory were deleted or replaced, so its data ends with the process")
+                .with_next(
+                    "do not stop these nodes together: take a backup with `clusterkit backup`, then restart them one at a time, \
+                     each when the previous one has all its replicas again",
+                ),
+            Self::Unwritable(error) => notice("the data directory cannot be written, so its logs are not compacted")
+                .with_error(error)
+                .with_next("restore the owner and the permissions of the directory and its files, or mount it writable"),
+        }
+    }
+}
+
+/// Looks for `files`, each with whether it has ever been there. From then on, it must stay.
+fn find_missing(directory: &dyn Directory, files: &[(String, AtomicBool)]) -> Option<Defect> {
+    files
+        .iter()
+        .find_map(|(name, was_there)| match directory.open(name) {
+            Ok(Some(_)) => {
+                was_there.store(true, Ordering::Relaxed);
+                None
+            }
+            Ok(None) => was_there.load(Ordering::Relaxed).then_some(Defect::Lost),
+            Err(error) => classify(error),
+        })
+}
+
+fn probe(directory: &dyn Directory) -> Option<Defect> {
+    let is_replaced = || {
+        // This process holds the lock, so it gets it again only if the name belongs to another file now.
+        let is_replaced = directory.lock(ProcessRecord::LOCK_FILE)?.is_some();
+        drop(directory.create(PROBE_FILE)?);
+        directory.remove(PROBE_FILE).map(|_| is_replaced)
+    };
+    is_replaced().map_or_else(classify, |is_replaced| is_replaced.then_some(Defect::Lost))
+}
+
+/// Other errors, such as a full disk or a lack of file descriptors, have findings of their own.
+fn classify(error: io::Error) -> Option<Defect> {
+    use io::ErrorKind::{
+        NotADirectory, NotFound, PermissionDenied, ReadOnlyFilesystem, StaleNetworkFileHandle,
+    };
+    match error.kind() {
+        NotFound | NotADirectory | StaleNetworkFileHandle => Some(Defect::Lost),
+        PermissionDenied | ReadOnlyFilesystem => Some(Defect::Unwritable(error)),
+        _ => None,
+    }
+}
