@@ -34,7 +34,7 @@ use crate::log::store::{COMMITTED_KEY, LogStore, PURGED_KEY, VOTE_KEY};
 use crate::log::writer::Writer;
 use crate::member::grace::Grace;
 use crate::member::shared::{Local, Raft};
-use crate::member::supervise::supervise;
+use crate::member::supervise::{fail_on_panic, supervise};
 use crate::member::view::{Role, ViewCell};
 use crate::membership;
 use crate::observer::follow;
@@ -269,11 +269,16 @@ impl RaftControlPlane {
         let tasks = Tasks::default();
         // One task for both, because they wake for each change of openraft's metrics.
         let supervising = supervise(Arc::clone(&node), writer.clone());
-        tasks.spawn(join(supervising, compaction::compact(Arc::clone(&node))).map(drop));
-        tasks.spawn(Arc::clone(writer.monitor()).detect_stalls(storage));
-        tasks.spawn(divergence::audit(Arc::clone(&node)));
-        tasks.spawn(membership::reconcile(Arc::clone(&node)));
-        tasks.spawn(follow::follow(Arc::clone(&node)));
+        let spawn = |task| tasks.spawn(fail_on_panic(Arc::clone(&node), task));
+        spawn(
+            join(supervising, compaction::compact(Arc::clone(&node)))
+                .map(drop)
+                .boxed(),
+        );
+        spawn(Arc::clone(writer.monitor()).detect_stalls(storage).boxed());
+        spawn(divergence::audit(Arc::clone(&node)).boxed());
+        spawn(membership::reconcile(Arc::clone(&node)).boxed());
+        spawn(follow::follow(Arc::clone(&node)).boxed());
         Ok(Self {
             inner: Arc::new(Inner {
                 node,

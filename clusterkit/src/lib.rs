@@ -100,6 +100,12 @@ pub mod load {
     pub use crate::node::load::Load;
 }
 
+pub mod log {
+    //! An output for the application's log that cannot stop its node.
+
+    pub use crate::rt::log_output::{LogOutput, exit_code};
+}
+
 pub mod policy {
     //! Where the primaries are, and what their writes wait for.
 

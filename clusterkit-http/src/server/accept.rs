@@ -20,6 +20,8 @@ pub(super) fn accept(listener: Box<dyn Listener>, service: Service) -> OwnedTask
 }
 
 async fn accept_loop(listener: Box<dyn Listener>, service: Service) {
+    // Tells the owner of a panic too.
+    let _closed = service.closing().clone().drop_guard();
     let mut slots = Slots::new(service.clone());
     let mut connections = TaskSet::new();
     loop {

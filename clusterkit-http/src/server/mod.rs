@@ -144,6 +144,14 @@ impl RunningServer {
         self.local
     }
 
+    /// Resolves when the server no longer accepts connections: at its shutdown, or after a panic.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    pub fn closed(&self) -> impl Future<Output = ()> + use<> {
+        self.closing.clone().cancelled_owned()
+    }
+
     /// Shuts the server down gracefully. It accepts no new connections, ends the endless streams and waits for
     /// in-flight requests. An application response that has nothing to send for half a second is aborted. After `limit`
     /// the server closes the remaining connections. Returns whether all requests finished in time.

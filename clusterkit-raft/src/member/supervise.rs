@@ -1,8 +1,11 @@
 //! Watches openraft's metrics: publishes the current leader, and reports when this member fails.
 
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
 use clusterkit_core::id::RaftId;
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
 
 use crate::log::writer::Writer;
@@ -25,9 +28,25 @@ pub(crate) async fn supervise(local: Arc<Local>, writer: Writer) {
         }
         reason = publish_roles(&local) => reason,
     };
-    tracing::error!(reason, "Raft has failed; this node cannot apply commands");
+    fail(&local, &reason);
+}
+
+/// Runs a long-lived `task` of this member. Without it, the member must not keep leading or voting.
+pub(crate) async fn fail_on_panic(local: Arc<Local>, task: BoxFuture<'static, ()>) {
+    if AssertUnwindSafe(task).catch_unwind().await.is_err() {
+        fail(&local, "a task of Raft has panicked");
+        let _ = local.raft.shutdown().await;
+    }
+}
+
+fn fail(local: &Local, reason: &str) {
     local.view.publish_role(Role::default());
-    local.failure.send_replace(Some(reason));
+    local.failure.send_if_modified(|known| {
+        let is_first = known.is_none();
+        known.get_or_insert_with(|| reason.to_owned());
+        is_first
+    });
+    tracing::error!(reason, "Raft has failed; this node cannot apply commands");
 }
 
 /// Publishes each change of leadership. Returns the reason when Raft has failed.

@@ -46,6 +46,7 @@ pub(crate) async fn run(inner: Arc<Inner>) {
         guards: Arc::clone(&inner.ownership.guards),
         measured: Arc::clone(&inner.measured),
         notices: Arc::clone(&inner.notices),
+        supervisor: Arc::clone(&inner.supervisor),
     };
     let (runner, mut answers) = HookRunner::start(subscriber, host, me, start, settings);
     // Concurrent with the feeding: a proposal may wait for a leader, but hooks must not.

@@ -2,14 +2,17 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use clusterkit_core::notice::{Impact, Notice};
 use clusterkit_core::state::ClusterState;
+use clusterkit_core::text::counted;
 use clusterkit_core::time::Instant;
 use clusterkit_http::limit::LimitWatch;
 
 use crate::node::inner::Inner;
+use crate::telemetry::logging::DROPPED_LINES;
 use crate::telemetry::notices::earlier;
 
 const TICK: Duration = Duration::from_millis(500);
@@ -27,6 +30,9 @@ const STABLE_AFTER: Duration = Duration::from_secs(12);
 
 /// A single stall is forgotten sooner, and is not worth an entry in the log.
 const STARVED_SHOWN_AFTER: Duration = Duration::from_secs(10);
+
+/// A healthy node logs little, so its next dropped line may be far off.
+const DROPPED_SHOWN_FOR: Duration = Duration::from_mins(5);
 
 impl Inner {
     /// Returns all that this node has to report.
@@ -62,6 +68,7 @@ impl Inner {
         let (mut limits, mut starved_since) = (LimitWatch::default(), None);
         // Earlier refusals were those of another node in this process.
         limits.newly_reached();
+        let mut dropped_lines = DROPPED_LINES.load(Ordering::Relaxed);
         loop {
             tokio::time::sleep(TICK).await;
             let (view, now) = (self.view(), self.clock.now());
@@ -80,6 +87,18 @@ impl Inner {
                     .with_next("raise the limit (for connections, ulimit -n), or spread the clients over more nodes");
                 self.notices
                     .record_failure(notice, now..now, Duration::ZERO);
+            }
+            let dropped = DROPPED_LINES.load(Ordering::Relaxed);
+            if std::mem::replace(&mut dropped_lines, dropped) < dropped {
+                let text = format!(
+                    "{} has dropped {} of its log",
+                    self.local.spec.id,
+                    counted(usize::try_from(dropped).unwrap_or(usize::MAX), "line")
+                );
+                let notice = Notice::new("log", text).with_next(
+                    "free the disk of its log file, or restart the reader of its output",
+                );
+                self.notices.show(notice, now..now + DROPPED_SHOWN_FOR);
             }
             starved_since = self.is_starved().then(|| starved_since.unwrap_or(now));
             self.show_starvation(now.saturating_since(starved_since.unwrap_or(now)));

@@ -80,6 +80,7 @@ pub(crate) async fn run(inner: Arc<Inner>, stop: impl FnOnce()) {
         }
         note_blocked(&inner, blocked_for >= inner.settings.blocked_limit);
     }
+    tracing::warn!("the application's async runtime has ended: stopping this node");
     stop();
 }
 

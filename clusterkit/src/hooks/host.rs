@@ -10,6 +10,7 @@ use tokio::runtime::Handle;
 use super::copying::Copies;
 use crate::rt::clock::Clock;
 use crate::rt::guards::Guards;
+use crate::rt::supervisor::Supervisor;
 use crate::telemetry::metrics::Measured;
 use crate::telemetry::notices::Notices;
 
@@ -111,4 +112,5 @@ pub(crate) struct Host {
     pub(crate) guards: Arc<Guards>,
     pub(crate) measured: Arc<Measured>,
     pub(crate) notices: Arc<Notices>,
+    pub(crate) supervisor: Arc<Supervisor>,
 }

@@ -44,7 +44,7 @@ impl HookRunner {
         let (acks, answers) = mpsc::channel(ACK_BATCHES);
         let position = Arc::new(AtomicU64::new(cursor.0));
         let stop = CancellationToken::new();
-        let grace = settings.grace;
+        let (grace, supervisor) = (settings.grace, Arc::clone(&host.supervisor));
         let context = Arc::new(Context {
             subscriber,
             host,
@@ -59,7 +59,7 @@ impl HookRunner {
             views,
             cursor: position,
             stop,
-            task: Task::spawn(dispatcher.run()),
+            task: Task::spawn(supervisor.watch("hook dispatcher", Box::pin(dispatcher.run()))),
             grace,
         };
         (runner, answers)
@@ -87,10 +87,8 @@ impl HookRunner {
         // aborts.
         let limit = self.grace.saturating_add(Duration::from_secs(1));
         let Self { task, cursor, .. } = self;
-        match task.join_within(limit).await {
-            Ended::Done(()) => {}
-            Ended::Panicked(panic) => tracing::error!(%panic, "the hook runner panicked"),
-            Ended::Aborted => tracing::warn!("hooks did not stop in time and were aborted"),
+        if task.join_within(limit).await == Ended::Aborted {
+            tracing::warn!("hooks did not stop in time and were aborted");
         }
         EventSeq(cursor.load(Ordering::Acquire))
     }

@@ -1,5 +1,6 @@
 //! The methods that start and end a [`ClusterKit`]. `start.rs` and `shutdown.rs` have the steps.
 
+use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 
 use futures_util::FutureExt;
@@ -9,12 +10,13 @@ use crate::config::options::Options;
 use crate::discovery;
 use crate::driver::{hooks, watchdog};
 use crate::error::{NodeError, StartError};
-use crate::lifecycle::start;
+use crate::lifecycle::{directory, start};
 use crate::member::local::Phase;
+use crate::node::inner::Inner;
 use crate::node::replica_handle::ReplicaHandle;
 use crate::node::{ClusterKit, Life, Running, Stopping};
 use crate::rt::runtime::Runtimes;
-use crate::rt::tasks::{Ended, Task};
+use crate::rt::tasks::{Task, panic_message};
 use crate::security::{external_cert, renewal};
 use crate::service::status::log_findings;
 
@@ -64,23 +66,37 @@ impl ClusterKit {
             renewal::write_files(credentials);
         }
         let life = Arc::new_cyclic(|life| {
-            let run = |task| Task::spawn_on(&runtimes.node, task);
-            let life: Weak<Life> = Weak::clone(life);
+            let spawn = |task| Task::spawn_on(&runtimes.node, task);
+            let run = |name, task| spawn(inner.supervisor.watch_timed(name, task));
+            let weak: Weak<Life> = Weak::clone(life);
             let stop = move || {
-                if let Some(life) = life.upgrade() {
-                    tracing::warn!("the application's async runtime has ended: stopping this node");
+                if let Some(life) = weak.upgrade() {
                     life.inner.local.cannot_leave.cancel();
                     drop(life.begin_stop());
                 }
             };
             let loops = vec![
                 driver,
-                run(hooks::run(Arc::clone(&inner)).boxed()),
-                run(discovery::run(Arc::clone(&inner.discovery)).boxed()),
-                run(renewal::run(Arc::clone(&inner.security)).boxed()),
-                run(external_cert::run(Arc::clone(&inner.security)).boxed()),
-                run(log_findings(Arc::clone(&inner)).boxed()),
-                run(watchdog::run(Arc::clone(&inner), stop).boxed()),
+                run("hooks", hooks::run(Arc::clone(&inner)).boxed()),
+                run(
+                    "discovery",
+                    discovery::run(Arc::clone(&inner.discovery)).boxed(),
+                ),
+                run("renewal", renewal::run(Arc::clone(&inner.security)).boxed()),
+                run(
+                    "certificate files",
+                    external_cert::run(Arc::clone(&inner.security)).boxed(),
+                ),
+                run("findings", log_findings(Arc::clone(&inner)).boxed()),
+                run(
+                    "data directory",
+                    directory::watch(Arc::clone(&inner)).boxed(),
+                ),
+                run(
+                    "watchdog",
+                    watchdog::run(Arc::clone(&inner), stop.clone()).boxed(),
+                ),
+                spawn(stop_after_failure(Arc::clone(&inner), server.closed(), stop).boxed()),
             ];
             Life {
                 inner: Arc::clone(&inner),
@@ -138,7 +154,40 @@ impl ClusterKit {
     }
 }
 
+/// Gives up the leadership and calls `stop` when a task has died or hangs, or when the server has `closed`.
+async fn stop_after_failure(
+    inner: Arc<Inner>,
+    closed: impl Future<Output = ()>,
+    stop: impl FnOnce(),
+) {
+    let reason = tokio::select! {
+        biased;
+        () = inner.local.stop.cancelled() => return,
+        reason = inner.supervisor.failed() => reason,
+        () = closed => String::from("the task that accepts connections has ended"),
+    };
+    tracing::error!(reason, "a task has failed: stopping this node");
+    // The first error wins.
+    let _ = inner.local.fatal.set(reason);
+    // A shutdown leaves this to the driver, which may be the task that has failed.
+    if inner.view().leadership.is_leader {
+        let transfer = inner.raft.control().transfer_leadership();
+        let _ = tokio::time::timeout(inner.settings.timing.election.1, transfer).await;
+    }
+    stop();
+}
+
 impl ReplicaHandle {
+    /// Returns `task`, whose panic stops the node with an error.
+    #[must_use]
+    pub fn supervise(
+        &self,
+        name: &'static str,
+        task: BoxFuture<'static, ()>,
+    ) -> BoxFuture<'static, ()> {
+        self.node().inner.supervisor.watch(name, task)
+    }
+
     /// Shuts down a node that can no longer hand its data over.
     pub async fn stop_without_leaving(&self) {
         self.node().inner.local.cannot_leave.cancel();
@@ -154,13 +203,19 @@ impl Life {
             let running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
             let running = { running }.take();
             let running = running.expect("invariant: a node begins to stop once");
-            let stop = Arc::clone(&self.inner).stop(running);
-            let mut stop = Task::spawn_on(&self.inner.runtimes.node, stop);
-            let ended = async move {
-                if let Ended::Panicked(panic) = stop.join().await {
+            let inner = Arc::clone(&self.inner);
+            let stop = async move {
+                let stopping = AssertUnwindSafe(Arc::clone(&inner).stop(running));
+                if let Err(panic) = stopping.catch_unwind().await {
+                    let panic = panic_message(&*panic);
+                    inner
+                        .local
+                        .fail(format!("the shutdown has panicked: {panic}"));
                     tracing::error!(%panic, "stopping the node panicked");
                 }
             };
+            let mut stop = Task::spawn_on(&self.inner.runtimes.node, stop);
+            let ended = async move { drop(stop.join().await) };
             ended.boxed().shared()
         };
         self.stopping.get_or_init(begin).clone()

@@ -43,6 +43,7 @@ use crate::rt::cluster_clock::ClusterClock;
 use crate::rt::run_queue::RunQueue;
 use crate::rt::runtime::Runtimes;
 use crate::rt::signals::SignalGate;
+use crate::rt::supervisor::Supervisor;
 use crate::security::credentials::Credentials;
 use crate::security::manager::SecurityManager;
 use crate::telemetry::metrics::Measured;
@@ -87,6 +88,7 @@ pub(crate) struct Inner {
     pub(crate) was_synced: AtomicBool,
     pub(crate) run_queue: Arc<RunQueue>,
     pub(crate) signals: SignalGate,
+    pub(crate) supervisor: Arc<Supervisor>,
     pub(crate) measured: Arc<Measured>,
     /// The application's handler for paths that are not the cluster's.
     pub(crate) program: ArcSwapOption<Arc<dyn Handler>>,
@@ -199,6 +201,7 @@ impl Inner {
             was_synced: AtomicBool::new(false),
             run_queue: Arc::default(),
             signals: SignalGate::default(),
+            supervisor: Arc::default(),
             program: ArcSwapOption::from_pointee(program),
         }
     }

@@ -3,7 +3,9 @@
 pub(crate) mod clock;
 pub(crate) mod cluster_clock;
 pub(crate) mod guards;
+pub(crate) mod log_output;
 pub(crate) mod run_queue;
 pub(crate) mod runtime;
 pub(crate) mod signals;
+pub(crate) mod supervisor;
 pub(crate) mod tasks;

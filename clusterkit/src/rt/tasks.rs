@@ -11,6 +11,9 @@ use futures_util::FutureExt as _;
 use tokio::runtime::Handle;
 use tokio::task::{JoinError, JoinHandle, JoinSet};
 
+/// An aborted task ends when it next yields. One that takes longer than this hangs.
+const ABORT_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// How a task ended.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Ended<T> {
@@ -67,13 +70,14 @@ impl<T: Send + 'static> Task<T> {
         Ended::from_join((&mut self.handle).await)
     }
 
-    /// Waits for the end for at most `limit`, then aborts the task and waits until it is gone.
+    /// Waits for the end for at most `limit`, then aborts the task and waits until it is gone, unless it blocks its thread.
     pub(crate) async fn join_within(mut self, limit: Duration) -> Ended<T> {
         match tokio::time::timeout(limit, self.join()).await {
             Ok(ended) => ended,
             Err(_) => {
                 self.handle.abort();
-                self.join().await
+                let aborted = tokio::time::timeout(ABORT_TIMEOUT, self.join()).await;
+                aborted.unwrap_or(Ended::Aborted)
             }
         }
     }
@@ -123,6 +127,17 @@ impl<T: Send + 'static> TaskSet<T> {
     pub(crate) async fn abort_all(&mut self) {
         self.set.shutdown().await;
     }
+}
+
+/// Starts a thread that no owner joins, because it may block for ever. It must end when its input does.
+pub(crate) fn detached_thread(
+    name: &str,
+    work: impl FnOnce() + Send + 'static,
+) -> std::io::Result<()> {
+    std::thread::Builder::new()
+        .name(name.into())
+        .spawn(work)
+        .map(drop)
 }
 
 /// Returns the message of a panic.

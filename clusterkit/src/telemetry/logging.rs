@@ -5,7 +5,9 @@
 //! is just starting. [`for_node`] drops these lines unless the application enables `openraft=debug`. If
 //! a failure matters to the cluster, the node logs a line of its own.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use clusterkit_core::event::{Event as ClusterEvent, EventKind, LeaveReason};
@@ -16,6 +18,13 @@ use tracing::field;
 use tracing::span::{Attributes, Id, Record};
 use tracing::subscriber::Interest;
 use tracing::{Dispatch, Event, Level, Metadata, Subscriber};
+
+/// The number of lines that this process has dropped. `driver/notices.rs` shows it in the status.
+pub(crate) static DROPPED_LINES: AtomicU64 = AtomicU64::new(0);
+
+pub(crate) fn count_dropped_line() {
+    DROPPED_LINES.fetch_add(1, Ordering::Relaxed);
+}
 
 /// The log target of the Raft library.
 const RAFT: &str = "openraft";
@@ -70,7 +79,10 @@ impl Subscriber for WithoutRaft {
     }
 
     fn event(&self, event: &Event<'_>) {
-        self.0.event(event);
+        // `tracing_subscriber::fmt` panics if it can write neither the line nor its complaint about that.
+        if catch_unwind(AssertUnwindSafe(|| self.0.event(event))).is_err() {
+            count_dropped_line();
+        }
     }
 
     fn enter(&self, span: &Id) {

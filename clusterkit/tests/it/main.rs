@@ -64,6 +64,7 @@ mod status;
 mod stepped_clock;
 mod stopping;
 mod stores;
+mod supervisor;
 mod support;
 mod suspend;
 mod test_cluster;

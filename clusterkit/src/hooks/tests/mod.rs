@@ -265,6 +265,7 @@ impl Node1 {
             guards: Arc::default(),
             measured: Arc::default(),
             notices: Arc::default(),
+            supervisor: Arc::default(),
         };
         let (runner, acks) = HookRunner::start(hooks, host, me, cursor, settings);
         let mut node = Self {

@@ -273,7 +273,8 @@ pub(super) fn start_driver(
         member.handle(Input::Found(peer), inner.time());
     }
     inner.local.set_phase(Phase::Announcing);
-    let driving = driver::run(Arc::clone(inner), member, inbox);
+    let driving = Box::pin(driver::run(Arc::clone(inner), member, inbox));
+    let driving = inner.supervisor.watch_timed("driver", driving);
     Ok(Task::spawn_on(&inner.runtimes.node, driving))
 }
 
