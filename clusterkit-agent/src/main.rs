@@ -41,13 +41,15 @@ mod sticky;
 mod store;
 mod workers;
 
-use std::io::{self, stderr};
+use std::io;
 use std::process::{ExitCode, ExitStatus};
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
 use clap::Parser;
+use clusterkit::log::LogOutput;
+use clusterkit::replica::ReplicaHandle;
 use clusterkit::{ChangeStage, ClusterKit, Health, Hooks, Options, Settings, StopCause, Volatile};
 use clusterkit_objects::{AlarmClock, Objects};
 use futures_util::FutureExt;
@@ -85,9 +87,10 @@ fn main() -> ExitCode {
     let args = Args::parse();
     clusterkit::net::raise_open_file_limit();
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(LOG_FILTER));
+    let log = LogOutput::stderr();
     tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(stderr)
+        .with_writer(log.writer())
         .init();
     let runtime = workers::main_runtime(args.state).context("cannot start the threads");
     runtime
@@ -342,14 +345,16 @@ impl Agent {
         let is_sidecar = args.command.is_empty();
         let following = Arc::clone(&partitions).run(is_sidecar);
         let agreed = || self.agreed.clone().cancelled_owned();
-        self.tasks.spawn(agreed().then(|()| following));
+        let handle = ReplicaHandle::new(node.clone());
+        let mut spawn = |name, task| drop(self.tasks.spawn(handle.supervise(name, task)));
+        spawn("partitions", agreed().then(|()| following).boxed());
         if let Some(objects) = self.objects.clone() {
             let (alarms, delivering) = alarms::start(objects, Arc::clone(&partitions), args);
             self.alarms = Some(alarms);
-            self.tasks.spawn(agreed().then(|()| delivering));
+            spawn("alarms", agreed().then(|()| delivering).boxed());
         }
         let watching = health::watch(node.clone(), Arc::clone(application), args.storage());
-        self.tasks.spawn(watching);
+        spawn("health", watching.boxed());
         self.proxy.serve(proxy::start(
             &partitions,
             args,

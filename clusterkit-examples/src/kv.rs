@@ -28,6 +28,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use clap::ValueEnum;
+use clusterkit::replica::Pool;
 use clusterkit::{ClusterKit, ConfigError, Epoch, Options, PartitionId};
 use clusterkit_http::headers::{EPOCH, IDEMPOTENCY_KEY};
 use clusterkit_http::input;
@@ -611,6 +612,7 @@ impl KvNode {
             listener = Some((bound, address));
         }
 
+        let body_budget = options.memory_budget().share(Pool::Bodies);
         let replica = KvReplica::start(options, store, limits).await?;
 
         // Forwarded requests arrive on the cluster port, which may be encrypted. So both ports serve the routes.
@@ -618,6 +620,7 @@ impl KvNode {
         let handler = Arc::new(TowerHandler::new(replica.router(limits)?, BODY_MAX_BYTES));
         let mut server_limits = ServerLimits::default();
         server_limits.connections = limits.connections_max;
+        server_limits.body_budget = body_budget;
         let server =
             listener.map(|(bound, address)| (bound.serve(handler, server_limits), address));
         Ok(Self { replica, server })

@@ -148,7 +148,8 @@ impl Chat {
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     clusterkit::net::raise_open_file_limit();
-    tracing_subscriber::fmt().init();
+    let log = clusterkit::log::LogOutput::stdout();
+    tracing_subscriber::fmt().with_writer(log.writer()).init();
     let node = Replica::start(Options::from_env()?, InMemory::<Rooms>::default()).await?;
     let cluster = node.cluster().clone();
     let app = Router::new()

@@ -220,9 +220,10 @@ async fn forward(service: Service, partition: PartitionId, key: String, version:
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     clusterkit::net::raise_open_file_limit();
+    let log = clusterkit::log::LogOutput::stderr();
     tracing_subscriber::fmt()
         .with_env_filter("info,openraft=warn")
-        .with_writer(std::io::stderr)
+        .with_writer(log.writer())
         .init();
     let replicas = Replicas::default();
     let hooks = Hooks::new().on_partition_change({

@@ -8,9 +8,10 @@ use clusterkit::{ClusterKit, Hooks, Options};
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
+    let log = clusterkit::log::LogOutput::stderr();
     tracing_subscriber::fmt()
         .with_env_filter("info,openraft=warn")
-        .with_writer(std::io::stderr)
+        .with_writer(log.writer())
         .init();
     let hooks = Hooks::new()
         .on_partition_change(async |change| {

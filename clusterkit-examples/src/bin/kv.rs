@@ -101,13 +101,18 @@ fn parse_medium(text: &str) -> Result<Medium, &'static str> {
 }
 
 #[tokio::main]
-async fn main() -> anyhow::Result<()> {
+async fn main() -> std::process::ExitCode {
+    clusterkit::log::exit_code(run_node().await)
+}
+
+async fn run_node() -> anyhow::Result<()> {
     clusterkit::net::raise_open_file_limit();
     let filter =
         EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info,openraft=warn"));
+    let log = clusterkit::log::LogOutput::stderr();
     tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(std::io::stderr)
+        .with_writer(log.writer())
         .init();
     let args = Args::parse();
     let mut options = args.node.options_with_unprefixed(&UNPREFIXED)?;

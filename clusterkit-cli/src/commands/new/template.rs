@@ -108,8 +108,13 @@ async fn start(options: Options) -> Result<Node, Error> {
 }
 
 #[tokio::main]
-async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    tracing_subscriber::fmt().init();
+async fn main() -> std::process::ExitCode {
+    clusterkit::log::exit_code(run_node().await)
+}
+
+async fn run_node() -> Result<(), Box<dyn std::error::Error>> {
+    let log = clusterkit::log::LogOutput::stdout();
+    tracing_subscriber::fmt().with_writer(log.writer()).init();
     let options = Options::from_env()?;
     // Users get a port of their own, because the cluster port also has the operator's endpoints. Listen on 0.0.0.0 to
     // accept them from other machines.

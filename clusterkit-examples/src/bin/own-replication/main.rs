@@ -90,9 +90,10 @@ async fn start(service: &Service, options: Options) -> anyhow::Result<ClusterKit
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     clusterkit::net::raise_open_file_limit();
+    let log = clusterkit::log::LogOutput::stderr();
     tracing_subscriber::fmt()
         .with_env_filter("info,openraft=warn")
-        .with_writer(std::io::stderr)
+        .with_writer(log.writer())
         .init();
     let (service, options) = open(Options::from_env()?)?;
     start(&service, options).await?.run_until_signal().await?;

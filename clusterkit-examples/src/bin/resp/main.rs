@@ -36,7 +36,11 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 // One thread serves all clients, as in Valkey: a command costs less than waking a second thread.
 #[tokio::main(flavor = "current_thread")]
-async fn main() -> anyhow::Result<()> {
+async fn main() -> std::process::ExitCode {
+    clusterkit::log::exit_code(Box::pin(run_node()).await)
+}
+
+async fn run_node() -> anyhow::Result<()> {
     if let Some(argument) = std::env::args_os().nth(1) {
         bail!(
             "`resp` takes no {argument:?}: set NODE_ID, HTTP_ADDR, PORT, BIND, PASSWORD and STORE"
@@ -44,7 +48,11 @@ async fn main() -> anyhow::Result<()> {
     }
     clusterkit::net::raise_open_file_limit();
     let filter = EnvFilter::new(variable("RUST_LOG", "info,openraft=warn"));
-    tracing_subscriber::fmt().with_env_filter(filter).init();
+    let log = clusterkit::log::LogOutput::stdout();
+    tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_writer(log.writer())
+        .init();
     let mut options = Options::from_env()?.key_hasher(&slots::SlotHasher);
     if variable("CLUSTERKIT_PARTITIONS", "").is_empty() {
         options = options.partitions(PARTITIONS);

@@ -67,8 +67,13 @@ async fn start(options: Options) -> Result<Node, StoreError> {
 }
 
 #[tokio::main]
-async fn main() -> Result<(), StoreError> {
-    tracing_subscriber::fmt().init();
+async fn main() -> std::process::ExitCode {
+    clusterkit::log::exit_code(run_node().await)
+}
+
+async fn run_node() -> Result<(), StoreError> {
+    let log = clusterkit::log::LogOutput::stdout();
+    tracing_subscriber::fmt().with_writer(log.writer()).init();
     // SQLite keeps three files open for each partition.
     clusterkit::net::raise_open_file_limit();
     let options = Options::from_env()?;
