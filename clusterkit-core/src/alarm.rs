@@ -68,7 +68,7 @@ impl AlarmKind {
                 "find the replicas with `clusterkit verify`, and run `clusterkit acknowledge` after their repair"
             }
             Self::ReplicaHalted => {
-                "finish the rollout of the application, or roll it back; an unavailable partition needs a node with the build that wrote the entry: see docs/guides/replica/versions.md"
+                "if the application has two builds, finish the rollout or roll it back; an unavailable partition needs a node with the build that wrote the entry: see docs/guides/replica/versions.md"
             }
             Self::WrongClock => {
                 "correct the clock; until then, the node uses the time of the cluster"

@@ -41,6 +41,7 @@ pub(crate) struct Metrics {
     refused: Counters,
     fsyncs: Durations,
     wal: Gauges,
+    logs: Gauges,
     full: Gauges,
     damaged: Gauges,
     restoring: Gauges,
@@ -90,6 +91,7 @@ impl Metrics {
             )
             .with(&[]),
             wal: Gauges::new("replica_wal_bytes", "Size of the WAL"),
+            logs: Gauges::new("replica_log_bytes", "Memory of the logs of the replicas"),
             full: Gauges::new("replica_disk_full", "1 while the disk takes only deletes"),
             damaged: Gauges::new(
                 "replica_damaged_partitions",
@@ -138,18 +140,20 @@ impl Metrics {
         }
         metrics.repeats.add(&[], 0);
         metrics.set_wal(0);
+        metrics.set_logs(0);
         metrics.set_full(false);
         metrics.set_damaged(0);
         metrics.set_restoring(false);
         metrics
     }
 
-    pub(crate) fn all(&self) -> [Metric; 15] {
+    pub(crate) fn all(&self) -> [Metric; 16] {
         [
             Metric::Durations(self.writes.clone()),
             Metric::Counters(self.refused.clone()),
             Metric::Durations(self.fsyncs.clone()),
             Metric::Gauges(self.wal.clone()),
+            Metric::Gauges(self.logs.clone()),
             Metric::Gauges(self.full.clone()),
             Metric::Gauges(self.damaged.clone()),
             Metric::Gauges(self.restoring.clone()),
@@ -226,6 +230,10 @@ impl Metrics {
 
     pub(crate) fn set_wal(&self, bytes: u64) {
         self.wal.set(&[], bytes.try_into().unwrap_or(i64::MAX));
+    }
+
+    pub(crate) fn set_logs(&self, bytes: usize) {
+        self.logs.set(&[], bytes.try_into().unwrap_or(i64::MAX));
     }
 
     pub(crate) fn set_full(&self, is_full: bool) {

@@ -5,6 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit::replica::Pool;
 use clusterkit::{ConfigError, Options, StartError};
 use clusterkit_core::health::RETIRED;
 use clusterkit_raft::codec;
@@ -17,7 +18,7 @@ use crate::machine::adapter::{Adapter, EncodeAnswer};
 use crate::machine::history::History;
 use crate::machine::ids::IdLimits;
 use crate::machine::retired::Retired;
-use crate::machine::{DEFAULT, Machine, NamedState, check_name};
+use crate::machine::{DEFAULT, Machine, NamedState, check_name, store_file};
 use crate::replica::Replica;
 use crate::rt::calls::Calls;
 use crate::store::{Store, name_panicking_entries};
@@ -100,7 +101,7 @@ impl<S: Store> ReplicaBuilder<S> {
     }
 
     /// Sets for how long a request id is remembered (at least 1 min, default 5 min), and how much memory the ids on this
-    /// node may take before it refuses new ones (default 512 MiB). An id counts as its answer and 200 bytes.
+    /// node may take before it refuses new ones (default: an eighth of [`Options::memory`], and at most 512 MiB). An id counts as its answer and 200 bytes.
     /// The longest window among the nodes applies.
     pub const fn request_ids(mut self, window: Duration, max_bytes: usize) -> Self {
         self.ids = IdLimits { window, max_bytes };
@@ -153,9 +154,15 @@ impl<S: Store> ReplicaBuilder<S> {
         }
         name_panicking_entries();
         let options = self.states.iter().fold(self.options, |options, state| {
+            let options = options.lasting_file(store_file(&state.name));
             options.state_version(&state.name, state.versions.own)
         });
-        let mut machine = Machine::new(self.states, self.ids, self.calls);
+        let (memory, mut ids) = (options.memory_budget(), self.ids);
+        if ids.max_bytes == IdLimits::default().max_bytes {
+            ids.max_bytes = memory.share(Pool::RequestIds);
+        }
+        let mut machine = Machine::new(self.states, ids, self.calls);
+        machine.memory = memory;
         machine.skipped = options.skipped_entries().to_vec();
         Ok((
             options.request_id_window(self.ids.window),

@@ -147,9 +147,12 @@ pub trait Store: Send + Sync + 'static {
     /// if it panicked. The effect must not depend on how operations are grouped. The default calls [`Self::apply`].
     ///
     /// # Errors
-    /// The database has failed. The node stops, as it does after a panic of this function: other nodes take over, and
-    /// the next start applies the operations that the store has not kept. If `partition` is
-    /// [damaged](Self::damaged), only that replica stops.
+    /// The database has failed, or cannot apply one of the operations. If the store [keeps snapshots](Self::keeps_snapshots),
+    /// and [`Self::kept`] shows that it has undone the batch, only this replica halts at that operation, and keeps retrying it.
+    /// If `partition` is [damaged](Self::damaged), only that replica stops.
+    ///
+    /// Otherwise the node stops, as it does after a panic of this function or a [failure](Self::failure): other nodes take over.
+    /// The next start applies the operations that the store has not kept, and halts the replica at one that fails again.
     fn apply_batch(
         &self,
         partition: PartitionId,

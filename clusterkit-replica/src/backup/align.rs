@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit::replica::Pool;
 use clusterkit::{PartitionId, RaftId};
 use clusterkit_core::level::ALARMS;
 use clusterkit_http::api::verify::Comparison;
@@ -25,9 +26,6 @@ const INTERVAL: Duration = Duration::from_millis(500);
 
 /// A failed attempt is followed by a rest of this many times its duration: it may have read a whole partition.
 const REST_FACTOR: u32 = 2;
-
-/// A replica gives up the snapshot once so many bytes of its log wait for it.
-const LOG_MAX_BYTES: usize = 256 << 20;
 
 /// What the members of a partition have said about their marks.
 #[derive(Default)]
@@ -198,7 +196,7 @@ impl Backups {
             while self
                 .partitions
                 .peek(partition, |local| local.replica.log_bytes())
-                < Some(LOG_MAX_BYTES)
+                < Some(self.machine.memory.share(Pool::Retained))
             {
                 tokio::time::sleep(INTERVAL).await;
             }

@@ -10,20 +10,15 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::protocol::log::Entry;
 
-/// The size of each budget, in bytes.
-const BUDGET_BYTES: usize = 64 << 20;
-
 /// One permit for each byte.
 #[derive(Debug)]
 pub(super) struct WriteBudget(Arc<Semaphore>);
 
-impl Default for WriteBudget {
-    fn default() -> Self {
-        Self(Arc::new(Semaphore::new(BUDGET_BYTES)))
-    }
-}
-
 impl WriteBudget {
+    pub(super) fn new(bytes: usize) -> Self {
+        Self(Arc::new(Semaphore::new(bytes)))
+    }
+
     /// Returns a permit for `op` if there is one at once: `offered`, if it belongs to this budget.
     pub(super) fn try_acquire(
         &self,

@@ -76,7 +76,7 @@ impl ReplicationHooks {
             ChangeStage::Syncing => {
                 let copying = change.later()?;
                 let catching_up = Arc::clone(&engine.replication).catch_up(copying);
-                engine.host.tasks.spawn(catching_up);
+                engine.host.spawn("catch_up", catching_up);
             }
             ChangeStage::Cleanup | ChangeStage::Reverted => {
                 // If the primary cannot tell yet whether it has all writes, the replica is deleted later, as an orphan.

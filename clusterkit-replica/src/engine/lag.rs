@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit::replica::Pool;
 use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::detector::LocalHealth;
 
@@ -15,14 +16,13 @@ use crate::monitor::conditions::Onsets;
 /// The time between two checks. A peer that has not responded for as long counts as unresponsive.
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// The most bytes that all primaries together retain for a bypassed node that cannot keep up.
-const BYPASSED_LAG_MAX_BYTES: usize = 128 << 20;
-
 impl Engine {
     /// Moves partitions between the write budgets, and measures the lag of each peer.
     pub(super) async fn watch_peers(self: Arc<Self>) {
         let (mut published, mut health) = (BTreeMap::new(), LocalHealth::default());
         let mut onsets = Onsets::new();
+        // What all primaries together retain for a bypassed node that cannot keep up.
+        let retained_max = self.machine.memory.share(Pool::Retained) / 2;
         loop {
             let counts_until = self.host.sleep_with_grace(INTERVAL, &mut health).await;
             let view = self.host.view();
@@ -32,6 +32,7 @@ impl Engine {
             // moved.
             let mut released = Vec::new();
             let (mut lags, mut retained) = (BTreeMap::new(), 0);
+            let mut log_bytes = 0;
             for record in view.partitions() {
                 let mut required = record.in_sync().chain(record.joining());
                 // Below `min_in_sync`, the operations in flight wait for a replica that has left the ISR.
@@ -39,11 +40,12 @@ impl Engine {
                     || record.is_below_min_in_sync();
                 self.partitions.try_peek(record.id(), |local| {
                     local.is_stalled = is_stalled;
+                    log_bytes += local.replica.log_bytes();
                     if is_stalled {
                         released.extend(local.permits().filter_map(|it| self.stalled.adopt(it)));
                     }
                     match retained + local.replica.bypassed_lag_bytes() {
-                        sum @ ..=BYPASSED_LAG_MAX_BYTES => retained = sum,
+                        sum if sum <= retained_max => retained = sum,
                         _ => local.replica.drop_bypassed(),
                     }
                     for (node, lag) in local.replica.lags() {
@@ -55,6 +57,7 @@ impl Engine {
             let lags = lags.into_iter().filter_map(named).collect_tree();
             self.host.metrics.set_lags(&lags, &published);
             published = lags;
+            self.host.metrics.set_logs(log_bytes);
             drop(released);
             self.monitor.show_conditions(&mut onsets);
             self.replication.drop_idle_transfers().await;

@@ -14,6 +14,7 @@ use crate::error::Error;
 use crate::host::WAIT_TIMEOUT;
 use crate::machine::Machine;
 use crate::persist::restore::{expect_empty, restore};
+use crate::persist::wal::FILE;
 use crate::persist::writer::Disk;
 use crate::protocol::ReplicaState;
 use crate::protocol::condition::Flaw;
@@ -24,6 +25,7 @@ use clusterkit_core::collections::CollectTree as _;
 impl Engine {
     pub(crate) async fn start(options: Options, machine: Machine) -> Result<Arc<Self>, Error> {
         let settings = options.validate_for_start().map_err(StartError::Config)?;
+        settings.check_directory()?;
         let (directory, execution) = (settings.directory(), settings.execution());
         let path = directory.path();
         let storage_error = |source: StoreError| StartError::Storage { path, source };
@@ -49,7 +51,7 @@ impl Engine {
                 Err(error) => return Err(storage_error(error).into()),
             };
         let disk = Arc::new(disk);
-        let options = options.store(disk.label());
+        let options = options.store(disk.label()).lasting_file(FILE.into());
         let engine = Arc::new(Self::new(machine, Some(Arc::clone(&disk)), execution));
         engine.start_node(options).await?;
         if let Err(error) = engine.set_other_cluster_aside(&disk, &mut replicas).await {
@@ -98,14 +100,14 @@ impl Engine {
         self.host.metrics.sample(&self.machine);
         self.host.node().register_metrics(self.host.metrics.all());
         if self.machine.is_blocking() {
-            self.host
-                .tasks
-                .spawn(Arc::clone(&self.partitions).apply_batches());
+            self.host.spawn(
+                "apply_batches",
+                Arc::clone(&self.partitions).apply_batches(),
+            );
         }
         if let Some(disk) = &self.disk {
             self.host
-                .tasks
-                .spawn(Arc::clone(&self).write_wal(Arc::clone(disk)));
+                .spawn("write_wal", Arc::clone(&self).write_wal(Arc::clone(disk)));
             if let Err(source) = self.set_lost_history_aside(disk).await {
                 self.host.stop_without_leaving().await;
                 self.shutdown().await;
@@ -121,39 +123,78 @@ impl Engine {
 
     /// The engine's own tasks keep all parts alive until [`Self::shutdown`].
     fn spawn_tasks(self: &Arc<Self>) {
-        let tasks = &self.host.tasks;
         let buffer_bytes = self
             .machine
             .write_buffers()
             .map(WriteBuffer::capacity)
             .sum();
         if buffer_bytes > 0 {
-            tasks.spawn(Arc::clone(&self.partitions).flush_buffers());
+            self.host.spawn(
+                "flush_buffers",
+                Arc::clone(&self.partitions).flush_buffers(),
+            );
         }
         if let Some(disk) = &self.disk {
             disk.space().set_buffer_capacity(buffer_bytes);
             let compactor = Compactor::new(&self.machine, disk, &self.host, &self.partitions);
-            tasks.spawn(Arc::clone(&compactor).compact_when_due());
-            tasks.spawn(compactor.reclaim_when_full());
+            self.host.spawn(
+                "compact_when_due",
+                Arc::clone(&compactor).compact_when_due(),
+            );
+            self.host
+                .spawn("reclaim_when_full", compactor.reclaim_when_full());
         }
-        tasks.spawn(Arc::clone(self).watch_assignments());
-        tasks.spawn(Arc::clone(&self.replication).tick_primaries());
-        tasks.spawn(Arc::clone(&self.replication).reconcile_logs());
-        tasks.spawn(Arc::clone(&self.partitions).keep_checkpoints());
-        tasks.spawn(Arc::clone(&self.replication).delete_orphans());
-        tasks.spawn(Arc::clone(self).watch_peers());
-        tasks.spawn(Arc::clone(&self.replication).resolve_halts(self.disk.clone()));
-        tasks.spawn(Arc::clone(&self.monitor).report_lost_replicas());
-        tasks.spawn(Arc::clone(self).stop_when_failed());
-        tasks.spawn(Arc::clone(self).submit_timers());
-        tasks.spawn(Arc::clone(self).adopt_for_timers());
-        tasks.spawn(Arc::clone(self).expire_ids());
-        tasks.spawn(Arc::clone(&self.backups).scrub(Arc::clone(&self.monitor), self.disk.clone()));
-        tasks.spawn(Arc::clone(&self.partitions).watch_time());
-        tasks.spawn(Arc::clone(&self.monitor).report_sizes());
-        tasks.spawn(Arc::clone(&self.backups).align_replicas());
-        tasks.spawn(Arc::clone(&self.feeds).refill_histories());
-        tasks.spawn(Arc::clone(&self.feeds).hand_over_bases());
+        self.host
+            .spawn("watch_assignments", Arc::clone(self).watch_assignments());
+        self.host.spawn(
+            "tick_primaries",
+            Arc::clone(&self.replication).tick_primaries(),
+        );
+        self.host.spawn(
+            "reconcile_logs",
+            Arc::clone(&self.replication).reconcile_logs(),
+        );
+        self.host.spawn(
+            "keep_checkpoints",
+            Arc::clone(&self.partitions).keep_checkpoints(),
+        );
+        self.host.spawn(
+            "delete_orphans",
+            Arc::clone(&self.replication).delete_orphans(),
+        );
+        self.host
+            .spawn("watch_peers", Arc::clone(self).watch_peers());
+        self.host.spawn(
+            "resolve_halts",
+            Arc::clone(&self.replication).resolve_halts(self.disk.clone()),
+        );
+        self.host.spawn(
+            "report_lost_replicas",
+            Arc::clone(&self.monitor).report_lost_replicas(),
+        );
+        self.host
+            .spawn("stop_when_failed", Arc::clone(self).stop_when_failed());
+        self.host
+            .spawn("submit_timers", Arc::clone(self).submit_timers());
+        self.host
+            .spawn("adopt_for_timers", Arc::clone(self).adopt_for_timers());
+        self.host.spawn("expire_ids", Arc::clone(self).expire_ids());
+        self.host.spawn(
+            "scrub",
+            Arc::clone(&self.backups).scrub(Arc::clone(&self.monitor), self.disk.clone()),
+        );
+        self.host
+            .spawn("watch_time", Arc::clone(&self.partitions).watch_time());
+        self.host
+            .spawn("report_sizes", Arc::clone(&self.monitor).report_sizes());
+        self.host
+            .spawn("align_replicas", Arc::clone(&self.backups).align_replicas());
+        self.host.spawn(
+            "refill_histories",
+            Arc::clone(&self.feeds).refill_histories(),
+        );
+        self.host
+            .spawn("hand_over_bases", Arc::clone(&self.feeds).hand_over_bases());
     }
 
     /// Writes the WAL, and tells the replicas what is durable. Stops the node when the disk fails.

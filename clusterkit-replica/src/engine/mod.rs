@@ -19,6 +19,7 @@ pub(crate) mod writes;
 use std::sync::Arc;
 
 use clusterkit::Execution;
+use clusterkit::replica::Pool;
 use non_structural_derive::non_structural_derive;
 use tokio::sync::Mutex as AsyncMutex;
 
@@ -66,6 +67,7 @@ impl Engine {
                 sender.start_sender(node, outbox);
             }
         });
+        let write_bytes = machine.memory.share(Pool::Writes);
         Self {
             backups: Backups::new(&machine, &host, &partitions, &replication),
             feeds: Feeds::new(&machine, disk.as_ref(), &host, &peers, &partitions),
@@ -76,8 +78,8 @@ impl Engine {
             partitions,
             monitor,
             replication,
-            responsive: WriteBudget::default(),
-            stalled: WriteBudget::default(),
+            responsive: WriteBudget::new(write_bytes),
+            stalled: WriteBudget::new(write_bytes),
             adopting: AsyncMutex::new(()),
         }
     }

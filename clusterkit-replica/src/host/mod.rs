@@ -19,6 +19,7 @@ use clusterkit_core::detector::LocalHealth;
 use clusterkit_core::level::REPLICA_STATES;
 use clusterkit_core::notice::Notice;
 use clusterkit_core::time::Instant;
+use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 
 use self::view::{ClusterView, PartitionView};
@@ -78,6 +79,15 @@ impl Host {
 
     fn handle(&self) -> &ReplicaHandle {
         self.handle.get().expect("invariant: the node has started")
+    }
+
+    /// Starts a task that the node cannot do without: its panic stops the node.
+    pub(crate) fn spawn(
+        &self,
+        name: &'static str,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) {
+        self.tasks.spawn(self.supervise(name, Box::pin(task)));
     }
 
     pub(crate) fn view(&self) -> ClusterView<'_> {
@@ -162,6 +172,14 @@ impl Host {
 impl Host {
     pub(crate) fn raise_alarm(&self, kind: AlarmKind, text: &str, partitions: usize) {
         self.handle().raise_alarm(kind, text, partitions);
+    }
+
+    pub(crate) fn supervise(
+        &self,
+        name: &'static str,
+        task: BoxFuture<'static, ()>,
+    ) -> BoxFuture<'static, ()> {
+        self.handle().supervise(name, task)
     }
 
     pub(crate) fn clear_alarm(&self, kind: AlarmKind) {

@@ -84,6 +84,16 @@ pub(crate) enum Unreadable {
     Other(String),
 }
 
+/// A store has applied all operations of a batch before `position`, and none after it. Only its replica must halt.
+#[derive(Debug, thiserror::Error)]
+#[error("the store has failed to apply entry {position}")]
+pub(crate) struct Rejected {
+    pub(crate) position: Position,
+    /// Whether the operation is known to have had no effect, so that it can be tried again.
+    pub(super) is_undone: bool,
+    pub(super) source: StoreError,
+}
+
 pub(crate) type EncodeAnswer<A> = fn(&A) -> Result<Vec<u8>, CodecError>;
 
 pub(crate) struct Adapter<S: Store> {
@@ -212,6 +222,68 @@ impl<S: Store> Adapter<S> {
         Ok(())
     }
 
+    /// Runs `apply` for the entries of `batch`. An error becomes [`Rejected`] if it is known which entry has caused it.
+    ///
+    /// That takes a store that shows by its position that it has undone the batch, which is then applied one by one. Any other
+    /// store stops its node, and gets these entries one by one after the restart.
+    fn isolate(
+        &self,
+        partition: PartitionId,
+        batch: &mut [&mut Due],
+        apply: &dyn Fn(&mut [&mut Due]) -> Result<(), StoreError>,
+    ) -> Result<(), StoreError> {
+        let Some(first) = batch.first() else {
+            return Ok(());
+        };
+        let position = first.position;
+        let is_transactional = self.store.keeps_snapshots();
+        let is_suspect = first.is_inherited && !is_transactional && self.store.is_blocking();
+        if !is_suspect || batch.len() == 1 {
+            let before = self.last().get(&partition).copied();
+            let Err(source) = apply(batch) else {
+                return Ok(());
+            };
+            // The error of a store with a buffer may be that of a flush.
+            let is_sound = self.store.failure().is_none()
+                && self.store.write_buffer().is_none()
+                && !self.store.damaged().contains(&partition);
+            let is_undone =
+                is_sound && is_transactional && self.is_before(partition, position, before);
+            if !(is_undone || (is_sound && is_suspect)) {
+                return Err(source);
+            }
+            match before {
+                Some(before) => self.set_last(partition, before),
+                None => drop(self.last().remove(&partition)),
+            }
+            if batch.len() == 1 {
+                return Err(Box::new(Rejected {
+                    position,
+                    is_undone,
+                    source,
+                }));
+            }
+        }
+        batch.chunks_mut(1).try_for_each(|single| {
+            let due = &mut *single[0];
+            if matches!(due.action, Action::Apply(None)) {
+                due.action = Action::Apply(Some(self.read(due.record(), false)?.0));
+            }
+            self.isolate(partition, single, apply)
+        })
+    }
+
+    /// Returns whether the store has nothing from `position` on, and still has its `last` change in this process.
+    fn is_before(
+        &self,
+        partition: PartitionId,
+        position: Position,
+        last: Option<Option<Position>>,
+    ) -> bool {
+        let kept = self.sync(partition).and_then(|()| self.kept(partition));
+        kept.is_ok_and(|kept| kept < Some(position) && last.is_none_or(|last| last == kept))
+    }
+
     fn apply_operations(
         &self,
         partition: PartitionId,
@@ -312,10 +384,12 @@ impl<S: Store> AnyStore for Adapter<S> {
         partition: PartitionId,
         mut batch: Vec<&mut Due>,
     ) -> Result<(), StoreError> {
-        for run in batch.split_inclusive_mut(|due| due.is_upgrade()) {
-            self.apply_operations(partition, run)?;
-            run.last_mut()
-                .map_or(Ok(()), |due| self.upgrade(partition, due))?;
+        for run in batch.chunk_by_mut(|due, next| !due.is_upgrade() && !next.is_upgrade()) {
+            self.isolate(partition, run, &|run| {
+                self.apply_operations(partition, run)?;
+                run.last_mut()
+                    .map_or(Ok(()), |due| self.upgrade(partition, due))
+            })?;
         }
         Ok(())
     }

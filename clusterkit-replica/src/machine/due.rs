@@ -8,6 +8,7 @@ use tokio::sync::oneshot;
 
 use super::ids::IdHash;
 use crate::position::Position;
+use crate::protocol::log::Entry;
 
 /// The result of an operation, in the type of its state.
 pub(crate) type AnyAnswer = Box<dyn Any + Send>;
@@ -28,6 +29,8 @@ pub(crate) struct Due {
     pub(super) result: Option<u64>,
     /// Whether its store had it before the start of this process.
     pub(crate) was_kept: bool,
+    /// Whether an earlier process had it in its log, and so may have stopped because of it.
+    pub(crate) is_inherited: bool,
     /// Whether an id or a feed needs `encoded`.
     pub(crate) needs_encoded: bool,
     /// The answer as a record. Empty: `apply` has panicked. `None`: this replica does not know it.
@@ -52,6 +55,12 @@ impl Due {
 
     pub(crate) const fn is_upgrade(&self) -> bool {
         matches!(self.action, Action::Upgrade(_))
+    }
+
+    /// Returns the entry, for a log that takes it back.
+    pub(crate) fn into_entry(self) -> Entry {
+        let op = self.state.map(|_| self.bytes);
+        Entry(self.position.epoch, self.time, op)
     }
 
     /// Sends the answer to the writer, which may have stopped waiting.

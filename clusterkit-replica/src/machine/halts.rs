@@ -6,10 +6,11 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use clusterkit::PartitionId;
+use clusterkit::{PartitionId, describe};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
+use super::adapter::Rejected;
 use super::due::Due;
 use super::results::{ResultLog, Results};
 use crate::position::Position;
@@ -47,6 +48,8 @@ pub(crate) enum Cause {
     Entry { bytes: Bytes, is_field: bool },
     /// This build has ignored a field of the snapshot.
     Snapshot,
+    /// The store has returned an error for the next entry. If that `is_undone`, it is tried again.
+    Error { is_undone: bool },
     /// `apply` has panicked, perhaps on all replicas.
     Panic,
     /// It has not panicked on another replica.
@@ -58,7 +61,7 @@ pub(crate) enum Cause {
 impl Cause {
     pub(crate) const fn flaw(&self) -> Flaw {
         match self {
-            Self::Entry { .. } | Self::Snapshot => Flaw::Halted,
+            Self::Entry { .. } | Self::Snapshot | Self::Error { .. } => Flaw::Halted,
             Self::Panic => Flaw::Panicked,
             Self::LocalPanic | Self::EarlierPanic => Flaw::Tainted,
         }
@@ -74,6 +77,13 @@ impl Cause {
     }
 }
 
+/// Returns what ends a [`Cause::Error`].
+pub(crate) fn cure(partition: PartitionId, position: Position) -> String {
+    format!(
+        "repair the store or its build, or give the entry up by restarting each node with CLUSTERKIT_SKIP_ENTRIES={partition}:{position}"
+    )
+}
+
 /// How the entries have ended on one replica.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Outcomes {
@@ -87,6 +97,8 @@ pub(crate) struct Outcomes {
 #[derive(Default)]
 struct Record {
     halt: Option<Halt>,
+    /// Whether the entry of a [`Cause::Error`] may be applied once more. The halt stays until that has succeeded.
+    is_retry_due: bool,
     outcomes: Outcomes,
     results: ResultLog,
     /// The snapshots of the states that have ignored a field. They stand in for what the stores have.
@@ -133,6 +145,50 @@ impl Halts {
         });
         self.has_had_any.store(true, Ordering::Release);
         self.changed.notify_one();
+    }
+
+    /// Halts at an entry that its store has rejected, unless that has happened before.
+    pub(super) fn halt_after_error(&self, partition: PartitionId, rejected: &Rejected) {
+        let Rejected {
+            position,
+            is_undone,
+            source,
+        } = rejected;
+        let known = self.replicas.with(partition, |record| {
+            record.is_retry_due = false;
+            record.halt.clone()
+        });
+        // The data may differ already after a panic, so that halt stays.
+        if known.is_some_and(|halt| halt.position <= *position) {
+            return;
+        }
+        let (error, cure) = (describe(&**source), cure(partition, *position));
+        tracing::error!(%partition, %position, error, "the store cannot apply an entry, so this replica halts: {cure}");
+        let cause = Cause::Error {
+            is_undone: *is_undone,
+        };
+        self.halt(
+            partition,
+            *position,
+            cause,
+            &format!("the store cannot apply this entry: {error}"),
+        );
+    }
+
+    /// Lets `partition` try the entry again that its store has undone.
+    pub(crate) fn request_retry(&self, partition: PartitionId) {
+        self.replicas.with(partition, |record| {
+            let cause = record.halt.as_ref().map(|halt| &halt.cause);
+            record.is_retry_due = cause == Some(&Cause::Error { is_undone: true });
+        });
+    }
+
+    pub(crate) fn is_retry_due(&self, partition: PartitionId) -> bool {
+        self.has_had_any.load(Ordering::Acquire)
+            && self
+                .replicas
+                .with_existing(partition, |record| record.is_retry_due)
+                == Some(true)
     }
 
     /// Halts after a panic at `position`, unless an earlier entry has halted the replica.
@@ -187,7 +243,7 @@ impl Halts {
     /// Ends the halt of `partition`. It drops the unknown fields of its snapshot, and of the entries up to `lenient_until`.
     pub(crate) fn resume(&self, partition: PartitionId, lenient_until: u64) {
         self.replicas.with(partition, |record| {
-            record.halt = None;
+            (record.halt, record.is_retry_due) = (None, false);
             record.unread.clear();
             record.lenient_until = record.lenient_until.max(lenient_until);
         });
@@ -214,6 +270,12 @@ impl Halts {
 
     /// Records how an entry has ended.
     pub(super) fn record(&self, partition: PartitionId, due: &Due) {
+        let is_retry = |halt: &Halt| {
+            halt.position == due.position && matches!(halt.cause, Cause::Error { .. })
+        };
+        if self.get(partition).as_ref().is_some_and(is_retry) {
+            self.resume(partition, 0);
+        }
         // First, so that no peer sees the entry without its panic.
         if due.result.is_none() {
             self.halt_after_panic(partition, due.position, Cause::Panic);

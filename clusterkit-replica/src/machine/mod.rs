@@ -26,6 +26,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use clusterkit::replica::MemoryBudget;
 use clusterkit::{ConfigError, Epoch, Execution, PartitionId, StartError};
 use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::health::RETIRED;
@@ -33,7 +34,7 @@ use clusterkit_core::planted;
 use tokio::sync::{Notify, Semaphore};
 use xxhash_rust::xxh3::xxh3_64;
 
-use self::adapter::{AnyStore, Unreadable};
+use self::adapter::{AnyStore, Rejected, Unreadable};
 use self::bases::Bases;
 use self::drift::Drift;
 use self::due::Action;
@@ -43,7 +44,7 @@ use self::history::{History, Record};
 use self::ids::{IdHash, IdLimits, Ids, Remembered};
 pub(crate) use self::operation::DEFAULT;
 use self::operation::{Encoded, Operation};
-use self::versions::{Versions, check_version, decode_upgrade};
+use self::versions::{Upgrades, Versions, check_version, decode_upgrade};
 use crate::error::Error;
 use crate::position::Position;
 use crate::protocol::log::Entry;
@@ -67,6 +68,7 @@ pub(crate) struct Machine {
     pub(crate) drift: Drift,
     /// The entries that an operator has given up.
     pub(crate) skipped: Vec<(PartitionId, Epoch, u64)>,
+    pub(crate) memory: MemoryBudget,
     /// Whether the next start could have an operation to replay, or lack a part of a history.
     pub(crate) has_applied: AtomicBool,
     /// The number of operations that this process has applied.
@@ -124,6 +126,14 @@ pub(crate) fn check_name(name: &str) -> Result<(), StartError> {
     Err(StartError::Config(ConfigError::new("state", name, limit)))
 }
 
+/// Returns the file of the state `name`, if its store is `OnDisk`.
+pub(crate) fn store_file(name: &str) -> String {
+    match name {
+        DEFAULT => String::from("replica.store"),
+        name => format!("replica.{name}.store"),
+    }
+}
+
 /// Returns what tells the operations of two writes with the same id apart.
 pub(crate) fn fingerprint(entry: &[u8]) -> u64 {
     xxh3_64(entry)
@@ -147,6 +157,7 @@ impl Machine {
             halts: Halts::default(),
             drift: Drift::default(),
             skipped: Vec::new(),
+            memory: MemoryBudget::default(),
             has_applied: AtomicBool::new(false),
             operations: AtomicU64::new(0),
             bases: Bases::new(history_bytes),
@@ -353,6 +364,7 @@ impl Machine {
             action: Action::Nothing,
             result: Some(0),
             was_kept: false,
+            is_inherited: false,
             needs_encoded: id.is_some()
                 || state.is_some_and(|it| self.states[it].history.is_some()),
             encoded: None,
@@ -370,18 +382,34 @@ impl Machine {
         }
     }
 
-    /// Gives each store its entries of `batch`.
+    /// Gives each store its entries of `batch`, in the order of the log. Returns the number of entries that were applied: the
+    /// replica halts at one that its store rejects.
     pub(crate) fn apply_batch(
         &self,
         partition: PartitionId,
         batch: &mut [Due],
-    ) -> Result<(), StoreError> {
-        for (index, state) in self.used() {
-            let own = batch.iter_mut();
-            let own = own.filter(|it| it.state == Some(index) && !it.was_kept);
-            state.store.apply_batch(partition, own.collect())?;
+    ) -> Result<usize, StoreError> {
+        let mut due = batch
+            .iter_mut()
+            .filter(|due| due.state.is_some() && !due.was_kept)
+            .peekable();
+        while let Some(state) = due.peek().and_then(|due| due.state) {
+            let run = std::iter::from_fn(|| due.next_if(|due| due.state == Some(state)));
+            let Err(error) = self.states[state]
+                .store
+                .apply_batch(partition, run.collect())
+            else {
+                continue;
+            };
+            let rejected = error.downcast::<Rejected>()?;
+            for state in &self.states {
+                let forget = |upgrades: &mut Upgrades| upgrades.split_off(&rejected.position.seq);
+                state.versions.upgrades.with_existing(partition, forget);
+            }
+            self.halts.halt_after_error(partition, &rejected);
+            return Ok(batch.partition_point(|due| due.position < rejected.position));
         }
-        Ok(())
+        Ok(batch.len())
     }
 
     /// Remembers the request id of `due`, if it has one.

@@ -45,6 +45,8 @@ impl Monitor {
                 if let Some(size) = stored.max(logged) {
                     load.set_size(partition, size);
                     total += size;
+                    let size = usize::try_from(size).unwrap_or(usize::MAX);
+                    self.partitions.peek(partition, |local| local.size = size);
                 }
             }
             if let Some(room) = self.disk.as_ref().and_then(|it| it.space().room()) {

@@ -72,7 +72,7 @@ impl Monitor {
                 }
             },
         );
-        self.host.tasks.spawn(watchdog?);
+        self.host.spawn("watchdog", watchdog?);
         Ok(())
     }
 }

@@ -51,10 +51,13 @@ impl Peers {
         let queue = queues.entry(primary).or_insert_with(|| {
             let (queue, queued) = mpsc::channel(BATCH_PARTITIONS);
             let peers = Arc::clone(self);
-            self.host.tasks.spawn(send_batches(queued, move |request| {
-                let peers = Arc::clone(&peers);
-                async move { peers.request(primary, &request, BATCH_TIMEOUT).await }
-            }));
+            self.host.spawn(
+                "send_batches",
+                send_batches(queued, move |request| {
+                    let peers = Arc::clone(&peers);
+                    async move { peers.request(primary, &request, BATCH_TIMEOUT).await }
+                }),
+            );
             queue
         });
         queue.clone()

@@ -28,9 +28,6 @@ use crate::position::Position;
 use crate::store::StoreError;
 use crate::store::buffer::WriteBuffer;
 
-/// The file of the default state.
-pub(super) const FILE: &str = "replica.store";
-
 /// A flush takes further partitions while it has fewer bytes. The fsyncs of the WAL wait behind that of a flush.
 const FLUSH_BYTES: usize = 1 << 20;
 

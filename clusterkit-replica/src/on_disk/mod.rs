@@ -28,12 +28,12 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use self::buffer::Changes;
-use self::database::{Database, FILE};
+use self::database::Database;
 use self::transaction::Target;
 pub use self::transaction::Transaction;
 pub use self::view::DiskView;
 use crate::error::Error;
-use crate::machine::{DEFAULT, check_name};
+use crate::machine::{DEFAULT, check_name, store_file};
 use crate::position::{Position, Write};
 use crate::store::buffer::WriteBuffer;
 use crate::store::{PAGE_BYTES, Snapshot, Store, StoreError, catch_apply};
@@ -185,11 +185,9 @@ impl<T: DiskState> OnDisk<T> {
     /// As [`Self::open`].
     pub async fn open_named(options: &Options, name: &str) -> Result<Self, Error> {
         check_name(name)?;
-        let file = match name {
-            DEFAULT => String::from(FILE),
-            name => format!("replica.{name}.store"),
-        };
+        let file = store_file(name);
         let settings = options.validate_for_start().map_err(StartError::Config)?;
+        settings.check_directory()?;
         let directory = settings.directory();
         let (path, memory) = (directory.path(), settings.store_memory());
         let opened = settings
@@ -204,7 +202,11 @@ impl<T: DiskState> OnDisk<T> {
     /// # Errors
     /// The file is in use, damaged or cannot be written.
     pub fn open_in(directory: &Arc<dyn Directory>) -> Result<Self, StoreError> {
-        Self::open_file(directory, FILE, Options::DEFAULT_STORE_MEMORY)
+        Self::open_file(
+            directory,
+            &store_file(DEFAULT),
+            Options::DEFAULT_STORE_MEMORY,
+        )
     }
 
     fn open_file(

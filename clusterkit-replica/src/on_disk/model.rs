@@ -205,7 +205,9 @@ fn the_buffer_changes_no_result_and_a_crash_or_a_full_disk_leaves_a_kept_positio
             models(),
         );
         for _ in 0..6 {
-            let store = OnDisk::open_file(&disk.directory(), FILE, 4_096 << rng.index(7)).unwrap();
+            let store =
+                OnDisk::open_file(&disk.directory(), "replica.store", 4_096 << rng.index(7))
+                    .unwrap();
             for (number, model) in (0..).zip(&mut models) {
                 model.recover(&store, PartitionId(number));
             }

@@ -9,6 +9,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit::replica::Pool;
 use clusterkit::{PartitionId, describe};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
@@ -26,15 +27,14 @@ use crate::store::StoreError;
 const BATCH_BYTES: usize = 1 << 20;
 const BATCH_OPERATIONS: usize = 256;
 
-/// Followers accept entries while at most this many bytes of their logs wait for the store.
-const BACKLOG_MAX_BYTES: usize = 32 << 20;
-
 /// How long a request with entries waits for the backlog to shrink.
 const BACKLOG_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Entries of one partition that count as applied, on their way to a blocking store.
 struct Batch<'a> {
     partition: PartitionId,
+    /// The applied position before these entries.
+    after: Position,
     entries: Vec<Due>,
     bytes: usize,
     /// The end of the log, if this node is the primary.
@@ -44,10 +44,6 @@ struct Batch<'a> {
 }
 
 impl LocalPartition {
-    pub(crate) fn can_apply(&self) -> bool {
-        self.replica.can_apply() && self.condition().may_apply()
-    }
-
     /// Returns whether a read that needs `position` may see the data.
     pub(crate) fn is_readable(&self, position: Position) -> bool {
         self.condition().may_serve_reads()
@@ -71,6 +67,7 @@ impl Partitions {
                 self.machine.fail(missing.to_string());
             });
         let mut due = prepared.ok()?;
+        due.is_inherited = position <= local.inherited;
         // This process has checked the entries that it has appended.
         let is_own = local.replica.is_primary_in(position.epoch);
         self.machine.read(partition, &mut due, !is_own).ok()?;
@@ -156,7 +153,8 @@ impl Partitions {
             return true;
         }
         let mut backlog = self.backlog.subscribe();
-        let shrunk = backlog.wait_for(|bytes| *bytes <= BACKLOG_MAX_BYTES);
+        let max_bytes = self.machine.memory.share(Pool::Backlog);
+        let shrunk = backlog.wait_for(|bytes| *bytes <= max_bytes);
         tokio::time::timeout(BACKLOG_TIMEOUT, shrunk).await.is_ok()
     }
 
@@ -191,6 +189,7 @@ impl Partitions {
     async fn take_batch(&self, partition: PartitionId) -> Result<Batch<'_>, StoreError> {
         let mut batch = Batch {
             partition,
+            after: Position::START,
             entries: Vec::new(),
             bytes: 0,
             log_end: None,
@@ -199,6 +198,7 @@ impl Partitions {
         };
         self.update(partition, |local| {
             local.awaits_apply = false;
+            batch.after = local.replica.applied();
             while batch.bytes < BATCH_BYTES
                 && batch.entries.len() < BATCH_OPERATIONS
                 && let Some(due) = self.next_due(partition, local)
@@ -218,15 +218,26 @@ impl Partitions {
     fn apply_batch(&self, mut batch: Batch<'_>) -> Result<(), StoreError> {
         let _applying = self.applying.lock();
         let partition = batch.partition;
-        if let Err(error) = unless_panic(|| self.machine.apply_batch(partition, &mut batch.entries))
+        let applied = match unless_panic(|| self.machine.apply_batch(partition, &mut batch.entries))
         {
-            self.update(partition, |local| local.set_restoring(true));
-            // `monitor::repair` replaces a damaged replica, and the others continue.
-            return self
-                .machine
-                .is_damaged(partition)
-                .then_some(())
-                .ok_or(error);
+            Ok(applied) => applied,
+            Err(error) => {
+                self.update(partition, |local| local.set_restoring(true));
+                // `monitor::repair` replaces a damaged replica, and the others continue.
+                return self
+                    .machine
+                    .is_damaged(partition)
+                    .then_some(())
+                    .ok_or(error);
+            }
+        };
+        if applied < batch.entries.len() {
+            let rest = Vec::from_iter(batch.entries.drain(applied..).map(Due::into_entry));
+            let position = batch.entries.last().map_or(batch.after, |due| due.position);
+            self.update(partition, |local| {
+                local.replica.unapply_after(position, rest)
+            });
+            batch.log_end = None;
         }
         self.request_flush();
         let last = batch.entries.last().map(|due| due.position);

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clusterkit::{PartitionId, describe};
+use clusterkit_core::notice::Notice;
 
 use crate::partitions::Partitions;
 use crate::persist::compacted::unless_panic;
@@ -13,6 +14,9 @@ use crate::store::buffer::WriteBuffer;
 
 /// The shortest pause after the buffers were found small enough. Otherwise each batch would wake the thread.
 const PAUSE: Duration = Duration::from_millis(10);
+
+/// How often an idle node that has spent its ballast looks for free space.
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Partitions {
     /// Keeps half of each buffer free. Stops the node when a store fails.
@@ -25,7 +29,12 @@ impl Partitions {
                     Ok(true) => tokio::task::yield_now().await,
                     Ok(false) => {
                         tokio::time::sleep(PAUSE).await;
-                        partitions.unflushed.notified().await;
+                        let unflushed = partitions.unflushed.notified();
+                        if partitions.show_ballast() {
+                            let _ = tokio::time::timeout(SPACE_CHECK_INTERVAL, unflushed).await;
+                        } else {
+                            unflushed.await;
+                        }
                     }
                     Err(error) => break describe(&*error),
                 }
@@ -43,6 +52,7 @@ impl Partitions {
 
     /// Returns whether a store has written anything.
     async fn flush_step(&self) -> Result<bool, StoreError> {
+        self.adjust_ballast();
         let room = self
             .disk
             .as_ref()
@@ -70,6 +80,7 @@ impl Partitions {
             // The running batch may be frozen already, and has yet to submit its answers.
             drop(self.applying.lock());
             self.log_answers().await;
+            self.make_room();
             unless_panic(|| buffer.flush())
                 .inspect_err(|error| self.machine.fail(describe(&**error)))?;
         }
@@ -81,7 +92,42 @@ impl Partitions {
         let is_full = |buffer: &dyn WriteBuffer| buffer.bytes() > buffer.capacity();
         if self.machine.write_buffers().any(is_full) {
             self.log_answers().await;
+            self.make_room();
         }
+    }
+
+    /// Holds disk space for the buffers, or frees it for their flush.
+    fn adjust_ballast(&self) {
+        let Some(disk) = &self.disk else { return };
+        let buffered = self.machine.write_buffers().map(WriteBuffer::bytes).sum();
+        if let Err(error) = disk.ballast.adjust(buffered) {
+            tracing::debug!(%error, "could not reserve disk space for the write buffers");
+        }
+    }
+
+    /// Deletes all ballast if the disk has just filled up. The writer of the WAL may notice that only after this flush.
+    fn make_room(&self) {
+        self.adjust_ballast();
+        if let Some(disk) = &self.disk {
+            disk.check_wal_ballast();
+        }
+    }
+
+    /// Shows in the status whether the ballast is spent, and returns that.
+    fn show_ballast(&self) -> bool {
+        let is_spent = self
+            .disk
+            .as_ref()
+            .is_some_and(|disk| disk.ballast.is_spent());
+        let notice = is_spent.then(|| {
+            Notice::new(
+                "disk_nearly_full",
+                "the disk has filled up, and the node lives on the space that it had reserved",
+            )
+            .with_next("free some space, or enlarge the disk")
+        });
+        self.host.set_notices("ballast", Vec::from_iter(notice));
+        is_spent
     }
 
     async fn log_answers(&self) {

@@ -28,6 +28,10 @@ pub(crate) struct LocalPartition {
     /// The version of the last view that the replica has seen.
     pub(super) version: u64,
     pub(crate) min_in_sync: u32,
+    /// The last entry that the log had when this process started.
+    pub(super) inherited: Position,
+    /// About how many bytes its snapshot has.
+    pub(crate) size: usize,
     /// The number of members, in sync or not.
     members: u32,
     /// The operations that this primary has accepted and not completed yet, by sequence number.
@@ -79,9 +83,11 @@ impl LocalPartition {
         Self {
             id,
             machine: Arc::clone(machine),
+            inherited: replica.last(),
             replica,
             version: 0,
             min_in_sync: 1,
+            size: 0,
             members: 1,
             in_flight: BTreeMap::new(),
             cached_read_index: None,
@@ -127,6 +133,13 @@ impl LocalPartition {
                         .is_some_and(|hold| hold.seq <= replica.applied().seq)
             }
         })
+    }
+
+    pub(crate) fn can_apply(&self) -> bool {
+        let condition = self.condition();
+        let is_retry = |flaw| flaw == Flaw::Halted && self.machine.halts.is_retry_due(self.id);
+        self.replica.can_apply()
+            && Condition(|flaw| condition.has(flaw) && !is_retry(flaw)).may_apply()
     }
 
     /// Fails if the condition of this replica makes it refuse the requests for a primary.

@@ -37,6 +37,7 @@ use crate::persist::record::Change;
 use crate::persist::writer::Disk;
 use crate::position::Position;
 use crate::protocol::ReplicaState;
+use crate::protocol::log::LogLimits;
 use crate::rt::queue::PartitionQueue;
 use crate::store::StoreError;
 
@@ -175,11 +176,12 @@ impl Partitions {
         let mut local = slot.local.lock().unwrap_or_else(PoisonError::into_inner);
         let (was_assigned, quorum) = (local.replica.is_assigned(), local.replica.quorum());
         local.observe(&view);
-        local.replica.replicas_on_node = match (was_assigned, local.replica.is_assigned()) {
+        let replicas = match (was_assigned, local.replica.is_assigned()) {
             (false, true) => self.replica_count.fetch_add(1, Ordering::Relaxed) + 1,
             (true, false) => self.replica_count.fetch_sub(1, Ordering::Relaxed) - 1,
             _ => self.replica_count.load(Ordering::Relaxed),
         };
+        local.replica.log_limits = LogLimits::new(self.machine.memory, replicas, local.size);
         self.append_upgrades(partition, &mut local, &view);
         work(&mut local);
         // `work` may have made it the primary.

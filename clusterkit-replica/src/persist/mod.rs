@@ -4,6 +4,7 @@
 //! stores only at startup, and reaches no running replica: callers submit their changes, and learn what is durable.
 
 pub(crate) mod aside;
+mod ballast;
 mod bases;
 pub(crate) mod compacted;
 pub(crate) mod index;

@@ -21,7 +21,7 @@ use crate::persist::wal::FILE;
 use crate::persist::writer::Disk;
 use crate::position::Position;
 use crate::protocol::ReplicaState;
-use crate::protocol::log::{Entry, Log};
+use crate::protocol::log::{Entry, Log, LogLimits};
 use crate::store::StoreError;
 
 /// What an operator can do about a store that does not match the WAL.
@@ -74,7 +74,8 @@ pub(crate) fn restore(
     }
     spools.into_iter().for_each(Spool::delete);
 
-    let (mut reader, mut number, count) = (disk.wal().reader()?.0, 0, replicas.len());
+    let (mut reader, mut number) = (disk.wal().reader()?.0, 0);
+    let limits = LogLimits::new(machine.memory, replicas.len(), 0);
     while let Some(bytes) = reader.read()? {
         let changes = record::decode(&bytes)?;
         drop(bytes);
@@ -96,7 +97,7 @@ pub(crate) fn restore(
                     replica.append((machine, disk), (number, after), entries)?;
                     replica
                         .log
-                        .trim(replica.committed().min(replica.applied.seq), count);
+                        .trim(replica.committed().min(replica.applied.seq), limits);
                 }
                 Change::Data(.., pages) | Change::Again(.., pages) | Change::Mixed(.., pages) => {
                     let filled = replica.fill(machine, Source::Pages, pages.into_iter().map(Ok));
@@ -127,7 +128,9 @@ pub(crate) fn apply_tail(
         machine.read(partition, &mut due, false)?;
         batch.push(due);
     }
-    machine.apply_batch(partition, &mut batch)?;
+    if machine.apply_batch(partition, &mut batch)? < batch.len() {
+        return Err(rejected(machine, partition));
+    }
     for due in &batch {
         machine.record(partition, due);
     }
@@ -233,6 +236,7 @@ impl Replay {
         let starts = (0..self.sources.len()).map(|it| self.start_of(it));
         let newest = starts.fold(pages_at, u64::max);
         let (target, mut batch) = (self.committed().max(newest), Vec::new());
+        let before = self.applied;
         for entry in entries.into_iter().skip(self.index.covered(after)) {
             let (epoch, seq) = (entry.epoch(), self.log.last().seq + 1);
             if seq > last_valid {
@@ -244,6 +248,7 @@ impl Replay {
             if seq <= target && seq == self.applied.seq + 1 && !(has_halted && may_halt) {
                 let mut due = machine.prepare(Position { epoch, seq }, entry.clone())?;
                 due.was_kept = due.state.is_some_and(|it| seq <= self.start_of(it));
+                due.is_inherited = true;
                 if has_halted
                     && due
                         .state
@@ -267,9 +272,15 @@ impl Replay {
         if batch.is_empty() || is_damaged() {
             return Ok(());
         }
-        if let Err(error) = machine.apply_batch(partition, &mut batch) {
-            return is_damaged().then_some(()).ok_or(error);
+        match machine.apply_batch(partition, &mut batch) {
+            Ok(applied) => batch.truncate(applied),
+            Err(error) => return is_damaged().then_some(()).ok_or(error),
         }
+        let applied = batch.last().map_or(before, |due| due.position);
+        if applied < self.applied && applied.seq < newest {
+            return Err(rejected(machine, partition));
+        }
+        self.applied = applied;
         for due in batch.iter_mut().filter(|it| it.position.seq > pages_at) {
             match self.index.answers.remove(&due.position) {
                 Some(answer) if due.was_kept => due.encoded = Some(answer),
@@ -344,6 +355,13 @@ fn describe(state: &NamedState) -> String {
         DEFAULT => String::from("the store"),
         name => format!("the store of the state `{name}`"),
     }
+}
+
+/// Returns the error for an entry that a store has rejected where its replica cannot halt.
+fn rejected(machine: &Machine, partition: PartitionId) -> StoreError {
+    let halt = machine.halts.get(partition);
+    let reason = halt.map(|halt| format!("at {}: {}", halt.position, halt.reason));
+    unreadable(partition, &reason.unwrap_or_default())
 }
 
 fn unreadable(partition: PartitionId, error: &dyn std::fmt::Display) -> StoreError {

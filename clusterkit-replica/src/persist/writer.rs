@@ -20,6 +20,7 @@ use tokio::sync::{Notify, watch};
 
 use crate::host::Host;
 use crate::machine::Due;
+use crate::persist::ballast::BufferBallast;
 use crate::persist::index::{CheckOperation, Index, Indexed};
 use crate::persist::record::{Change, Owner, decode, encode, encode_whole};
 use crate::persist::space::Space;
@@ -46,6 +47,7 @@ pub(crate) struct Disk {
     compaction_due: Notify,
     space_needed: Notify,
     spools: Arc<Spools>,
+    pub(crate) ballast: BufferBallast,
     directory: Arc<dyn Directory>,
 }
 
@@ -150,6 +152,10 @@ impl Disk {
             opened => opened,
         };
         let (file, replicas) = opened?;
+        // The replay may flush at once.
+        let ballast = BufferBallast::open(directory);
+        let released = ballast.release();
+        released.map_err(|source| StorageError::of_file(&directory.path(), source))?;
         let sizes = replicas.iter();
         let mut space = Space::new(sizes.map(|(id, it)| (*id, it.snapshot_bytes, it.log_bytes)));
         space.measured(file.wal.available_space()?, file.wal.size(), 0);
@@ -159,6 +165,7 @@ impl Disk {
             compaction_due: Notify::new(),
             space_needed: Notify::new(),
             spools: Spools::new(Arc::clone(directory)),
+            ballast,
             directory: Arc::clone(directory),
             file: Arc::new(file),
             execution,
@@ -207,6 +214,11 @@ impl Disk {
     /// Lets the writer measure the space, and start a compaction, even if nothing was submitted.
     pub(crate) fn wake(&self) {
         self.changed.notify_one();
+    }
+
+    /// Deletes the ballast of the WAL if space is scarce. The writer reports any error at its next measurement.
+    pub(crate) fn check_wal_ballast(&self) {
+        drop(self.wal().available_space());
     }
 
     /// Waits for the next measurement of the space after this call.
@@ -381,6 +393,8 @@ impl Disk {
     }
 
     pub(crate) fn close(&self) {
+        // The next start deletes what is left.
+        drop(self.ballast.release());
         self.file.wal.close();
     }
 

@@ -43,7 +43,7 @@ impl ReplicaState {
         // `may_lack` holds only for replicas that have every committed entry.
         let quorum = append.quorum.filter(|_| match_seq >= append.commit);
         let has_stored_quorum = self.accept_quorum(quorum);
-        self.log.trim(self.completed_seq(), self.replicas_on_node);
+        self.log.trim(self.completed_seq(), self.log_limits);
         self.is_unclean &= match_seq < append.commit || self.log.last().epoch != append.epoch;
         self.may_be_stale = self.may_lack() > 0 || self.is_unclean;
         self.assert_positions();

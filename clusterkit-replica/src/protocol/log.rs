@@ -3,7 +3,9 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use clusterkit::replica::{MemoryBudget, Pool};
 use clusterkit::{Epoch, UnixMillis};
+use clusterkit_core::planted;
 use serde::{Deserialize, Serialize};
 
 use crate::position::Position;
@@ -11,12 +13,11 @@ use crate::position::Position;
 /// The size of the tail that is retained so that a replica can catch up without a snapshot, in bytes.
 const TAIL_BYTES: usize = 64 * 1024;
 
-/// The limit for the tails of all replicas on a node, in bytes.
-const TAILS_BYTES: usize = 64 << 20;
-
-/// The limits of one tail, and of all on a node, while a member is away that may return with its data.
+/// The limit of one tail while a member is away that may return with its data, in bytes.
 const LONG_TAIL_BYTES: usize = 16 << 20;
-const LONG_TAILS_BYTES: usize = 256 << 20;
+
+/// A long tail is no larger than the snapshot that it saves, or than this. The size of a partition is known only late.
+const SMALL_SNAPSHOT_BYTES: usize = 1 << 20;
 
 /// For how many trimmed epochs a log remembers where they ended.
 const EPOCH_ENDS_MAX: usize = 8;
@@ -44,6 +45,35 @@ impl Entry {
 
     pub(crate) fn size(&self) -> usize {
         size_of::<Self>() + self.op().map_or(0, <[u8]>::len)
+    }
+}
+
+/// How much memory one log may keep for other replicas, in bytes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LogLimits {
+    tail: usize,
+    long_tail: usize,
+    /// For followers that catch up.
+    pub(super) retained: usize,
+}
+
+impl LogLimits {
+    /// Returns the limits for one of so many `replicas` on a node, whose snapshot has about `snapshot_bytes`.
+    pub(crate) fn new(memory: MemoryBudget, replicas: usize, snapshot_bytes: usize) -> Self {
+        planted!(TailsIgnoreBudget => let memory = MemoryBudget::default());
+        let share = |pool| memory.share(pool) / replicas.max(1);
+        let useful = snapshot_bytes.clamp(SMALL_SNAPSHOT_BYTES, LONG_TAIL_BYTES);
+        Self {
+            tail: TAIL_BYTES.min(share(Pool::Tails)),
+            long_tail: useful.min(share(Pool::LongTails)),
+            retained: memory.share(Pool::Retained),
+        }
+    }
+}
+
+impl Default for LogLimits {
+    fn default() -> Self {
+        Self::new(MemoryBudget::default(), 1, usize::MAX)
     }
 }
 
@@ -148,6 +178,21 @@ impl Log {
         self.entries.push_back(entry);
     }
 
+    /// Puts back those of `entries`, which follow `position`, that [`Self::trim`] has dropped.
+    pub(super) fn extend_back_to(&mut self, position: Position, entries: Vec<Entry>) {
+        let Some(last) = self.base.seq.checked_sub(position.seq + 1) else {
+            return;
+        };
+        let dropped = usize::try_from(last + 1).unwrap_or(usize::MAX);
+        for entry in entries.into_iter().take(dropped).rev() {
+            self.bytes += entry.size();
+            self.entries.push_front(entry);
+        }
+        self.base = position;
+        self.epoch_ends.retain(|end| end.epoch < position.epoch);
+        self.trimmed_write.take_if(|write| *write > position);
+    }
+
     /// Removes all entries after `seq`.
     pub(crate) fn truncate_after(&mut self, seq: u64) {
         while self.last().seq > seq
@@ -173,13 +218,13 @@ impl Log {
         slice
     }
 
-    /// Drops the entries up to `seq`, except for a tail. The node has `replicas` such logs.
-    pub(crate) fn trim(&mut self, seq: u64, replicas: usize) {
-        let (one, all) = match self.awaits_member {
-            true => (LONG_TAIL_BYTES, LONG_TAILS_BYTES),
-            false => (TAIL_BYTES, TAILS_BYTES),
+    /// Drops the entries up to `seq`, except for a tail.
+    pub(crate) fn trim(&mut self, seq: u64, limits: LogLimits) {
+        let tail = if self.awaits_member {
+            limits.long_tail
+        } else {
+            limits.tail
         };
-        let tail = one.min(all / replicas.max(1));
         let seq = self.retained_after.map_or(seq, |it| it.min(seq));
         while self.bytes > tail && self.base.seq < seq {
             let Some(entry) = self.entries.pop_front() else {
@@ -238,15 +283,30 @@ impl Log {
 mod tests {
     use super::*;
 
+    fn one_of(replicas: usize) -> LogLimits {
+        LogLimits::new(MemoryBudget::default(), replicas, usize::MAX)
+    }
+
+    #[test]
+    fn a_long_tail_follows_the_memory_of_the_node_and_the_size_of_its_partition() {
+        let memory = clusterkit::Options::new("node-1", ":0").memory(256 << 20);
+        let long_tail = |replicas, snapshot| {
+            LogLimits::new(memory.memory_budget(), replicas, snapshot).long_tail
+        };
+        assert_eq!(long_tail(4, 1 << 30), 8 << 20);
+        assert_eq!(long_tail(4, 3 << 20), 3 << 20);
+        assert_eq!(long_tail(4, 0), SMALL_SNAPSHOT_BYTES);
+    }
+
     #[test]
     fn the_tails_of_a_node_stay_within_their_limit() {
         let entry = Entry(Epoch(1), UnixMillis(1), Some(vec![0; 100].into()));
         for (replicas, tail) in [(1, 64 << 10), (1_024, 64 << 10), (16_384, 4 << 10)] {
             let mut log = Log::default();
             (0..1_000).for_each(|_| log.push(entry.clone()));
-            log.trim(10, replicas);
+            log.trim(10, one_of(replicas));
             assert!(log.entry(11).is_some(), "a follower needs it");
-            log.trim(1_000, replicas);
+            log.trim(1_000, one_of(replicas));
             assert_eq!(log.entries.len(), tail / entry.size());
         }
     }
@@ -257,12 +317,12 @@ mod tests {
         let mut log = Log::default();
         (0..100).for_each(|_| log.push(entry.clone()));
         log.awaits_member = true;
-        log.trim(100, 1);
+        log.trim(100, one_of(1));
         assert_eq!(log.entries.len(), 100);
-        log.trim(100, 256);
+        log.trim(100, one_of(256));
         assert_eq!(log.entries.len(), (1 << 20) / entry.size());
         log.awaits_member = false;
-        log.trim(100, 256);
+        log.trim(100, one_of(256));
         assert!(log.entries.is_empty());
     }
 
@@ -280,7 +340,7 @@ mod tests {
                 Some(vec![0; TAIL_BYTES].into()),
             ));
         }
-        log.trim(14, 1);
+        log.trim(14, one_of(1));
         assert_eq!(log.base(), at(6, 14));
         for own in [at(2, 11), at(4, 12), at(6, 14)] {
             assert_eq!(log.has_passed(own), Some(true));

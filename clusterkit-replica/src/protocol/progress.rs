@@ -21,9 +21,6 @@ const SLOW_LAG_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the log stays pinned for a node that fetches a snapshot, after each chunk.
 pub(super) const PIN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The longest log that the primary retains for followers that are not required, in bytes.
-pub(super) const RETAINED_MAX_BYTES: usize = 256 << 20;
-
 impl ReplicaState {
     /// Returns the next request for `node`, with about `max_bytes` of entries, or `None` if there is nothing to send now.
     /// Each request must end with [`Self::handle_reply`] or [`Self::handle_no_reply`], in any order.
@@ -339,7 +336,7 @@ impl ReplicaState {
             return;
         };
         primary.pins.retain(|_, (_, expires_at)| now < *expires_at);
-        if self.log.size() > RETAINED_MAX_BYTES {
+        if self.log.size() > self.log_limits.retained {
             // Followers that are not required must start over with a snapshot.
             primary
                 .followers
@@ -349,6 +346,6 @@ impl ReplicaState {
         let replicated = primary.followers.values().map(|it| it.next_seq - 1);
         let pinned = primary.pins.values().map(|(seq, _)| *seq);
         let unneeded = replicated.chain(pinned).fold(completed, u64::min);
-        self.log.trim(unneeded, self.replicas_on_node);
+        self.log.trim(unneeded, self.log_limits);
     }
 }

@@ -7,7 +7,7 @@ use clusterkit::{Epoch, RaftId, StageId, UnixMillis};
 use clusterkit_core::planted;
 use clusterkit_core::time::Instant;
 
-use super::log::{Entry, Log};
+use super::log::{Entry, Log, LogLimits};
 use super::metadata::{Assignment, Checkpoint, Quorum};
 use crate::position::Position;
 
@@ -37,8 +37,7 @@ pub(crate) struct ReplicaState {
     pub(super) suspensions: u32,
     /// The last checkpoint in the WAL.
     pub(super) checkpoint: Option<Checkpoint>,
-    /// The number of replicas on this node, which share one memory budget for log tails.
-    pub(crate) replicas_on_node: usize,
+    pub(crate) log_limits: LogLimits,
 }
 
 /// The state that only a primary has. It lasts for one epoch.
@@ -241,7 +240,7 @@ impl ReplicaState {
     pub(crate) fn trim_as_follower(&mut self) {
         // After a lost response, the primary sends committed entries again to a replica that catches up.
         if self.primary.is_none() && !self.assignment.is_catching_up {
-            self.log.trim(self.completed_seq(), self.replicas_on_node);
+            self.log.trim(self.completed_seq(), self.log_limits);
         }
     }
 
@@ -356,6 +355,12 @@ impl ReplicaState {
         let entry = self.log.entry(seq)?.clone();
         self.applied = self.log.position(seq)?;
         Some((self.applied, entry))
+    }
+
+    /// Takes back [`Self::next_to_apply`] for `entries`, which follow `position`: the store has not applied them.
+    pub(crate) fn unapply_after(&mut self, position: Position, entries: Vec<Entry>) {
+        self.log.extend_back_to(position, entries);
+        self.applied = position;
     }
 
     /// Returns the last durable entry. Without a WAL, that is the last entry.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use clusterkit::{Epoch, PartitionId, RaftId, StageId, UnixMillis};
 use clusterkit_core::time::Instant;
 
-use super::progress::{LAG_TIMEOUT, PIN_TIMEOUT, RETAINED_MAX_BYTES};
+use super::progress::{LAG_TIMEOUT, PIN_TIMEOUT};
 use super::{Assignment, Checkpoint, NotFollowed, ReplicaState, Reply};
 use crate::position::Position;
 
@@ -438,7 +438,8 @@ fn the_log_stays_pinned_during_a_snapshot_transfer_but_not_beyond_its_limit() {
     };
     assert!(can_follow(true, 2));
     assert!(!can_follow(false, 2));
-    assert!(!can_follow(true, (RETAINED_MAX_BYTES >> 20) + 1));
+    let retained = super::log::LogLimits::default().retained;
+    assert!(!can_follow(true, (retained >> 20) + 1));
 }
 
 #[test]

@@ -18,8 +18,8 @@ use crate::partitions::fetched::FetchedSnapshot;
 use crate::partitions::install::NOT_NEEDED;
 use crate::position::Position;
 use crate::protocol::{NotFollowed, ReplicaState};
-use crate::replication::Replication;
 use crate::replication::discard::Reason;
+use crate::replication::{FETCHES_MAX, FETCHES_PER_SOURCE, Replication};
 use crate::store::StoreError;
 
 /// The timeout of one request to the primary.
@@ -110,10 +110,10 @@ impl Replication {
         }
     }
 
-    /// While all transfer slots are taken, waits for the next multiple of [`BATCH_PERIOD`], unless the replica is a repair.
+    /// While transfers wait for slots, waits for the next multiple of [`BATCH_PERIOD`], unless the replica is a repair.
     /// The moves then share their commits in the control plane, which take more CPU than a small partition does.
     async fn await_batch(&self, partition: PartitionId) {
-        if self.fetch_slots.available_permits() == 0
+        if self.fetch_slots.available_permits() <= FETCHES_MAX - FETCHES_PER_SOURCE
             && self
                 .host
                 .view()
@@ -272,6 +272,7 @@ impl Replication {
     ) -> Result<(Position, Position), StoreError> {
         let partitions = &self.partitions;
         let discarded = self.discard(partition, Reason::CatchUp).await?;
+        let _share = self.source_slot(primary).await?;
         let _slot = self.fetch_slot().await?;
         if self.host.primary(partition) != Some(primary) {
             return Err(REPLACED.into());

@@ -4,6 +4,7 @@
 //! - From the snapshot of a replica that is past the entry, unless that one's build reads the entry: then this node is about
 //!   to be upgraded. So a rollback keeps the writes of the newer build.
 //! - Without an unknown field, if no member knows it. The replica that is furthest ahead goes first.
+//! - After an error of the store, when a retry succeeds.
 //! - From the snapshot of a primary that leaves the cluster: see `succession`.
 
 use std::collections::BTreeMap;
@@ -12,6 +13,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use clusterkit::alarm::AlarmKind;
+use clusterkit::replica::Pool;
 use clusterkit::{PartitionId, RaftId};
 use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::level::ALARMS;
@@ -19,7 +21,7 @@ use clusterkit_core::text::counted;
 use futures_util::future::join_all;
 
 use crate::host::view::ClusterView;
-use crate::machine::halts::{Cause, Halt, Outcomes};
+use crate::machine::halts::{Cause, Halt, Outcomes, cure};
 use crate::machine::pages::Fields;
 use crate::net::queries::{Query, QueryReply};
 use crate::persist::suspects::Suspects;
@@ -34,11 +36,11 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// The first and the longest pause between two rounds.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
 
+/// The pause between two attempts at an entry that a store has rejected. Each may take an fsync.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
 /// How many replicas ask their peers at the same time.
 const QUERIES_MAX: usize = 16;
-
-/// How much memory the logs of all halted replicas may take, in bytes. They then leave the ISR.
-const LOGS_MAX_BYTES: usize = 256 << 20;
 
 const HAS_DROPPED: &str =
     "this node has dropped stored fields that its build does not know: its log output names them";
@@ -76,6 +78,7 @@ impl Replication {
             }
         };
         let (mut waiting, mut volunteers) = (BTreeMap::new(), Volunteers::default());
+        let mut retry_at = self.host.now();
         loop {
             let mut halted = halts.all();
             if let Some(disk) = disk
@@ -96,6 +99,16 @@ impl Replication {
             if halted.is_empty() {
                 next_change().await;
                 continue;
+            }
+            let rejected = Vec::from_iter(
+                halted.extract_if(.., |(_, halt)| matches!(halt.cause, Cause::Error { .. })),
+            );
+            if self.host.now() >= retry_at {
+                retry_at = self.host.now() + RETRY_INTERVAL;
+                for (partition, _) in rejected {
+                    self.partitions
+                        .update(partition, |_| halts.request_retry(partition));
+                }
             }
             let (view, now) = (self.host.view(), self.host.node().wall());
             let succession = |partition| Succession::of(&view, partition, now);
@@ -142,10 +155,9 @@ impl Replication {
             self.partitions
                 .peek(*partition, |local| local.replica.log_bytes())
         });
-        self.machine
-            .halts
-            .is_full
-            .store(sizes.sum::<usize>() > LOGS_MAX_BYTES, Ordering::Relaxed);
+        // Beyond that, the halted replicas leave the ISR.
+        let is_full = sizes.sum::<usize>() > self.machine.memory.share(Pool::Retained);
+        self.machine.halts.is_full.store(is_full, Ordering::Relaxed);
         let lasting = Vec::from_iter(halted.iter().filter(|(_, halt)| halt.cause.is_lasting()));
         let (node, view) = (self.host.node(), self.host.view());
         self.host.report_halted(
@@ -159,17 +171,22 @@ impl Replication {
         let Some((
             partition,
             Halt {
-                position, reason, ..
+                position,
+                reason,
+                cause,
             },
         )) = lasting.first()
         else {
             return self.host.clear_alarm(AlarmKind::ReplicaHalted);
         };
-        let text = format!(
+        let mut text = format!(
             "{} has halted {}, first partition {partition} at {position}: {reason}",
             node.node_id(),
             counted(lasting.len(), "replica")
         );
+        if matches!(cause, Cause::Error { .. }) {
+            text = format!("{text}; {}", cure(*partition, *position));
+        }
         self.host
             .raise_alarm(AlarmKind::ReplicaHalted, &text, lasting.len());
     }

@@ -19,11 +19,11 @@ mod succession;
 mod throttle;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use clusterkit::{PartitionId, RaftId, StageId, UnixMillis};
 use clusterkit_core::time::Instant;
-use tokio::sync::{Mutex as AsyncMutex, Semaphore, SemaphorePermit};
+use tokio::sync::{Mutex as AsyncMutex, OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 use self::throttle::Throttle;
 use crate::host::Host;
@@ -37,6 +37,9 @@ use crate::store::StoreError;
 
 /// How many snapshots a node fetches at the same time.
 const FETCHES_MAX: usize = 8;
+
+/// How many of those may come from one source. A slow one must leave slots for the others.
+const FETCHES_PER_SOURCE: usize = 6;
 
 /// How many requests of peers a node handles at the same time.
 const HANDLERS_MAX: u32 = 32;
@@ -52,6 +55,7 @@ pub(crate) struct Replication {
     opening: Arc<AsyncMutex<()>>,
     /// Limits the snapshots that this node fetches at the same time.
     fetch_slots: Semaphore,
+    source_slots: Mutex<BTreeMap<RaftId, Arc<Semaphore>>>,
     throttle: Throttle,
     /// The requests of peers that may be handled at the same time.
     handlers: Arc<Semaphore>,
@@ -76,6 +80,7 @@ impl Replication {
             transfers: Mutex::default(),
             opening: Arc::default(),
             fetch_slots: Semaphore::new(FETCHES_MAX),
+            source_slots: Mutex::default(),
             throttle: Throttle::default(),
             handlers: Arc::new(Semaphore::new(HANDLERS_MAX as usize)),
             lag_warned_at: Mutex::default(),
@@ -85,6 +90,20 @@ impl Replication {
     /// Waits until this node may fetch a further snapshot.
     pub(crate) async fn fetch_slot(&self) -> Result<SemaphorePermit<'_>, StoreError> {
         Ok(self.fetch_slots.acquire().await?)
+    }
+
+    /// Waits until `source` has less than its share of the slots. [`Self::fetch_slot`] comes next.
+    async fn source_slot(&self, source: RaftId) -> Result<OwnedSemaphorePermit, StoreError> {
+        let slots = {
+            let mut sources = self
+                .source_slots
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner);
+            sources.retain(|_, slots| Arc::strong_count(slots) > 1);
+            let new = || Arc::new(Semaphore::new(FETCHES_PER_SOURCE));
+            Arc::clone(sources.entry(source).or_insert_with(new))
+        };
+        Ok(slots.acquire_owned().await?)
     }
 
     /// Waits until no request of a peer is being handled.

@@ -29,8 +29,10 @@ const TICK: Duration = Duration::from_millis(20);
 impl Replication {
     /// Starts the task that empties the `outbox` for `node`.
     pub(crate) fn start_sender(self: &Arc<Self>, node: RaftId, outbox: Arc<Outbox>) {
-        let sending = Arc::clone(self).send_to(node, outbox);
-        self.host.tasks.spawn_grouped(sending);
+        let sending = Box::pin(Arc::clone(self).send_to(node, outbox));
+        self.host
+            .tasks
+            .spawn_grouped(self.host.supervise("send_to", sending));
     }
 
     async fn send_to(self: Arc<Self>, node: RaftId, outbox: Arc<Outbox>) {

@@ -5,12 +5,13 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use clusterkit::{PartitionId, RaftId, StageId};
+use clusterkit::replica::Pool;
+use clusterkit::{Instant, PartitionId, RaftId, StageId};
 
 use crate::machine::pages::Purpose;
 use crate::net::envelope::Response;
 use crate::protocol::{NotFollowed, ReplicaState};
-use crate::replication::{Replication, SnapshotTransfer};
+use crate::replication::{FETCHES_MAX, Replication, SnapshotTransfer};
 use crate::store::StoreError;
 
 /// How long a node may take to request the next chunk of a snapshot.
@@ -19,14 +20,41 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How many snapshots this node sends at the same time, for all partitions together.
 const TRANSFERS_MAX: usize = 32;
 
-/// No further transfer starts while the pages of the active ones take more bytes. A page of a `State` is all of it.
-const BUFFERED_MAX_BYTES: usize = 32 << 20;
-
 /// A transfer is active for this long after a request. One that was given up must not hold up the others.
 const ACTIVE_PERIOD: Duration = Duration::from_secs(2);
 
 /// A partition, and the node that fetches it.
 type Key = (PartitionId, RaftId);
+
+/// What one transfer takes of the pools that all receivers share.
+struct Usage {
+    key: Key,
+    requested_at: Instant,
+    page_bytes: usize,
+}
+
+/// Returns a transfer that must make room for a further one to `receiver`. A node fetches at most [`FETCHES_MAX`] at once,
+/// so it has given one up.
+fn oldest_beyond_share(transfers: &[Usage], receiver: RaftId) -> Option<Key> {
+    let own = || transfers.iter().filter(|usage| usage.key.1 == receiver);
+    let oldest = own().min_by_key(|usage| usage.requested_at)?;
+    (own().count() >= FETCHES_MAX).then_some(oldest.key)
+}
+
+/// Returns whether a transfer to `receiver` may begin. The pages of the active ones may take `max_bytes`, and those for one
+/// receiver count as at most half of that: a page of a `State` is all of it, and must not hold up the other receivers.
+fn has_room(transfers: &[Usage], receiver: RaftId, now: Instant, max_bytes: usize) -> bool {
+    let mut buffered = BTreeMap::new();
+    for usage in transfers {
+        if now.saturating_since(usage.requested_at) < ACTIVE_PERIOD {
+            *buffered.entry(usage.key.1).or_insert(0) += usage.page_bytes;
+        }
+    }
+    let share = max_bytes / 2;
+    let total: usize = buffered.values().map(|bytes| share.min(*bytes)).sum();
+    let own = buffered.get(&receiver).copied().unwrap_or(0);
+    transfers.len() < TRANSFERS_MAX && own <= share && total < max_bytes
+}
 
 impl Replication {
     /// Returns the chunk `part` of a snapshot. The request for chunk 0 takes the snapshot.
@@ -61,6 +89,14 @@ impl Replication {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn usage(&self) -> Vec<Usage> {
+        Vec::from_iter(self.transfers().iter().map(|(key, transfer)| Usage {
+            key: *key,
+            requested_at: transfer.requested_at,
+            page_bytes: transfer.page_bytes,
+        }))
+    }
+
     /// Takes the snapshot for a transfer. Returns false if too many are in progress.
     async fn begin_transfer(&self, key: Key, stage: Option<StageId>) -> Result<bool, StoreError> {
         let (partition, to) = key;
@@ -73,19 +109,16 @@ impl Replication {
         }
         let opening = Arc::new(Arc::clone(&self.opening).lock_owned().await);
         self.drop_transfers(|other, _| *other == key).await;
+        let abandoned = oldest_beyond_share(&self.usage(), to);
+        self.drop_transfers(|other, _| Some(*other) == abandoned)
+            .await;
         let now = self.host.now();
-        let has_room = {
-            let transfers = self.transfers();
-            let is_active =
-                |it: &&SnapshotTransfer| now.saturating_since(it.requested_at) < ACTIVE_PERIOD;
-            let buffered: usize = transfers
-                .values()
-                .filter(is_active)
-                .map(|it| it.page_bytes)
-                .sum();
-            transfers.len() < TRANSFERS_MAX && buffered <= BUFFERED_MAX_BYTES
-        };
-        if !has_room {
+        if !has_room(
+            &self.usage(),
+            to,
+            now,
+            self.machine.memory.share(Pool::Snapshots),
+        ) {
             return Ok(false);
         }
         let is_halted = self.machine.halts.lasting(partition).is_some();
@@ -163,5 +196,33 @@ impl Replication {
             .extract_if(.., |key, it| is_over(key, it))
             .collect();
         self.machine.drop_blocking(ended).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SICK: RaftId = RaftId(1);
+    const SOUND: RaftId = RaftId(2);
+
+    #[test]
+    fn a_receiver_that_abandons_every_transfer_leaves_room_for_others() {
+        let (mut transfers, mut now) = (Vec::<Usage>::new(), Instant::ZERO);
+        for partition in 0..100 {
+            now = now + Duration::from_millis(1);
+            let abandoned = oldest_beyond_share(&transfers, SICK);
+            transfers.retain(|usage| Some(usage.key) != abandoned);
+            assert!(has_room(&transfers, SICK, now, 1_000));
+            transfers.push(Usage {
+                key: (PartitionId(partition), SICK),
+                requested_at: now,
+                page_bytes: 1,
+            });
+        }
+        assert_eq!(transfers[0].key.0, PartitionId(92));
+        transfers[0].page_bytes = 1 << 30;
+        assert!(!has_room(&transfers, SICK, now, 1_000));
+        assert!(has_room(&transfers, SOUND, now, 1_000));
     }
 }

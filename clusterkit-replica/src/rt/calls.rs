@@ -6,7 +6,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// The calls in progress. Its lock is never held during a call.
 ///
-/// Their age is counted in ticks of the watchdog, so a pause of the whole process does not count.
+/// Their age is counted in ticks of the watchdog, so a pause of the whole process does not count. Calls may queue for a
+/// lock of the store, so the age of the oldest one counts only from when its queue last moved.
 #[derive(Debug, Default)]
 pub(crate) struct Calls(Mutex<Table>);
 
@@ -50,6 +51,31 @@ impl Calls {
 
 impl Drop for Call<'_> {
     fn drop(&mut self) {
-        self.calls.table().running.remove(&self.id);
+        let table = &mut *self.calls.table();
+        let ended = table.running.remove(&self.id);
+        if let Some(mut oldest) = table.running.first_entry()
+            && (self.id < *oldest.key() || ended.is_some_and(|(what, _)| what == oldest.get().0))
+        {
+            oldest.get_mut().1 = table.ticks;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_call_in_a_queue_that_moves_does_not_hang() {
+        let calls = Calls::default();
+        let age_after = |ticks| (0..ticks).map(|_| calls.tick()).last().flatten().unwrap().1;
+        let [first, _second, third] = ["apply", "clear", "clear"].map(|what| calls.begin(what));
+        assert_eq!(age_after(5), 4);
+        drop(first);
+        assert_eq!(age_after(5), 4);
+        drop(third);
+        assert_eq!(age_after(5), 4);
+        drop(calls.begin("fsync"));
+        assert_eq!(age_after(5), 9);
     }
 }

@@ -123,7 +123,7 @@ impl<T> Drop for Worker<T> {
 }
 
 /// Calls `tick` after each `period` until the returned future is dropped. With threads, this begins at once and depends
-/// on no async runtime.
+/// on no async runtime. The future panics if `tick` does.
 pub(crate) fn repeat(
     execution: Execution,
     name: &str,
@@ -139,8 +139,10 @@ pub(crate) fn repeat(
         }));
     }
     let (stop, stopped) = mpsc::channel();
+    let (running, ended) = oneshot::channel::<()>();
     let log = dispatcher::get_default(Dispatch::clone);
     let thread = thread::Builder::new().name(name.into()).spawn(move || {
+        let _running = running;
         let _log = dispatcher::set_default(&log);
         while stopped.recv_timeout(period) == Err(RecvTimeoutError::Timeout) {
             tick();
@@ -149,8 +151,11 @@ pub(crate) fn repeat(
     let thread = Some(thread?);
     let repeating = Repeating { stop, thread };
     Ok(Box::pin(async move {
-        let _repeating = repeating;
-        std::future::pending().await
+        let mut repeating = repeating;
+        drop(ended.await);
+        if let Some(Err(panic)) = repeating.thread.take().map(JoinHandle::join) {
+            std::panic::resume_unwind(panic);
+        }
     }))
 }
 

@@ -21,6 +21,7 @@ mod pages;
 mod peers;
 mod policies;
 mod programs;
+mod rejected;
 mod restart;
 #[path = "../../../tests/seeds.rs"]
 #[allow(dead_code, reason = "the simulator's tests use the rest")]

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use clusterkit::Options;
 use clusterkit::disk::{Directory, OsDirectory};
 use clusterkit_replica::{
     DiskState, DiskView, Error, Fresh, OnDisk, PartitionId, Replica, Transaction, Write,
@@ -88,10 +89,7 @@ async fn start(machine: &Arc<Machine>, number: usize, seed: Option<&Node>) -> No
     if let Some(seed) = seed {
         options = options.join(seed.cluster().address());
     }
-    let store = OnDisk::open(&options).await.unwrap();
-    let node = Replica::start(options, store).await.unwrap();
-    node.cluster().wait_ready(LIMIT).await.unwrap();
-    node
+    start_with(options).await
 }
 
 async fn read(node: &Node, fresh: Fresh, prefix: &'static str) -> Vec<(String, usize)> {
@@ -480,4 +478,77 @@ async fn a_limited_move_says_why_it_waits_and_ends_without_the_limit() {
     two.cluster().wait_settled(LIMIT).await.unwrap();
     assert_eq!(read(&two, Fresh::Within(LIMIT), "").await.len(), 20);
     tokio::join!(one.shutdown(), two.shutdown());
+}
+
+async fn start_with(options: Options) -> Node {
+    let store = OnDisk::open(&options).await.unwrap();
+    let node = Replica::start(options, store).await.unwrap();
+    node.cluster().wait_ready(LIMIT).await.unwrap();
+    node
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_disk_that_fills_at_once_has_room_for_the_write_buffer() {
+    let machine = Machine::large();
+    let node = start_with(options(1, None).directory(machine.disk())).await;
+    for key in 0..120 {
+        let partition = PartitionId(key % 8);
+        node.write(partition, put(&key.to_string(), 100_000))
+            .await
+            .unwrap();
+    }
+    let last_ballast = machine.directory.path().join("replica.ballast.7");
+    until("the space is reserved", async || {
+        node.write(P, put("0", 1)).await.unwrap();
+        last_ballast.exists()
+    })
+    .await;
+    machine.fill_disk();
+    until("the status names the disk", async || {
+        let findings = node.cluster().status().findings;
+        findings
+            .iter()
+            .any(|finding| finding.cause.contains("the disk has filled up"))
+    })
+    .await;
+    until("a delete is written", async || {
+        node.write(P, Op::Delete("0".into())).await.is_ok()
+    })
+    .await;
+    assert_eq!(read(&node, Fresh::Latest, "").await.len(), 14);
+    node.shutdown().await;
+    node.check_storage().unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_limit_holds_back_the_data_of_a_node_that_is_being_stopped() {
+    let machines = [Machine::large(), Machine::large()];
+    let ephemeral = |number: usize| {
+        let options = options(number, None).partitions(1).replication_factor(1);
+        options
+            .ephemeral(true)
+            .directory(machines[number - 1].disk())
+    };
+    // At the limit, the move would take twice as long as the node waits.
+    let one = start_with(ephemeral(1).leave_timeout(LIMIT / 3)).await;
+    for key in 0..60 {
+        one.write(P, put(&key.to_string(), 1_000_000))
+            .await
+            .unwrap();
+    }
+    let mut policy = clusterkit_core::config::WritePolicy::default();
+    policy.move_bytes_per_second = Some(1_000_000);
+    one.cluster()
+        .admin()
+        .set_write_policy(policy)
+        .await
+        .unwrap();
+    let two = start_with(ephemeral(2).join(one.cluster().address())).await;
+    one.shutdown().await;
+    until("the other node has the data", async || {
+        let found = two.read_blocking(P, Fresh::Latest, |data| lengths(data, "").len());
+        found.await.ok() == Some(60)
+    })
+    .await;
+    two.shutdown().await;
 }

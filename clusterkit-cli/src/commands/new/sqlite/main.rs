@@ -166,6 +166,23 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn an_sql_error_halts_only_its_partition() -> Result<(), StoreError> {
+        let directory = tempfile::tempdir()?;
+        let options = Options::new("node-1", "127.0.0.1:0").partitions(2);
+        let node = start(options.data_dir(directory.path())).await?;
+        let (sick, sound) = (PartitionId(0), PartitionId(1));
+        node.write(sick, put("a", "{}")).await?;
+        let file = Connection::open(directory.path().join("sqlite/0.db"))?;
+        file.execute_batch("CREATE INDEX colours ON items (json_extract(value, '$.colour'))")?;
+        assert!(node.write(sick, put("b", "no JSON")).await.is_err());
+        let refused = node.write(sick, put("c", "{}")).await.unwrap_err();
+        assert!(refused.to_string().contains("malformed JSON"), "{refused}");
+        node.write(sound, put("d", "no JSON")).await?;
+        node.shutdown().await;
+        Ok(())
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn no_write_is_lost_while_nodes_come_and_go() -> Result<(), HookDefect> {
         let write = async |node: &Node, key: &str, value: &str| {
             node.write(node.partition(key.as_bytes()), put(key, value))

@@ -75,7 +75,7 @@ impl Store for Sqlite {
             for write in writes {
                 set_position(&transaction, write.position)?;
                 let savepoint = transaction.savepoint()?;
-                // Every replica gets the same violation, so it is an answer. Any other error stops this node.
+                // Every replica gets the same violation, so it is an answer. Any other error halts this replica.
                 answers.push(Some(match schema::apply(&savepoint, write) {
                     Err(error)
                         if error.sqlite_error_code() == Some(ErrorCode::ConstraintViolation) =>

@@ -1,0 +1,86 @@
+//! [`BufferBallast`]: files that hold disk space for what the stores have buffered, so that the flush succeeds even if
+//! another program fills the disk at once. The ballast of `wal` covers a small buffer.
+
+use std::io;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use clusterkit::disk::Directory;
+
+/// The size of each file.
+const FILE_BYTES: usize = 4 << 20;
+
+/// How many times its size a buffer may take in its store: pages are rounded up to a power of two, and copied on write.
+const AMPLIFICATION: usize = 3;
+
+/// The files are written while the disk has so many times their size available, and deleted below so many times.
+const PLENTY: usize = 8;
+const SCARCE: usize = 2;
+
+pub(crate) struct BufferBallast {
+    directory: Arc<dyn Directory>,
+    /// The number of files. It does not follow a buffer that shrinks, so that each file is written once.
+    count: Mutex<usize>,
+    /// The number of files that were deleted for lack of space, until the disk has room for them again.
+    spent: AtomicUsize,
+}
+
+fn name(number: usize) -> String {
+    format!("replica.ballast.{number}")
+}
+
+impl BufferBallast {
+    /// Takes over the files that a crash has left in `directory`.
+    pub(super) fn open(directory: &Arc<dyn Directory>) -> Self {
+        let exists = |number: &usize| matches!(directory.open(&name(*number)), Ok(Some(_)));
+        Self {
+            directory: Arc::clone(directory),
+            count: Mutex::new((0..usize::MAX).take_while(exists).count()),
+            spent: AtomicUsize::new(0),
+        }
+    }
+
+    /// Writes a further file if `buffered` bytes need it, or deletes all if the flush needs their space now.
+    pub(crate) fn adjust(&self, buffered: usize) -> io::Result<()> {
+        let mut count = self.count.lock().unwrap_or_else(PoisonError::into_inner);
+        let wanted = AMPLIFICATION * buffered / FILE_BYTES;
+        if wanted.max(*count) == 0 && !self.is_spent() {
+            return Ok(());
+        }
+        let Some(available) = self.directory.available_space()? else {
+            return Ok(());
+        };
+        let room = usize::try_from(available).unwrap_or(usize::MAX) / FILE_BYTES;
+        // The deleted files have become a part of `room`, and must not end the shortage by themselves.
+        if room >= (SCARCE + 2) * self.spent.load(Ordering::Relaxed) {
+            self.spent.store(0, Ordering::Relaxed);
+        }
+        if room < SCARCE * *count {
+            self.spent.store(*count, Ordering::Relaxed);
+            self.delete(&mut count)?;
+        } else if *count < wanted && room >= PLENTY * (*count + 1) {
+            self.directory.reserve(&name(*count), FILE_BYTES)?;
+            *count += 1;
+        }
+        Ok(())
+    }
+
+    /// Returns whether the node lives on the space of deleted files.
+    pub(crate) fn is_spent(&self) -> bool {
+        self.spent.load(Ordering::Relaxed) > 0
+    }
+
+    /// Deletes all files.
+    pub(super) fn release(&self) -> io::Result<()> {
+        self.delete(&mut self.count.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// The last file goes first, so that `open` finds all that a crash leaves.
+    fn delete(&self, count: &mut usize) -> io::Result<()> {
+        while let Some(last) = count.checked_sub(1) {
+            self.directory.remove(&name(last))?;
+            *count = last;
+        }
+        Ok(())
+    }
+}
