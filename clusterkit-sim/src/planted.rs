@@ -1,5 +1,6 @@
 //! Plants each bug of `table`, and searches for a seed in which its check finds it.
 
+mod isolation;
 mod row;
 mod scenes;
 mod status;

@@ -9,7 +9,8 @@ const REGRESSIONS: &str = include_str!("../regressions.txt");
 pub(crate) struct Regression {
     pub(crate) level: Level,
     pub(crate) seed: u64,
-    pub(crate) nodes: u32,
+    /// `None` if the seed draws it.
+    pub(crate) nodes: Option<u32>,
     pub(crate) external_log: bool,
     pub(crate) faults: FaultSchedule,
     /// What the run has found.
@@ -34,7 +35,10 @@ fn parse(entry: &'static str) -> Option<Regression> {
     Some(Regression {
         level: words.next()?.parse().ok()?,
         seed: words.next()?.strip_prefix("seed=")?.parse().ok()?,
-        nodes: words.next()?.strip_prefix("nodes=")?.parse().ok()?,
+        nodes: match words.next()?.strip_prefix("nodes=")? {
+            "drawn" => None,
+            count => Some(count.parse().ok()?),
+        },
         external_log: external.is_some(),
         note: words.next()?,
         faults: faults.parse().ok()?,
@@ -52,10 +56,11 @@ impl fmt::Display for Regression {
             note,
         } = self;
         let log = if *external_log { " --external-log" } else { "" };
+        let nodes = nodes.map_or_else(String::new, |count| format!(" --nodes {count}"));
         writeln!(f, "  in the regression: {note}")?;
         writeln!(
             f,
-            "  repeat with: cargo xtask sim --level {level}{log} --nodes {nodes} --seed {seed} --trace --faults"
+            "  repeat with: cargo xtask sim --level {level}{log}{nodes} --seed {seed} --trace --faults"
         )?;
         write!(f, "  and on standard input:\n{faults}")
     }

@@ -108,7 +108,7 @@ fn run_regressions(cli: &Cli, level: Level, tally: &mut Tally) -> Result<(), Str
     let run = |regression: &regressions::Regression| {
         let cli = Cli {
             level: Some(level),
-            nodes: Some(regression.nodes),
+            nodes: regression.nodes,
             external_log: regression.external_log,
             ..cli.clone()
         };

@@ -5,6 +5,7 @@ use crate::{FaultKind, FaultSchedule};
 /// The faults that cost a node its Raft log and its store.
 const LOSE_NODES: &[FaultKind] = &[
     FaultKind::Wipe,
+    FaultKind::DeleteDirectory,
     FaultKind::RestoreDirectory,
     FaultKind::Damage,
     FaultKind::LoseWalEnd,
@@ -27,6 +28,7 @@ const END_PROCESSES: &[FaultKind] = &[
     FaultKind::Crash,
     FaultKind::Restart,
     FaultKind::RestartIntent,
+    FaultKind::TaskDies,
     FaultKind::FullDisk,
 ];
 /// The faults that slow a process down.
@@ -40,6 +42,7 @@ pub(crate) const HINDERS: &[FaultKind] = &[
     FaultKind::Late,
     FaultKind::Depose,
     FaultKind::Drift,
+    FaultKind::TaskDies,
 ];
 
 /// Why the assumptions of a check do not hold in a run.

@@ -142,6 +142,8 @@ checkers! {
     HookDelivery = "hook-delivery" [0, 750, 750] "hook-lost" "hook-uncommitted" "hook-overlap" "hook-repeated" "hook-order" "rejoin-late";
     Availability = "availability" [0, 50, 50] "stays-unavailable";
     QuorumServes = "quorum-serves" [0, 80, 0];
+    FaultsStayLocal = "faults-stay-local" [0, 40, 0] "move-waits" "memory-exceeded";
+    LostDirectoryIsShown = "lost-directory-is-shown" [0, 8, 0];
     StatusShowsFailures = "status-shows-failures" [0, 5, 0];
     AnswersAgree = "answers-agree" [0, 900, 900];
     AllowedStopKeepsWrites = "allowed-stop-keeps-writes" [0, 400, 400];

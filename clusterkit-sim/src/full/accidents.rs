@@ -156,6 +156,14 @@ pub(super) fn draw_faults(
             let ephemeral = rng.chance(500);
             faults = vec![(FAULTS_BEGIN, Fault::Platform { ephemeral })];
         }
+        14 => {
+            let task = u32::try_from(rng.below(12)).unwrap_or(0);
+            faults = vec![(at, Fault::TaskDies { node, task })];
+        }
+        15 | 16 if has_store && !is_on_etcd => {
+            let lasts = millis(rng, 7_000, 8_000);
+            faults = vec![(at, Fault::DeleteDirectory { node, lasts })];
+        }
         _ => {}
     }
     FaultSchedule::new(

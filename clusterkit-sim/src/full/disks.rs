@@ -8,13 +8,18 @@ use clusterkit_core::id::RaftId;
 
 use super::durability::Damage;
 use super::faults::{Change, Found};
+use super::machine::TURN;
+use super::status::wording;
 use super::world::{Node, World};
 use crate::coverage::{Cause, Checker};
 use crate::disk::SimDisk;
-use crate::{FaultKind, Unsynced, Violation};
+use crate::{Fault, FaultKind, Unsynced, Violation};
 
 /// Longest time until the members of a partition have found each other after a start.
 const REGROUPED: Duration = Duration::from_secs(4);
+
+/// How long the original of a copy is away. The supervisor of the copy tries twice meanwhile.
+const ORIGINAL_AWAY: Duration = Duration::from_millis(900);
 
 /// The names of the files of the application's store begin with this.
 const STORE_FILES: &str = "replica.";
@@ -185,6 +190,55 @@ impl World {
         self.plan(until, Change::Discard(copy));
     }
 
+    /// After the first refusal of the copy on machine `index`, restarts its original. The copy's supervisor keeps trying.
+    pub(super) fn handle_refused_copy(&mut self, index: usize) {
+        let node = &mut self.nodes[index];
+        if node.is_copy && !std::mem::replace(&mut node.was_refused, true) {
+            let number = node.number;
+            self.stop(number, false, self.now + ORIGINAL_AWAY);
+        }
+    }
+
+    /// Deletes all files of `node` while its process runs. The operator looks at `until`.
+    pub(super) fn delete_directory(&mut self, node: u32, until: Duration) {
+        if let Some(index) = self.running(node) {
+            let disk = &self.nodes[index].disk;
+            for name in disk.names_with_content() {
+                disk.put(&name, None);
+            }
+            self.lasting.deleted = Some((index, until));
+            let lasts = Duration::ZERO;
+            self.plan(until + TURN, Change::Fault(Fault::Wipe { node, lasts }));
+        }
+    }
+
+    /// Checks that the status tells the operator of a deleted directory.
+    pub(super) fn check_deleted_directory(&mut self) -> Result<(), Violation> {
+        let Some((index, _)) = self
+            .lasting
+            .deleted
+            .take_if(|(_, until)| *until <= self.now)
+        else {
+            return Ok(());
+        };
+        // A process that needed a file has ended, which is shown too.
+        if self.nodes[index].starts > 1 {
+            return Ok(());
+        }
+        let checker = Checker::LostDirectoryIsShown;
+        for (_, status) in self.statuses() {
+            checker.ran();
+            if !status
+                .notices
+                .iter()
+                .any(|notice| notice.kind == "data_directory")
+            {
+                return Err(Violation::new(checker.name(), wording(&status), self.now));
+            }
+        }
+        Ok(())
+    }
+
     /// Returns true if the log names a live member besides node `index`.
     fn has_other_members(&self, index: usize) -> bool {
         let me = self.nodes[index].member;
@@ -199,7 +253,8 @@ impl World {
         let original = self.index(self.nodes[index].number);
         let original = original.map(|original| &self.nodes[original]);
         let is_back = |it: &Node| it.probe.cluster().is_some();
-        if let Some(original) = original.filter(|it| !is_back(it)) {
+        if let Some(original) = original.filter(|it| !is_back(it) && !self.nodes[index].was_refused)
+        {
             // Other members may have met the copy already. Then it is the member, and the original is not.
             self.nodes[index].member = self.nodes[index].member.or(original.member);
         }

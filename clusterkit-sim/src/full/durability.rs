@@ -26,6 +26,7 @@ use crate::coverage::Cause;
 /// The faults that destroy the data of a node.
 pub(super) const DESTROY_DATA: &[FaultKind] = &[
     FaultKind::Wipe,
+    FaultKind::DeleteDirectory,
     FaultKind::LoseStore,
     FaultKind::OldStore,
     FaultKind::ForeignStore,

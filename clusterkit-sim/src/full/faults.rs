@@ -32,6 +32,9 @@ const FED_FOR: Duration = Duration::from_millis(10);
 /// How long a reset of connections may wait for a restore.
 const RESET_WAITS: Duration = Duration::from_secs(1);
 
+/// Within this time, most tasks of a node have read its clock twice.
+const TRAP_ARMED_FOR: Duration = Duration::from_millis(2_500);
+
 /// How often the time that a hung fsync still takes is updated.
 const HANG_STEP: Duration = Duration::from_millis(50);
 
@@ -73,6 +76,8 @@ pub(super) enum Change {
     Wake(usize),
     /// An fsync that begins now ends at this time.
     Hang(usize, Duration),
+    /// No task of this node dies any more.
+    Disarm(usize),
     /// A DNS outage ends.
     Resolve,
     /// The data directory of this node is copied. A later fault restores the copy.
@@ -199,6 +204,7 @@ impl World {
                 }
             }
             Change::Resolve => drop(self.fabric.1.outages.fetch_sub(1, Ordering::Relaxed)),
+            Change::Disarm(index) => self.nodes[index].probe.trap.disarm(),
             Change::BackUp(node) => self.back_up(node),
             Change::ExpectService => self.expect_service(),
             Change::StepClock(index, millis) => {
@@ -354,7 +360,16 @@ impl World {
                 }
             }
             Fault::Stay {} => self.keep_faults(),
+            Fault::TaskDies { node, task } => {
+                if let Some(index) = self.running(*node) {
+                    self.nodes[index].probe.trap.arm(*task);
+                    self.plan(self.now + TRAP_ARMED_FOR, Change::Disarm(index));
+                }
+            }
+            Fault::DeleteDirectory { node, .. } => self.delete_directory(*node, until),
             Fault::MixedProfiles {}
+            | Fault::MemoryLimit { .. }
+            | Fault::Bulk { .. }
             | Fault::DefaultProfile {}
             | Fault::MixedBuilds {}
             | Fault::RestoreMajority {}

@@ -110,7 +110,7 @@ impl World {
         chosen
     }
 
-    fn clusters(&self) -> impl Iterator<Item = ClusterKit> {
+    pub(super) fn clusters(&self) -> impl Iterator<Item = ClusterKit> {
         self.nodes.iter().filter_map(|node| node.probe.cluster())
     }
 
@@ -161,7 +161,7 @@ impl World {
     }
 
     /// Returns the status of the response of `cluster`, if there is one.
-    fn send(
+    pub(super) fn send(
         &mut self,
         cluster: Option<ClusterKit>,
         request: HttpRequest,

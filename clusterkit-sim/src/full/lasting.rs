@@ -17,11 +17,17 @@ use crate::{Fault, FaultKind, FaultSchedule, Rng, ScheduledFault, Side};
 const STAY_PERMILLE: u32 = 300;
 const SCENE_PERMILLE: u32 = 400;
 
+/// How many in a thousand of those runs have a memory limit. It is as small as the records of the clients.
+const MEMORY_PERMILLE: u32 = 400;
+const MEMORY_BYTES: u32 = 16 << 10;
+
 /// With these faults, the world cannot tell at one moment which nodes will have the data and the votes.
 const UNSUITABLE: &[FaultKind] = &[
     FaultKind::LoseCopy,
     FaultKind::CopyDirectory,
     FaultKind::WrongVolume,
+    FaultKind::DeleteDirectory,
+    FaultKind::TaskDies,
     FaultKind::Remove,
     FaultKind::MixedProfiles,
 ];
@@ -44,6 +50,18 @@ pub(super) struct Lasting {
     pub(super) voters: BTreeMap<usize, Vec<RaftId>>,
     /// Whether a primary has waited for a replica to compare its log with. It may give that one up, with an alarm.
     pub(super) was_awaited: bool,
+    /// The machine whose data directory was deleted, and when the status must show that.
+    pub(super) deleted: Option<(usize, Duration)>,
+}
+
+pub(super) fn memory_limit(faults: &FaultSchedule) -> Option<usize> {
+    faults
+        .faults()
+        .iter()
+        .find_map(|scheduled| match scheduled.fault {
+            Fault::MemoryLimit { bytes } => usize::try_from(bytes).ok(),
+            _ => None,
+        })
 }
 
 pub(super) fn is_scripted(ScheduledFault { fault, .. }: &ScheduledFault) -> bool {
@@ -77,6 +95,14 @@ pub(super) fn draw(rng: &mut Rng, nodes: u32, drawn: FaultSchedule) -> FaultSche
         at: last + Duration::from_millis(2),
         fault: Fault::Stay {},
     });
+    if rng.chance(MEMORY_PERMILLE) {
+        faults.push(ScheduledFault {
+            at: Duration::ZERO,
+            fault: Fault::MemoryLimit {
+                bytes: MEMORY_BYTES,
+            },
+        });
+    }
     FaultSchedule::new(faults)
 }
 
@@ -90,7 +116,7 @@ fn scene(rng: &mut Rng, nodes: u32) -> Vec<ScheduledFault> {
         millis(rng, 300, 600),
     );
     let mut faults = Vec::new();
-    match rng.below(5) {
+    match rng.below(6) {
         0 => {
             let handover = |&node: &u32| {
                 (
@@ -130,6 +156,12 @@ fn scene(rng: &mut Rng, nodes: u32) -> Vec<ScheduledFault> {
                     lasts: gap,
                 },
             ));
+        }
+        // A node joins beside a disk that has filled at once.
+        5 => {
+            let lasts = gap * 4;
+            faults.push((0, Fault::FullDisk { node: last, lasts }));
+            faults.push((3, Fault::Join { node: nodes + 1 }));
         }
         // The power fails while a node is down.
         choice => {

@@ -189,6 +189,11 @@ impl World {
             }
             self.run_for(PROBE_PAUSE)?;
         }
+        if let [sick] = Vec::from_iter(outside.keys())[..]
+            && self.exception().is_none()
+        {
+            self.check_isolation(*sick)?;
+        }
         let took = self.now - begun;
         self.note(format_args!("the faults that stayed end after {took:?}"));
         self.lasting.outside = None;

@@ -46,6 +46,7 @@ mod fabric;
 mod faults;
 mod forks;
 mod hooks;
+mod isolation;
 mod keyholders;
 mod keys;
 #[cfg(feature = "kv")]

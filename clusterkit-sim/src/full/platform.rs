@@ -37,7 +37,9 @@ impl World {
         };
         self.await_ready()?;
         Checker::PlatformProceeds.ran();
-        if platform == Platform::Deployment && self.faults.has(FaultKind::MixedBuilds) {
+        if let Some(megabytes) = self.bulk().filter(|_| platform == Platform::Deployment) {
+            self.replace_loaded_pods(megabytes)?;
+        } else if platform == Platform::Deployment && self.faults.has(FaultKind::MixedBuilds) {
             self.await_end_of_faults()?;
             self.play_releases()?;
         } else {
@@ -160,8 +162,14 @@ impl World {
             self.create_pod(platform);
         }
         let surplus = pods.get(wanted..).unwrap_or_default();
+        // Argo Rollouts runs the pods of a Deployment whose size stays zero.
+        let is_adopted = platform == Platform::Deployment && self.rng.split("rollouts").chance(500);
+        let desired = is_adopted.then(|| DesiredSize {
+            nodes: 0,
+            surplus: Vec::new(),
+        });
         for &index in surplus {
-            self.delete_pod(platform, index);
+            self.delete_pod_towards(platform, index, desired.clone());
         }
         self.await_deleted()?;
         for &index in surplus.iter().filter(|_| deletes_volumes) {
@@ -233,7 +241,7 @@ impl World {
         node.machine.also(async move {
             while let Some(cluster) = probe
                 .cluster()
-                .filter(|_| platform == Platform::StatefulSet)
+                .filter(|_| platform == Platform::StatefulSet || desired.is_some())
                 && cluster.prestop(desired.clone()).await.is_some()
             {
                 tokio::time::sleep(PROBE_INTERVAL).await;
@@ -242,13 +250,18 @@ impl World {
         });
     }
 
-    /// Waits until the deleted pods have ended. With so little data, none may need its whole grace period.
     fn await_deleted(&mut self) -> Result<(), Violation> {
+        let deleted = (0..self.nodes.len()).filter(|&index| self.nodes[index].retired);
+        self.await_ended(&Vec::from_iter(deleted))
+    }
+
+    /// Waits until the `deleted` pods have ended. None may need its whole grace period.
+    fn await_ended(&mut self, deleted: &[usize]) -> Result<(), Violation> {
         let kill_at = self.now + GRACE;
-        while let Some(node) = self
-            .nodes
+        while let Some(node) = deleted
             .iter()
-            .find(|node| node.retired && node.machine.is_running())
+            .map(|&index| &self.nodes[index])
+            .find(|node| node.machine.is_running())
         {
             if self.now > kill_at {
                 let detail = format!("node-{} gets SIGKILL", node.number);

@@ -18,7 +18,7 @@ use clusterkit_core::node::Node;
 use clusterkit_http::net::Network;
 use tokio::sync::watch;
 
-use super::clock::{SimClock, WallShift};
+use super::clock::{SimClock, TaskTrap, WallShift};
 use super::durability::Excuses;
 use super::fabric::Fabric;
 use super::hooks::{Recorded, Recorder};
@@ -153,6 +153,8 @@ pub(super) struct Shared {
     pub(super) has_latency: bool,
     /// Whether a disk is full for a while.
     pub(super) has_full_disk: bool,
+    /// The memory limit of each node, in bytes.
+    pub(super) memory: Option<usize>,
     /// The platform that runs the nodes, if there is one.
     pub(super) platform: Option<Platform>,
     /// Over how many machines it spreads the pods, 0 if they do not know theirs.
@@ -282,7 +284,11 @@ impl Process {
         let fabric = Arc::clone(&start.shared.fabric);
         let network = SimNetwork::new(fabric, start.host, start.boot);
         environment.network = Arc::new(network);
-        environment.clock = Arc::new(SimClock::new(start.began, start.wall_shift));
+        environment.clock = Arc::new(SimClock::new(
+            start.began,
+            start.wall_shift,
+            Arc::clone(&start.probe.trap),
+        ));
         environment.entropy = Arc::new(SimEntropy(Mutex::new(start.rng)));
         environment.execution = Execution::Inline;
         Self {
@@ -352,6 +358,9 @@ impl Process {
         }
         if self.shared.uses_names {
             options = options.advertise(format!("{}:{HTTP_PORT}", name(self.number)));
+        }
+        if let Some(bytes) = self.shared.memory {
+            options = options.memory(bytes);
         }
         if self.older {
             options = options.feature_level(RELEASED_LEVEL);
@@ -620,6 +629,7 @@ impl SimClient {
 pub(super) struct Probe {
     state: Mutex<ProbeState>,
     stop: watch::Sender<bool>,
+    pub(super) trap: Arc<TaskTrap>,
 }
 
 #[derive(Debug, Default)]
@@ -644,6 +654,7 @@ impl Default for Probe {
         Self {
             state: Mutex::default(),
             stop: watch::Sender::new(false),
+            trap: Arc::default(),
         }
     }
 }

@@ -89,6 +89,8 @@ pub(super) struct Node {
     pub(super) told_to_stop: Option<Duration>,
     /// Whether it runs on a copied data directory of the node with the same number.
     pub(super) is_copy: bool,
+    /// Whether one of its starts was refused because its directory is a copy.
+    pub(super) was_refused: bool,
     /// Whether it never starts again.
     pub(super) retired: bool,
     /// Whether the operator asked to remove it. When it is not a member any more, it never starts
@@ -255,6 +257,7 @@ impl World {
             upgraded: Mutex::default(),
             destroys_data: DESTROY_DATA.iter().any(|&kind| faults.has(kind)),
             has_latency: faults.has(FaultKind::Latency),
+            memory: lasting::memory_limit(&faults),
             has_full_disk: faults.has(FaultKind::FullDisk),
             has_lasting_faults: cast.serves_records && faults.has(FaultKind::Stay),
             has_slow_node: cast.serves_records
@@ -354,6 +357,7 @@ impl World {
             returns: None,
             told_to_stop: None,
             is_copy: false,
+            was_refused: false,
             retired: false,
             dismissed: false,
         });
@@ -473,6 +477,7 @@ impl World {
             self.watch_awaited_replicas();
             self.check_last_copies()?;
             self.check_fast_nodes_stay()?;
+            self.check_deleted_directory()?;
         }
         if self.turns.is_multiple_of(TEND_EVERY) {
             self.give_up_lost_disks();
@@ -515,6 +520,9 @@ impl World {
         {
             let detail = format!("node-{number}: {text}");
             return Err(Violation::new("disk-damaged", detail, self.now));
+        }
+        if matches!(&end, Some(End::Failed(text)) if text.contains("is a copy")) {
+            self.handle_refused_copy(index);
         }
         match end {
             // Its pod is deleted.

@@ -11,7 +11,9 @@ use super::scenes;
 
 /// Returns all rows.
 pub(super) fn rows() -> impl Iterator<Item = &'static Row> {
-    TABLE.iter().chain(super::status::TABLE)
+    [TABLE, super::status::TABLE, super::isolation::TABLE]
+        .into_iter()
+        .flatten()
 }
 
 const TABLE: &[Row] = &[

@@ -579,6 +579,31 @@ faults! {
         /// Duration.
         lasts: Duration,
     }
+    /// One of the long-lived tasks of a process panics. Only at the level `full`.
+    TaskDies = "task-dies" {
+        /// The node.
+        node: u32,
+        /// Which task: the number of others that are spared.
+        task: u32,
+    }
+    /// The data directory is deleted under its running process. Only at the level `full`.
+    DeleteDirectory = "delete-directory" {
+        /// The node.
+        node: u32,
+        /// Time until the operator reads the status, and restarts the node.
+        lasts: Duration,
+    }
+    /// The nodes have a memory limit, from the start of the run. Only at the level `full`.
+    MemoryLimit = "memory-limit" {
+        /// The limit.
+        bytes: u32,
+    }
+    /// Clients store large values, and the platform then replaces all pods at once. Only at the level `full`, with `kv` and an
+    /// ephemeral [`Self::Platform`]. It is too slow to be drawn.
+    Bulk = "bulk" {
+        /// The size of all values.
+        megabytes: u32,
+    }
 }
 
 impl Fault {

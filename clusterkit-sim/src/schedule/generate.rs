@@ -81,7 +81,11 @@ const RESTORES_PERMILLE: u32 = 40;
 /// Damaged files and reset connections, each with their own source of randomness.
 const DAMAGES: &[FaultKind] = &[FaultKind::Damage];
 /// The kinds that only the scenes of the full level draw.
-const STAGED: [FaultKind; 12] = [
+const STAGED: [FaultKind; 16] = [
+    FaultKind::Bulk,
+    FaultKind::TaskDies,
+    FaultKind::DeleteDirectory,
+    FaultKind::MemoryLimit,
     FaultKind::SlowLink,
     FaultKind::Policy,
     FaultKind::Stay,
@@ -422,6 +426,10 @@ impl Drawing<'_> {
             | FaultKind::Policy
             | FaultKind::MixedBuilds
             | FaultKind::Latency
+            | FaultKind::TaskDies
+            | FaultKind::DeleteDirectory
+            | FaultKind::MemoryLimit
+            | FaultKind::Bulk
             | FaultKind::Platform
             | FaultKind::RestoreMajority => return None,
             FaultKind::Readdress => {

@@ -79,6 +79,8 @@ impl FaultSchedule {
             Fault::Crash { node: hit, .. }
             | Fault::Restart { node: hit, .. }
             | Fault::Wipe { node: hit, .. }
+            | Fault::TaskDies { node: hit, .. }
+            | Fault::DeleteDirectory { node: hit, .. }
             | Fault::CopyDirectory { node: hit, .. }
             | Fault::SlowDisk { node: hit, .. }
             | Fault::FullDisk { node: hit, .. }

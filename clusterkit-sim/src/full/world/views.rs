@@ -153,6 +153,10 @@ impl World {
             return Ok(());
         }
         Checker::CopiesAreRefused.ran();
+        if self.nodes[index].was_refused {
+            let detail = format!("a copy that was refused runs as member {me}");
+            return Err(Violation::new("copies-are-refused", detail, self.now));
+        }
         let runs_too = |node: &Node| {
             let view = node.probe.cluster().map(|cluster| cluster.log_view());
             let member = view.and_then(|view| Some(view.topology.this_node()?.raft_id));

@@ -1,0 +1,73 @@
+//! The rows of the bugs that let the fault of one node, task or directory spread. `table` explains them.
+
+use clusterkit_sim::Checker;
+
+use super::row::{Row, full};
+
+const FULL_DISK_THROUGH_A_JOIN: &str = "\
+    2s full-disk node=3 lasts=3s\n\
+    4s join node=4\n\
+    4.002s stay\n";
+
+const PEER_STAYS_AWAY: &str = "\
+    0s memory-limit bytes=16384\n\
+    2s crash node=3 unsynced=kept operation=0 lasts=3s\n\
+    4s stay\n";
+
+/// The policy limits moves to 1 MB/s, and the grace period is 20 s.
+const GRACE_PERIOD_UNDER_LOAD: &str = "\
+    0.8s policy quorum=false zones=true\n\
+    1.2s platform ephemeral=true\n\
+    1.2s bulk megabytes=24\n";
+
+pub(super) const TABLE: &[Row] = &[
+    full(
+        "sick-node-stops-moves",
+        Checker::FaultsStayLocal,
+        20,
+        "a new node gets no data beside a full disk",
+    )
+    .with_scene(3, FULL_DISK_THROUGH_A_JOIN),
+    full(
+        "tails-ignore-budget",
+        Checker::FaultsStayLocal,
+        20,
+        "a node exceeds its memory while a peer is away",
+    )
+    .with_scene(3, PEER_STAYS_AWAY),
+    full(
+        "dead-task-is-ignored",
+        Checker::ClusterRecovers,
+        20,
+        "a node runs without its driver",
+    )
+    .with_scene(3, "2s task-dies node=2 task=0\n"),
+    full(
+        "directory-is-not-checked",
+        Checker::LostDirectoryIsShown,
+        20,
+        "a node without its files is healthy",
+    )
+    .with_scene(3, "2s delete-directory node=2 lasts=7s\n"),
+    full(
+        "refusal-is-forgotten",
+        Checker::CopiesAreRefused,
+        20,
+        "a copy replaces its original at a restart",
+    )
+    .with_scene(3, "2s copy-directory node=2 down=false lasts=3s\n"),
+    full(
+        "size-zero-stops",
+        Checker::PlatformProceeds,
+        30,
+        "a release by Argo Rollouts loses partitions",
+    )
+    .with_scene(5, "1.2s platform ephemeral=true"),
+    full(
+        "deadline-is-paced",
+        Checker::PlatformProceeds,
+        10,
+        "a scale-in misses its grace period",
+    )
+    .with_scene(3, GRACE_PERIOD_UNDER_LOAD),
+];
