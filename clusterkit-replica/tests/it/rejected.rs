@@ -6,8 +6,9 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use clusterkit_replica::{
-    Fresh, PartitionId, Position, Replica, Snapshot, Store, StoreError, Write,
+    Error, Fresh, PartitionId, Position, Replica, Snapshot, Store, StoreError, Write,
 };
+use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use tempfile::TempDir;
 
@@ -25,6 +26,8 @@ struct Database {
     /// Whether it is durable, and applies a batch in one transaction.
     is_durable: bool,
     is_repaired: AtomicBool,
+    /// Held to make the next batch wait.
+    gate: tokio::sync::Mutex<()>,
 }
 
 struct Counter(Arc<Database>);
@@ -53,6 +56,9 @@ impl Store for Counter {
         partition: PartitionId,
         writes: Vec<Write<String>>,
     ) -> Result<Vec<Option<()>>, StoreError> {
+        while self.0.gate.try_lock().is_err() {
+            std::thread::yield_now();
+        }
         let fails = |write: &Write<String>| {
             write.op == POISON && !self.0.is_repaired.load(Ordering::SeqCst)
         };
@@ -121,11 +127,17 @@ async fn start(
 }
 
 /// Writes the poison between operations that are too large for the tail of the log, mostly in one batch. Returns its position.
-async fn poison(node: &Replica<Counter>) -> Position {
+async fn poison(node: &Replica<Counter>, database: &Database) -> Position {
     let first = node.write(SICK, String::new()).await.unwrap().position;
     let large = "x".repeat(100_000);
     let writes = [&large, POISON, &large].map(|op| node.write(SICK, op.to_owned()));
-    assert!(join_all(writes).await[1].is_err());
+    // A replica that has halted would refuse the last write.
+    let (gate, mut writes) = (database.gate.lock().await, join_all(writes));
+    assert!((&mut writes).now_or_never().is_none());
+    drop(gate);
+    for outcome in &writes.await[1..] {
+        assert!(matches!(outcome, Err(Error::Unknown { .. })), "{outcome:?}");
+    }
     Position {
         seq: first.seq + 2,
         ..first
@@ -161,7 +173,7 @@ async fn a_store_that_undoes_its_batch_halts_one_replica_until_a_retry_succeeds(
     });
     let directory = tempfile::tempdir().unwrap();
     let node = start(&directory, &database, None).await;
-    let position = poison(&node).await;
+    let position = poison(&node, &database).await;
     expect_halt(&node, &database, position).await;
     node.shutdown().await;
     let node = start(&directory, &database, None).await;
@@ -175,7 +187,7 @@ async fn a_store_that_undoes_its_batch_halts_one_replica_until_a_retry_succeeds(
 async fn any_other_store_stops_its_node_once_and_an_operator_can_skip_the_entry() {
     let (directory, database) = (tempfile::tempdir().unwrap(), Arc::default());
     let node = start(&directory, &database, None).await;
-    let position = poison(&node).await;
+    let position = poison(&node, &database).await;
     node.cluster().left().await;
     node.shutdown().await;
     let node = start(&directory, &database, None).await;
