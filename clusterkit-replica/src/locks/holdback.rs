@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use clusterkit::{Epoch, Instant, PartitionId};
+use clusterkit::{Epoch, Instant, PartitionId, UnixMillis};
 use clusterkit_core::state::Loss;
 
 use crate::host::Host;
@@ -27,6 +27,17 @@ pub(super) struct Promise {
     pub(super) epoch: Epoch,
     pub(super) until: Instant,
     pub(super) is_released: bool,
+}
+
+/// Returns when the state of `partition` may last have gone back to an earlier one.
+pub(super) fn last_rewind(host: &Host, partition: PartitionId) -> Option<UnixMillis> {
+    let view = host.view();
+    let losses = [
+        view.last_possible_loss(partition),
+        view.last_set_aside(),
+        view.last_restore(),
+    ];
+    losses.into_iter().flatten().map(|loss| loss.at).max()
 }
 
 impl Holdback {

@@ -148,8 +148,9 @@ async fn acquire(
         let now = cluster.now();
         let turn = service.queues().turn(&waiter.ticket, now, deadline);
         let find = |locks: &Locks| {
+            let rewound = holdback::last_rewind(node.host(), partition);
             let end = turn.and_then(|_| locks.watch_end(&name));
-            (locks.standing(&name, &holder, cluster.wall()), end)
+            (locks.standing(&name, &holder, cluster.wall(), rewound), end)
         };
         let (standing, end) = node.read(partition, Fresh::Latest, find).await?;
         let mut held_back = Duration::ZERO;

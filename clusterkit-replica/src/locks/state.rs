@@ -70,10 +70,20 @@ pub(super) enum Standing {
 }
 
 impl Locks {
-    pub(super) fn standing(&self, name: &str, holder: &str, now: UnixMillis) -> Standing {
+    /// The state may have gone back at `rewound`. An older grant is then nobody's own: a later one may have had a higher token.
+    pub(super) fn standing(
+        &self,
+        name: &str,
+        holder: &str,
+        now: UnixMillis,
+        rewound: Option<UnixMillis>,
+    ) -> Standing {
+        // A reset of the time leaves such a moment in the future.
+        let rewound = rewound.filter(|at| *at <= now + AHEAD_MAX);
+        let is_current = |grant: &Grant| rewound.is_none_or(|at| first_token(at) <= grant.token);
         match self.grants.get(name) {
             None => Standing::Free,
-            Some(grant) if grant.holder == holder => Standing::Own,
+            Some(grant) if grant.holder == holder && is_current(grant) => Standing::Own,
             Some(grant) if self.expiries.get(name) > Some(grant.expiry(now + AHEAD_MAX)) => {
                 Standing::TakenInFuture
             }
@@ -93,6 +103,11 @@ impl Locks {
     }
 }
 
+/// With the time, tokens also rise after a restore from a backup. They stay exact in JSON.
+const fn first_token(time: UnixMillis) -> u64 {
+    time.0.saturating_mul(1_000)
+}
+
 impl Grant {
     const fn expiry(&self, renewed: UnixMillis) -> UnixMillis {
         UnixMillis(renewed.0.saturating_add(self.ttl_ms))
@@ -108,8 +123,7 @@ impl State for Locks {
         let ((name, action), epoch) = (write.op, write.position.epoch);
         let (grant, ttl_ms) = match (action, self.grants.get_mut(&name)) {
             (Action::Acquire { holder, ttl_ms }, None) => {
-                // With the time, tokens also rise after a restore from a backup. They stay exact in JSON.
-                self.last_token = (self.last_token + 1).max(write.time.0.saturating_mul(1_000));
+                self.last_token = (self.last_token + 1).max(first_token(write.time));
                 let token = self.last_token;
                 planted!(LockTokenRepeats => let token = epoch.0);
                 let grant = Grant {
@@ -241,6 +255,14 @@ mod tests {
         assert_eq!(apply(locks, (1, 5), renew(token)), None);
         assert!(locks.next_timer().is_none());
         assert_eq!(apply(locks, (1, 5), acquire("bob")), Some(token + 1));
+    }
+
+    #[test]
+    fn a_grant_that_a_restore_has_brought_back_is_not_given_to_its_waiter() {
+        let locks = &mut Locks::default();
+        apply(locks, (1, 5), acquire("ann"));
+        let standing = |at| locks.standing("lock", "ann", UnixMillis(10), Some(UnixMillis(at)));
+        assert_eq!([5, 6].map(standing), [Standing::Own, Standing::Taken]);
     }
 
     #[test]
