@@ -32,7 +32,7 @@ pub struct ReplicaBuilder<S: Store> {
     options: Options,
     first: Arc<Adapter<S>>,
     states: Vec<NamedState>,
-    ids: IdLimits,
+    ids: Option<IdLimits>,
     calls: Arc<Calls>,
 }
 
@@ -55,7 +55,7 @@ impl<S: Store> ReplicaBuilder<S> {
             options,
             states: vec![NamedState::new(DEFAULT, Arc::clone(&first) as _)],
             first,
-            ids: IdLimits::default(),
+            ids: None,
             calls,
         }
     }
@@ -104,7 +104,7 @@ impl<S: Store> ReplicaBuilder<S> {
     /// node may take before it refuses new ones (default: an eighth of [`Options::memory`], and at most 512 MiB). An id counts as its answer and 200 bytes.
     /// The longest window among the nodes applies.
     pub const fn request_ids(mut self, window: Duration, max_bytes: usize) -> Self {
-        self.ids = IdLimits { window, max_bytes };
+        self.ids = Some(IdLimits { window, max_bytes });
         self
     }
 
@@ -147,8 +147,13 @@ impl<S: Store> ReplicaBuilder<S> {
                 )));
             }
         }
-        if self.ids.window < WINDOW_MIN {
-            let window = format_args!("{:?}", self.ids.window);
+        let memory = self.options.memory_budget();
+        let ids = self.ids.unwrap_or_else(|| IdLimits {
+            max_bytes: memory.share(Pool::RequestIds),
+            ..IdLimits::default()
+        });
+        if ids.window < WINDOW_MIN {
+            let window = format_args!("{:?}", ids.window);
             let error = ConfigError::new("the window of request_ids", window, "at least 1 min");
             return Err(StartError::Config(error));
         }
@@ -157,18 +162,10 @@ impl<S: Store> ReplicaBuilder<S> {
             let options = options.lasting_file(store_file(&state.name));
             options.state_version(&state.name, state.versions.own)
         });
-        let (memory, mut ids) = (options.memory_budget(), self.ids);
-        if ids.max_bytes == IdLimits::default().max_bytes {
-            ids.max_bytes = memory.share(Pool::RequestIds);
-        }
         let mut machine = Machine::new(self.states, ids, self.calls);
         machine.memory = memory;
         machine.skipped = options.skipped_entries().to_vec();
-        Ok((
-            options.request_id_window(self.ids.window),
-            self.first,
-            machine,
-        ))
+        Ok((options.request_id_window(ids.window), self.first, machine))
     }
 }
 
