@@ -14,6 +14,7 @@ use clusterkit_core::config::ConfigError;
 use clusterkit_core::control::{ProposeError, View};
 use clusterkit_core::id::{KeyId, RaftId};
 use clusterkit_core::level::AUTHORITY_CHANGES;
+use clusterkit_core::node::Node;
 use clusterkit_core::notice::Notice;
 use clusterkit_core::security::{Authority, Succession};
 use clusterkit_core::text::describe;
@@ -180,7 +181,8 @@ impl SecurityManager {
         let keep = AboutAuthority::Keep {
             secret: secret.clone(),
         };
-        self.ask_key_holders(&view, &keep).await;
+        let is_holder = |member| self.should_hold_ca_key(member);
+        self.ask_members(&view, &keep, is_holder).await;
         let now = self.clock.wall();
         let authority = Authority {
             key,
@@ -243,20 +245,31 @@ impl SecurityManager {
         credentials: &Credentials,
         view: &View,
     ) -> Result<Option<(Authority, AuthorityKey)>, NodeError> {
-        if credentials.authority().is_none() {
-            let holders = self.poll_key_holders(credentials, view).await;
-            if holders.having > 0 {
-                let shared = self.sync_ca_key(credentials, view).await;
-                shared.map_err(|reason| NodeError::Authority { reason })?;
-            } else if let Some(unreachable) = holders.unreachable.first() {
-                let reason = format!(
-                    "no reachable node holds the current CA key, but {unreachable} may: start that node, or distrust the \
-                     current CA"
-                );
-                return Err(NodeError::Authority { reason });
-            }
+        if let Some(current) = credentials.authority() {
+            return Ok(Some(current));
         }
-        Ok(credentials.authority())
+        let refused = |reason| NodeError::Authority { reason };
+        // In a rollout, only nodes that no longer vote may have the key.
+        let responses = self
+            .ask_members(view, &AboutAuthority::Held, |_| true)
+            .await;
+        if responses.iter().any(|(_, is_held)| *is_held == Some(true)) {
+            self.fetch_ca_key(credentials, view)
+                .await
+                .map_err(refused)?;
+            let changed = || refused(String::from("the CA has just been rotated"));
+            return credentials.authority().ok_or_else(changed).map(Some);
+        }
+        let may_hold = |(node, is_held): &&(&Node, Option<bool>)| {
+            is_held.is_none() && self.should_hold_ca_key(node.raft_id)
+        };
+        match responses.iter().find(may_hold) {
+            Some((node, _)) => Err(refused(format!(
+                "no reachable node holds the current CA key, but {} may: start that node, or distrust the current CA",
+                node.id
+            ))),
+            None => Ok(credentials.authority()),
+        }
     }
 
     async fn rotate_on_leader(&self, overlap: Overlap) -> Result<Replaced, NodeError> {
@@ -338,15 +351,16 @@ impl SecurityManager {
         dropped.map(|_| ()).map_err(|error| describe(&error))
     }
 
-    /// Sends `request` to every other voter and standby. Returns their names, with the response if there was one.
-    async fn ask_key_holders(
+    /// Sends `request` to every other member that `is_asked`. Returns them, with the response if there was one.
+    async fn ask_members<'a>(
         &self,
-        view: &View,
+        view: &'a View,
         request: &AboutAuthority,
-    ) -> Vec<(String, Option<bool>)> {
+        is_asked: impl Fn(RaftId) -> bool,
+    ) -> Vec<(&'a Node, Option<bool>)> {
         let (me, kind) = (self.raft.control().raft_id(), RpcKind::Authority);
         let others = view.state.nodes();
-        let others = others.filter(|it| it.raft_id != me && self.should_hold_ca_key(it.raft_id));
+        let others = others.filter(|node| node.raft_id != me && is_asked(node.raft_id));
         let sent = others.map(async |node| {
             let to = PeerAddress::member(node.raft_id, node.peer_address());
             let request = encode(kind, request);
@@ -354,21 +368,28 @@ impl SecurityManager {
                 tokio::time::timeout(REQUEST_TIMEOUT, self.transport.send(&to, kind, request));
             let response = sent.await.ok().and_then(Result::ok);
             let response = response.and_then(|it| decode::<bool>(kind, &it).ok());
-            (node.id.to_string(), response)
+            (&**node, response)
         });
         join_all(sent).await
     }
 
     /// Polls every voter and standby for whether it holds the CA key.
     async fn poll_key_holders(&self, credentials: &Credentials, view: &View) -> KeyHolders {
-        let others = self.ask_key_holders(view, &AboutAuthority::Held).await;
-        let mut holders = KeyHolders::default();
-        let own = (String::new(), Some(credentials.authority().is_some()));
-        for (node, response) in others.into_iter().chain([own]) {
+        let is_holder = |member| self.should_hold_ca_key(member);
+        let others = self
+            .ask_members(view, &AboutAuthority::Held, is_holder)
+            .await;
+        let is_held_here = credentials.authority().is_some();
+        let mut holders = KeyHolders {
+            having: usize::from(is_held_here),
+            lacking: usize::from(!is_held_here),
+            unreachable: Vec::new(),
+        };
+        for (node, response) in others {
             match response {
                 Some(true) => holders.having += 1,
                 Some(false) => holders.lacking += 1,
-                None => holders.unreachable.push(node),
+                None => holders.unreachable.push(node.id.to_string()),
             }
         }
         holders

@@ -214,20 +214,25 @@ impl SecurityManager {
     }
 
     /// Fetches the CA key if this node should hold it, and deletes the keys of retired CAs.
-    pub(crate) async fn sync_ca_key(
+    async fn sync_ca_key(&self, credentials: &Credentials, view: &View) -> Result<(), String> {
+        let keeps = self.should_hold_ca_key(self.raft.control().raft_id());
+        if keeps && credentials.authority().is_none() {
+            self.fetch_ca_key(credentials, view).await?;
+        }
+        let forgotten = credentials.remove_retired_ca_keys();
+        forgotten.map_err(|error| describe(&error))
+    }
+
+    /// Gets the key of the newest CA from another member.
+    pub(crate) async fn fetch_ca_key(
         &self,
         credentials: &Credentials,
         view: &View,
     ) -> Result<(), String> {
-        let keeps = self.should_hold_ca_key(self.raft.control().raft_id());
-        if keeps && credentials.authority().is_none() {
-            let kind = RpcKind::Authority;
-            let secret = self.send_to_any_member(view, kind, Bytes::new()).await?;
-            let kept = credentials.store_ca_key(&secret);
-            kept.map_err(|error| describe(&error))?;
-        }
-        let forgotten = credentials.remove_retired_ca_keys();
-        forgotten.map_err(|error| describe(&error))
+        let kind = RpcKind::Authority;
+        let secret = self.send_to_any_member(view, kind, Bytes::new()).await?;
+        let kept = credentials.store_ca_key(&secret);
+        kept.map_err(|error| describe(&error))
     }
 
     /// Gets the first certificate of a node that was just admitted, from one of the members at `addresses`.
