@@ -335,6 +335,14 @@ pub trait Backend: Send + Sync + 'static {
         None
     }
 
+    /// Returns the typed calls of the application; none by default.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    fn calls(&self) -> Option<Arc<dyn crate::calls::CallService>> {
+        None
+    }
+
     /// Returns the access to the load; none by default.
     #[doc(hidden)]
     fn balancer(&self) -> Option<Arc<dyn Balancer>> {

@@ -61,9 +61,32 @@ impl Durations {
         series.observe(took.as_secs_f64());
     }
 
+    /// Returns the series with these labels, for code that records too often to look it up each time.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn series(&self, labels: &[(&'static str, &str)]) -> DurationSeries {
+        DurationSeries(self.series.get_or_create(&owned(labels)).clone())
+    }
+
     pub(crate) fn register(&self, registry: &mut Registry) {
         let unit = prometheus_client::registry::Unit::Seconds;
         registry.register_with_unit(self.name, self.help, unit, self.series.clone());
+    }
+}
+
+/// One series of [`Durations`].
+///
+/// Unstable: only for the crates of ClusterKit.
+#[doc(hidden)]
+#[derive(Clone, Debug)]
+pub struct DurationSeries(Histogram);
+
+impl DurationSeries {
+    /// Records one duration.
+    pub fn record(&self, took: Duration) {
+        self.0.observe(took.as_secs_f64());
     }
 }
 

@@ -53,6 +53,9 @@
 pub mod api;
 #[cfg(feature = "server")]
 pub mod backend;
+/// Unstable: only for the crates of ClusterKit.
+#[doc(hidden)]
+pub mod calls;
 pub mod client;
 mod clock;
 #[cfg(feature = "server")]
@@ -89,5 +92,5 @@ pub mod transport;
 mod wire;
 
 #[cfg(feature = "server")]
-pub use durations::Durations;
+pub use durations::{DurationSeries, Durations};
 pub use method::Method;

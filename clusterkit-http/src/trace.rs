@@ -67,3 +67,26 @@ pub(crate) const fn inject(_: &mut HeaderMap) {}
 /// Makes the span in which a request was sent the parent of `span`. Without the feature `opentelemetry`, does nothing.
 #[cfg(all(not(feature = "opentelemetry"), feature = "server"))]
 pub(crate) const fn adopt(_: &tracing::Span, _: &HeaderMap) {}
+
+/// Returns the context of the current span as lines of `name:value`.
+pub(crate) fn context_as_text() -> Vec<u8> {
+    let (mut headers, mut text) = (HeaderMap::new(), Vec::new());
+    inject(&mut headers);
+    for (name, value) in &headers {
+        text.extend([name.as_str().as_bytes(), b":", value.as_bytes(), b"\n"].concat());
+    }
+    text
+}
+
+/// As [`adopt`], with the result of [`context_as_text`].
+#[cfg(feature = "server")]
+pub(crate) fn adopt_text(span: &tracing::Span, text: &[u8]) {
+    /// No propagator writes more.
+    const HEADERS_MAX: usize = 16;
+    let header = |line: &str| {
+        let (name, value) = line.split_once(':')?;
+        Some((name.parse().ok()?, value.parse().ok()?))
+    };
+    let lines = str::from_utf8(text).unwrap_or_default().lines();
+    adopt(span, &lines.take(HEADERS_MAX).filter_map(header).collect());
+}

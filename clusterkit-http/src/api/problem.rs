@@ -83,6 +83,10 @@ pub enum ProblemCode {
     PeerUnavailable,
     /// 415: a gRPC method does not support the content type or the compression.
     UnsupportedMediaType,
+    /// 422: an earlier command has the same request id, but another input.
+    RequestIdReused,
+    /// 507: a disk is full, so only deletes are written.
+    DiskFull,
     /// A code that this build does not know.
     #[serde(other)]
     Unrecognized,
@@ -112,7 +116,7 @@ impl ProblemCode {
             Self::BodyTooLarge => 413,
             Self::UnsupportedMediaType => 415,
             Self::StaleRoute => 421,
-            Self::AddressUnverified => 422,
+            Self::AddressUnverified | Self::RequestIdReused => 422,
             Self::TooMany => 429,
             Self::Internal | Self::Unrecognized => 500,
             Self::NoLeader
@@ -121,6 +125,7 @@ impl ProblemCode {
             | Self::ShuttingDown
             | Self::PeerUnavailable => 503,
             Self::OutcomeUnknown => 504,
+            Self::DiskFull => 507,
         }
     }
 
@@ -162,6 +167,8 @@ impl ProblemCode {
             Self::PeerRefused => "peer_refused",
             Self::PeerMalformed => "peer_malformed",
             Self::PeerUnavailable => "peer_unavailable",
+            Self::RequestIdReused => "request_id_reused",
+            Self::DiskFull => "disk_full",
             Self::Unrecognized => "unrecognized",
         }
     }

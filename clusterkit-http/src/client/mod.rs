@@ -6,6 +6,7 @@
 //! The client does not choose the address. Applications use the crate `clusterkit-client` for this, and nodes use
 //! the peer transport.
 
+mod calls;
 mod connection;
 mod error;
 mod events;

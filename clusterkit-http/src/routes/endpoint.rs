@@ -61,6 +61,8 @@ pub(super) enum Endpoint {
     Pause(Work),
     DataList,
     Data(String),
+    Calls,
+    Call(String),
     Manifest,
     AllData,
     Snapshot(PartitionId),
@@ -120,6 +122,7 @@ pub(super) static FIXED: &[(&str, Endpoint)] = &[
     ("/v1/authority/rotate", Endpoint::RotateAuthority),
     ("/v1/tokens", Endpoint::Tokens),
     ("/v1/data", Endpoint::DataList),
+    ("/v1/calls", Endpoint::Calls),
     ("/v1/backup", Endpoint::Manifest),
     ("/v1/backup/data", Endpoint::AllData),
     ("/v1/status", Endpoint::Status),
@@ -178,6 +181,9 @@ impl Endpoint {
             && !key.is_empty()
         {
             return Ok(Some(Self::Data(decode("key", key)?)));
+        }
+        if let Some(name) = path.trim_end_matches('/').strip_prefix("/v1/calls/") {
+            return Ok(Some(Self::Call(decode("name", name)?)));
         }
         if let Some(id) = path.strip_prefix("/v1/operations/")
             && !id.is_empty()
@@ -247,6 +253,7 @@ impl Endpoint {
             Self::Operation(_) => "/v1/operations/ID",
             Self::Pause(_) => "/v1/pauses/WORK",
             Self::Data(_) => "/v1/data/KEY",
+            Self::Call(_) => "/v1/calls/NAME",
             Self::Snapshot(_) => "/v1/backup/partitions/NUMBER",
             Self::CheckSnapshot(_) => "/v1/backup/checks/NUMBER",
             Self::Verify(_) => "/v1/verify/NUMBER",
@@ -293,6 +300,7 @@ impl Endpoint {
             | Self::Authority
             | Self::Manifest
             | Self::AllData
+            | Self::Calls
             | Self::DataList => READ,
             Self::Snapshot(_) => &[Method::Get, Method::Head, Method::Post, Method::Put],
             Self::Tokens => &[Method::Get, Method::Head, Method::Post],
@@ -314,6 +322,7 @@ impl Endpoint {
             | Self::RotateAuthority
             | Self::CheckSnapshot(_)
             | Self::Verify(_)
+            | Self::Call(_)
             | Self::Death
             | Self::Peer(_) => &[Method::Post],
             #[cfg(feature = "grpc")]
@@ -350,11 +359,13 @@ impl Endpoint {
             Self::Move => &["dry_run", "from", "key", "partition", "to"],
             Self::DataList => &["after", "limit", "prefix"],
             Self::Data(_) => &["consistent"],
+            Self::Call(_) => &["max_age_ms", "partition"],
             Self::CheckSnapshot(_) => &["offset", "transfer"],
             Self::Verify(_) => &["transfer"],
             Self::Snapshot(_) if matches!(method, Method::Put) => &["offset", "run", "transfer"],
             Self::Snapshot(_) if !self.only_reads(method) => &["offset", "transfer"],
             Self::Topology
+            | Self::Calls
             | Self::Manifest
             | Self::AllData
             | Self::Snapshot(_)

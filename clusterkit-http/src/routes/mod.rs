@@ -7,6 +7,7 @@
 mod access;
 mod admin;
 mod backup;
+mod calls;
 mod data;
 mod endpoint;
 #[cfg(feature = "grpc")]
@@ -234,6 +235,7 @@ impl ClusterApi {
                 self.admit_peer(head, kind)? + codec::OVERHEAD_BYTES
             }
             Some(Endpoint::Data(_)) => DATA_VALUE_MAX_BYTES,
+            Some(Endpoint::Call(_)) => crate::calls::INPUT_MAX_BYTES,
             _ => JSON_BYTES,
         })
     }
@@ -317,6 +319,8 @@ impl ClusterApi {
             Endpoint::Pause(work) => self.pause(request, work).await,
             Endpoint::DataList => self.data_list(request).await,
             Endpoint::Data(key) => self.data(request, key).await,
+            Endpoint::Calls => self.list_calls(request),
+            Endpoint::Call(name) => self.call_json(request, name).await,
             Endpoint::Manifest => self.manifest().await,
             Endpoint::AllData => self.all_data().await,
             Endpoint::Snapshot(partition) => self.snapshot(request, partition).await,

@@ -29,7 +29,7 @@ use crate::api::verify::VerifyDocument;
 use crate::api::{Problem, TopologyDocument};
 
 /// The paths with a value in them. [`FIXED`] has the others.
-const WITH_VALUE: [&str; 12] = [
+const WITH_VALUE: [&str; 13] = [
     "/v1/nodes/{id}",
     "/v1/nodes/{id}/drain",
     "/v1/nodes/{id}/remove",
@@ -38,6 +38,7 @@ const WITH_VALUE: [&str; 12] = [
     "/v1/operations/{id}",
     "/v1/pauses/{work}",
     "/v1/data/{key}",
+    "/v1/calls/{name}",
     "/v1/backup/partitions/{partition}",
     "/v1/backup/checks/{partition}",
     "/v1/verify/{partition}",
@@ -209,6 +210,10 @@ fn parameter(name: &str) -> Value {
         ),
         "above" => ("integer", "The epoch in the manifest of the backup."),
         "limit" => ("integer", "The maximum number of entries."),
+        "max_age_ms" => (
+            "integer",
+            "Any replica that is at most so stale may serve the query.",
+        ),
         "node" => ("string", "The id of a node."),
         "nodes" => ("string", "The ids of nodes, separated by commas."),
         "offset" => ("integer", "The number of entries or bytes to skip."),
@@ -358,6 +363,11 @@ fn describe(endpoint: &Endpoint, method: Method, schemas: &mut SchemaGenerator) 
         Endpoint::Data(_) if deletes => ("Delete a value", done),
         Endpoint::Data(_) if sends => ("Write a value", done),
         Endpoint::Data(_) => ("Read a value", Value::Null),
+        Endpoint::Calls => (
+            "The names of the application's commands and queries",
+            json!({ "type": "object" }),
+        ),
+        Endpoint::Call(_) => ("Run a command or a query of the application", json!({})),
         Endpoint::Manifest => ("The manifest of a backup", schema::<ManifestDocument>(s)),
         Endpoint::AllData => ("All custom data, for a backup", Value::Null),
         Endpoint::Snapshot(_) if posts => ("Download a chunk of a snapshot", Value::Null),
@@ -408,6 +418,7 @@ fn describe(endpoint: &Endpoint, method: Method, schemas: &mut SchemaGenerator) 
         Endpoint::Config if posts => Some((JSON, body::<SettingsChangeDocument>())),
         Endpoint::Balancing if posts => Some((JSON, body::<BalancingRequest>())),
         Endpoint::Pause(_) if sends => Some((JSON, body::<PauseRequest>())),
+        Endpoint::Call(_) => Some((JSON, json!({}))),
         Endpoint::Recovery => Some((JSON, body::<RecoveryRequest>())),
         Endpoint::Join => Some((JSON, body::<JoinDocument>())),
         Endpoint::RotateAuthority => Some((JSON, body::<RotationRequest>())),

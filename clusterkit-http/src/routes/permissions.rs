@@ -32,6 +32,7 @@ impl Requirement {
             Endpoint::Data(_) | Endpoint::DataList | Endpoint::LoadKeys => {
                 Self::Client(Permission::Data)
             }
+            Endpoint::Calls | Endpoint::Call(_) => Self::Client(Permission::Data),
             Endpoint::Tokens | Endpoint::Manifest | Endpoint::AllData | Endpoint::Snapshot(_) => {
                 Self::Client(Permission::Operate)
             }

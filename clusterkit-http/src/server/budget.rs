@@ -86,22 +86,29 @@ impl Share<'_> {
         }
         fits
     }
-}
 
-impl Drop for Share<'_> {
-    fn drop(&mut self) {
-        if self.bytes == 0 {
+    /// Returns all but `bytes` to the budget.
+    pub(super) fn shrink(&mut self, bytes: usize) {
+        let kept = if bytes <= EXEMPT_BODY_BYTES { 0 } else { bytes };
+        let Some(freed @ 1..) = self.bytes.checked_sub(kept) else {
             return;
-        }
+        };
+        self.bytes = kept;
         self.budget.change(|used| {
-            used.total -= self.bytes;
+            used.total -= freed;
             let here = used.by_address.entry(self.address).or_default();
-            *here -= self.bytes;
+            *here -= freed;
             if *here == 0 {
                 used.by_address.remove(&self.address);
             }
             true
         });
+    }
+}
+
+impl Drop for Share<'_> {
+    fn drop(&mut self) {
+        self.shrink(0);
     }
 }
 

@@ -1,11 +1,13 @@
 //! What an application supplies to a server: the [`Handler`] for requests, and the limits.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 
 use super::message::{Request, Response};
 use crate::Method;
+use crate::calls::CallService;
 
 /// The largest body for a [`Handler`] that sets no limit, in bytes.
 const DEFAULT_BODY_BYTES: usize = 1 << 20;
@@ -138,6 +140,15 @@ pub trait Handler: Send + Sync + 'static {
     /// Returns the runtime that serves the shared links of forwarding nodes, if this handler takes them.
     #[doc(hidden)]
     fn multiplexes_on(&self) -> Option<tokio::runtime::Handle> {
+        None
+    }
+
+    /// Returns what runs the typed calls of the connection that `head` opens, and on which runtime.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    fn calls_on(&self, head: &Request) -> Option<(Arc<dyn CallService>, tokio::runtime::Handle)> {
+        let _ = head;
         None
     }
 

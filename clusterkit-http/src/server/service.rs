@@ -1,5 +1,6 @@
 //! Serves connections: converts hyper's requests and responses, and enforces the limits.
 
+mod calls;
 mod parked;
 mod session;
 mod shared;
@@ -20,6 +21,7 @@ use hyper::header::UPGRADE;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::runtime::Handle;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
@@ -41,6 +43,7 @@ use crate::limit::ProcessLimit;
 use crate::link;
 use crate::net::{Arrival, Caller};
 use crate::tasks::OwnedTask;
+use calls::PendingCalls;
 use session::PendingLink;
 pub(crate) use shared::finish;
 #[cfg(feature = "tower")]
@@ -66,6 +69,7 @@ struct ConnectionState {
 /// What a connection carries after its upgrade.
 enum Upgrade {
     Link(Box<PendingLink>),
+    Calls(Box<PendingCalls>, Handle),
     #[cfg(feature = "tower")]
     Tunnel(Tunnel),
 }
@@ -206,24 +210,15 @@ impl Service {
             return;
         }
         let upgrade = state.upgrade().take();
-        match upgrade {
-            Some(Upgrade::Link(pending)) => {
-                let runtime = pending.runtime.clone();
-                let serving =
-                    session::serve(self.shared, pending, state.caller.clone(), usage.clone());
-                // That runtime may be blocked, and an idle link must not wait for it.
-                let abandoned = async {
-                    ending.cancelled().await;
-                    let was_idle = usage.is_idle();
-                    tokio::time::sleep(body::SHUTDOWN_IDLE_TIMEOUT).await;
-                    was_idle && usage.is_idle()
-                };
-                tokio::select! {
-                    biased;
-                    ended = OwnedTask::spawn_on(&runtime, serving).join() => tracing::trace!(%address, ?ended, "a link ended"),
-                    true = abandoned => {}
-                }
-            }
+        let (runtime, serving) = match upgrade {
+            Some(Upgrade::Link(pending)) => (
+                pending.runtime.clone(),
+                session::serve(self.shared, pending, state.caller.clone(), usage.clone()).boxed(),
+            ),
+            Some(Upgrade::Calls(pending, runtime)) => (
+                runtime,
+                calls::serve(self.shared, pending, usage.clone()).boxed(),
+            ),
             #[cfg(feature = "tower")]
             Some(Upgrade::Tunnel(tunnel)) => {
                 // The connection keeps its slot, and is never evicted as idle.
@@ -234,8 +229,21 @@ impl Service {
                     () = Box::pin(tunnel.run()) => {}
                     () = ending.cancelled().then(goodbye) => {}
                 }
+                return;
             }
-            None => {}
+            None => return,
+        };
+        // That runtime may be blocked, and an idle link must not wait for it.
+        let abandoned = async {
+            ending.cancelled().await;
+            let was_idle = usage.is_idle();
+            tokio::time::sleep(body::SHUTDOWN_IDLE_TIMEOUT).await;
+            was_idle && usage.is_idle()
+        };
+        tokio::select! {
+            biased;
+            ended = OwnedTask::spawn_on(&runtime, serving).join() => tracing::trace!(%address, ?ended, "a link ended"),
+            true = abandoned => {}
         }
     }
 }
@@ -287,12 +295,30 @@ impl Shared {
         finish(method, response, &self.closing)
     }
 
-    /// Accepts the upgrade to a link, if `request` offers it.
-    fn link(&self, request: &mut Request, in_flight: &InFlight) -> Option<PendingLink> {
+    /// Accepts the upgrade that `request` offers, if it is one of ours. Also returns the protocol.
+    fn upgrade(
+        &self,
+        request: &mut Request,
+        in_flight: &InFlight,
+    ) -> Option<(Upgrade, &'static str)> {
+        let protocol = request.headers.get(UPGRADE)?;
         // Through a forwarding node, a client would send requests of its own choice with that node's key.
-        if request.headers.get(UPGRADE)? != link::PROTOCOL
-            || request.headers.contains_key(FORWARDED)
-        {
+        if request.headers.contains_key(FORWARDED) {
+            return None;
+        }
+        if protocol == crate::calls::PROTOCOL && request.path() == crate::calls::PATH {
+            let (service, runtime) = self.handler.calls_on(request)?;
+            let pending = PendingCalls {
+                upgrade: request.upgrade.take()?,
+                head: request.clone(),
+                service,
+            };
+            return Some((
+                Upgrade::Calls(Box::new(pending), runtime),
+                crate::calls::PROTOCOL,
+            ));
+        }
+        if protocol != link::PROTOCOL {
             return None;
         }
         let is_shared = request.path() == link::PATH && in_flight.may_serve(RequestClass::Client);
@@ -300,11 +326,12 @@ impl Shared {
             true => self.handler.multiplexes_on()?,
             false => self.handler.links_on(request)?,
         };
-        Some(PendingLink {
+        let pending = PendingLink {
             upgrade: request.upgrade.take()?,
             rpc: (!is_shared).then(|| request.clone()),
             runtime,
-        })
+        };
+        Some((Upgrade::Link(Box::new(pending)), link::PROTOCOL))
     }
 
     async fn dispatch(
@@ -355,12 +382,12 @@ impl Shared {
             Ok(Ok(body)) => {
                 in_flight.begin();
                 request.body = body;
-                let Some(link) = self.link(&mut request, in_flight) else {
+                let Some((upgrade, protocol)) = self.upgrade(&mut request, in_flight) else {
                     return self.handler.handle(request).await;
                 };
-                *state.upgrade() = Some(Upgrade::Link(Box::new(link)));
+                *state.upgrade() = Some(upgrade);
                 let response = Response::empty(101).header("connection", "upgrade");
-                return response.header("upgrade", link::PROTOCOL);
+                return response.header("upgrade", protocol);
             }
             Ok(Err(ReadError::TooLarge)) => return self.too_large(&request, limit).closing(),
             Ok(Err(ReadError::Broken)) => {

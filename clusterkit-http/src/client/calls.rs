@@ -1,0 +1,61 @@
+//! Opens a connection for typed calls. `crate::calls` has the protocol.
+
+use std::time::Duration;
+
+use clusterkit_core::id::ClusterId;
+use hyper_util::rt::TokioIo;
+use tokio::time::timeout_at;
+
+use super::connection::SendFailure;
+use super::{HttpClient, HttpError, HttpRequest};
+use crate::net::BoxStream;
+use crate::{calls, clock, headers};
+
+/// The largest response that refuses the upgrade.
+const REFUSAL_MAX_BYTES: usize = 64 << 10;
+
+impl HttpClient {
+    /// Opens a connection for typed calls to the node of `cluster` at `address`.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    ///
+    /// # Errors
+    /// As [`Self::json`].
+    #[doc(hidden)]
+    pub async fn open_calls(
+        &self,
+        address: &str,
+        cluster: ClusterId,
+        within: Duration,
+    ) -> Result<BoxStream, HttpError> {
+        let request = HttpRequest::get(calls::PATH)
+            .header("connection", "upgrade")
+            .header("upgrade", calls::PROTOCOL)
+            .header(headers::CLUSTER, cluster.to_string());
+        let deadline = clock::deadline(within);
+        let mut connection = self.connect(address, request.expect(), deadline).await?;
+        let upgrading = async {
+            let head = match connection.begin(address, request.build(address)?).await {
+                Ok(head) => head,
+                Err(SendFailure::Failed(error)) => return Err(error),
+                Err(SendFailure::Unsent(_)) => {
+                    return Err(HttpError::unreachable(address, "the connection closed"));
+                }
+            };
+            if head.status() != 101 {
+                let response = connection.finish(address, head, REFUSAL_MAX_BYTES).await?;
+                response.require_success(address)?;
+                let reason = "the connection was not upgraded: a proxy may have removed the header `upgrade`";
+                return Err(HttpError::protocol(address, reason));
+            }
+            let upgraded = connection
+                .into_driver()
+                .with(hyper::upgrade::on(head))
+                .await;
+            upgraded.map_err(|error| HttpError::unreachable(address, error))
+        };
+        let timed_out = |_| HttpError::unreachable(address, "the upgrade timed out");
+        let upgraded = timeout_at(deadline, upgrading).await.map_err(timed_out)??;
+        Ok(Box::new(TokioIo::new(upgraded)))
+    }
+}

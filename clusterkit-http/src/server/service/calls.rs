@@ -1,0 +1,257 @@
+//! Serves a connection for typed calls: admits its requests, and passes those of each partition to the [`CallService`] together.
+
+use std::future::{Ready, ready};
+use std::io;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use clusterkit_core::collections::SharedSort as _;
+use clusterkit_core::id::{Epoch, PartitionId};
+use futures_util::StreamExt as _;
+use futures_util::future::{BoxFuture, Join, join};
+use futures_util::stream::FuturesUnordered;
+use hyper::upgrade::OnUpgrade;
+use hyper_util::rt::TokioIo;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::shared::Shared;
+use crate::calls::{
+    CallChannel, CallFrame, CallMode, CallRefusal, CallReplies, CallRequest, CallService,
+    REQUEST_MAX_BYTES,
+};
+use crate::clock;
+use crate::limit::ProcessLimit;
+use crate::net::move_socket_here;
+use crate::server::body::SHUTDOWN_IDLE_TIMEOUT;
+use crate::server::budget::Share;
+use crate::server::message::Request;
+use crate::server::usage::{InFlight, Usage};
+
+/// What a call counts besides its input: about the memory that it takes while it runs.
+const CALL_BYTES: usize = 256;
+
+/// A batch takes further requests while it is smaller.
+const BATCH_BYTES: usize = 512 << 10;
+
+/// The most bytes of requests, and of unsent answers, on one connection. A small body budget lowers both.
+const REQUESTS_MAX_BYTES: usize = 128 << 20;
+const ANSWERS_MAX_BYTES: usize = 32 << 20;
+
+/// How often the credentials of a connection are checked again.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// An upgrade that the server has accepted.
+pub(super) struct PendingCalls {
+    pub(super) upgrade: OnUpgrade,
+    pub(super) head: Request,
+    pub(super) service: Arc<dyn CallService>,
+}
+
+/// Ends with the size of its requests.
+type Batch = Join<BoxFuture<'static, ()>, Ready<usize>>;
+
+struct Session<'a> {
+    shared: &'a Shared,
+    head: Request,
+    service: Arc<dyn CallService>,
+    usage: Usage,
+    channel: CallChannel,
+    replies: CallReplies,
+    /// The requests of the last read.
+    arrived: Vec<CallRequest>,
+    running: FuturesUnordered<Batch>,
+    /// The size of `arrived` and `running`.
+    bytes: usize,
+    share: Share<'a>,
+    /// Held while a batch runs, so that the connection is not evicted.
+    in_flight: Option<InFlight>,
+    /// When the credentials were last checked, which requests cause.
+    checked_at: Instant,
+    is_closing: bool,
+}
+
+/// Serves the connection until it closes.
+pub(super) async fn serve(
+    shared: Arc<Shared>,
+    pending: Box<PendingCalls>,
+    usage: Usage,
+) -> io::Result<()> {
+    let stream = TokioIo::new(pending.upgrade.await.map_err(io::Error::other)?);
+    let replies = CallReplies {
+        outbox: Arc::default(),
+        max_bytes: ANSWERS_MAX_BYTES.min(shared.limits.body_budget / 16).max(1),
+    };
+    let mut channel = CallChannel::new(Box::new(stream), Arc::clone(&replies.outbox));
+    channel.unsent_max_bytes = replies.max_bytes;
+    move_socket_here(channel.flush()).await?;
+    let mut ending = pin!(usage.ending().clone().cancelled_owned());
+    let mut session = Session {
+        shared: &shared,
+        share: shared.budget.share(pending.head.caller.address.ip()),
+        head: pending.head,
+        service: pending.service,
+        usage,
+        channel,
+        replies,
+        arrived: Vec::new(),
+        running: FuturesUnordered::new(),
+        bytes: 0,
+        in_flight: None,
+        checked_at: clock::now(),
+        is_closing: false,
+    };
+    let idle_timeout = shared.limits.header_read_timeout;
+    let (mut idle, mut has_heard) = (pin!(sleep(idle_timeout)), false);
+    while !(session.is_closing && session.running.is_empty()) {
+        let is_busy = !session.running.is_empty();
+        tokio::select! {
+            biased;
+            Some(((), bytes)) = session.running.next() => session.release(bytes),
+            () = &mut ending, if !session.is_closing => session.close(),
+            frame = session.channel.receive(is_busy) => {
+                has_heard = true;
+                session.receive(frame?)?;
+            }
+            () = &mut idle => {
+                if !std::mem::take(&mut has_heard) && !is_busy && session.replies.outbox.bytes() == 0 {
+                    session.close();
+                }
+                idle.as_mut().reset(clock::deadline(idle_timeout));
+            }
+        }
+    }
+    session.channel.flush().await?;
+    // The client closes the connection. Until then, requests that were on their way are refused.
+    let refusing = async {
+        loop {
+            let frame = session.channel.receive(false).await?;
+            session.receive(frame)?;
+        }
+    };
+    timeout(SHUTDOWN_IDLE_TIMEOUT, refusing).await?
+}
+
+/// Requests with the same key can share a batch.
+fn batch_key(request: &CallRequest) -> (PartitionId, Option<Option<Duration>>) {
+    match request.mode {
+        CallMode::Command(_) => (request.partition, None),
+        CallMode::Query(max_age) => (request.partition, Some(max_age)),
+    }
+}
+
+fn cost(request: &CallRequest) -> usize {
+    request.size() + CALL_BYTES * request.count()
+}
+
+impl Session<'_> {
+    fn close(&mut self) {
+        if !std::mem::replace(&mut self.is_closing, true) {
+            self.replies.outbox.announce_closing();
+        }
+    }
+
+    /// Handles `first` and the other frames of the last read, and starts their requests.
+    fn receive(&mut self, first: CallFrame) -> io::Result<()> {
+        if self.checked_at.elapsed() >= RECHECK_INTERVAL {
+            self.checked_at = clock::now();
+            // The client learns the reason when it connects again.
+            if self.shared.handler.accept(&self.head).is_err() {
+                self.close();
+            }
+        }
+        let (mut next, mut must_pong) = (Some(first), false);
+        while let Some(frame) = next {
+            match frame {
+                CallFrame::Message(id, message) => self.take_message(id, &message),
+                CallFrame::Begin(id, length) if length > REQUEST_MAX_BYTES => {
+                    let reason = format!(
+                        "the request has {length} bytes, must be at most {REQUEST_MAX_BYTES}"
+                    );
+                    self.refuse(id, &CallRefusal::new(413, reason));
+                }
+                CallFrame::Begin(id, length) => match self.admit(length) {
+                    Ok(()) => self.channel.accept(id, length),
+                    Err(refusal) => self.refuse(id, &refusal),
+                },
+                CallFrame::Alive => must_pong = true,
+                CallFrame::Closing => self.close(),
+            }
+            next = self.channel.buffered()?;
+        }
+        if must_pong {
+            self.replies.outbox.ping();
+        }
+        self.start_batches();
+        Ok(())
+    }
+
+    fn take_message(&mut self, id: u32, message: &bytes::Bytes) {
+        let before = self.arrived.len();
+        if CallRequest::decode(id, message, &mut self.arrived).is_none() {
+            let reason = "the request is malformed, or from a later build";
+            return self.refuse(id, &CallRefusal::new(400, reason));
+        }
+        let bytes = self.arrived[before..].iter().map(cost).sum();
+        match self.admit(bytes) {
+            Ok(()) => self.bytes += bytes,
+            Err(refusal) => {
+                for request in self.arrived.split_off(before) {
+                    self.refuse(request.id, &refusal);
+                }
+            }
+        }
+    }
+
+    /// Makes room for `bytes` more. A request that is alone on its connection needs only the body budget.
+    fn admit(&mut self, bytes: usize) -> Result<(), CallRefusal> {
+        if self.is_closing {
+            return Err(CallRefusal::new(503, "the connection is closing"));
+        }
+        let held = self.bytes + self.channel.arriving_bytes();
+        let max_bytes = REQUESTS_MAX_BYTES.min(self.shared.limits.body_budget / 2);
+        if (held == 0 || held + bytes <= max_bytes) && self.share.grow(held + bytes) {
+            return Ok(());
+        }
+        let reason = "the memory budget for request bodies is exhausted: try again later";
+        ProcessLimit::BODY_BUDGET.report(reason);
+        Err(CallRefusal::new(429, reason))
+    }
+
+    fn refuse(&self, id: u32, refusal: &CallRefusal) {
+        self.replies.refuse(id, refusal, Epoch::default());
+    }
+
+    fn start_batches(&mut self) {
+        if self.arrived.is_empty() {
+            return self.release(0);
+        }
+        self.in_flight.get_or_insert_with(|| {
+            let mut in_flight = self.usage.request(&self.shared.clock);
+            in_flight.begin();
+            in_flight
+        });
+        self.arrived.order_by_key(batch_key);
+        let mut arrived = self.arrived.drain(..).peekable();
+        while let Some(key) = arrived.peek().map(batch_key) {
+            let (mut batch, mut bytes) = (Vec::new(), 0);
+            while let Some(request) = arrived.next_if(|request| {
+                batch_key(request) == key && (bytes == 0 || bytes + cost(request) <= BATCH_BYTES)
+            }) {
+                bytes += cost(&request);
+                batch.push(request);
+            }
+            let running = self.service.run(batch, self.replies.clone());
+            self.running.push(join(running, ready(bytes)));
+        }
+    }
+
+    fn release(&mut self, bytes: usize) {
+        self.bytes -= bytes;
+        if self.running.is_empty() {
+            self.in_flight = None;
+        }
+        self.share
+            .shrink(self.bytes + self.channel.arriving_bytes());
+    }
+}
