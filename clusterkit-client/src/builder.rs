@@ -7,12 +7,13 @@ use std::time::Duration;
 use backon::{BackoffBuilder, ExponentialBuilder};
 use clusterkit_core::config::ConfigError;
 use clusterkit_core::hash::{CustomHash, KeyHasher};
+use clusterkit_http::client::HttpClient;
 use tokio::time::sleep;
 
 use crate::client::CallDefaults;
 use crate::follow::{Intervals, follow};
 use crate::shared::{Shared, ask, with_key_hasher};
-use crate::tasks::Follower;
+use crate::tasks::OwnedTask;
 use crate::{
     Client, ConnectError, DefaultRouting, ExponentialRetry, HttpSource, HttpSourceLimits,
     RetryBudget, RetryPolicy, RoutingPolicy, SourceError, TopologySource, ZoneRouting, clock,
@@ -27,6 +28,7 @@ const SEEDS_MAX: usize = 256;
 pub struct ClientBuilder {
     seeds: Vec<String>,
     source: Arc<dyn TopologySource>,
+    http: Option<HttpClient>,
     routing: Arc<dyn RoutingPolicy>,
     retry: Arc<dyn RetryPolicy>,
     budget: RetryBudget,
@@ -42,6 +44,7 @@ impl ClientBuilder {
         Self {
             seeds: normalised(seeds),
             source: Arc::new(HttpSource::default()),
+            http: None,
             routing: Arc::new(DefaultRouting),
             retry: Arc::new(ExponentialRetry::default()),
             budget: RetryBudget::default(),
@@ -72,7 +75,8 @@ impl ClientBuilder {
     }
 
     /// Sets the timeout of one attempt of an idempotent call. Default 1 s. If it is too short, slow
-    /// responses are discarded; if it is too long, a hung node uses up the whole deadline.
+    /// responses are discarded; if it is too long, a hung node uses up the whole deadline. For typed calls, it is the
+    /// time for which a node may be silent.
     pub const fn attempt_timeout(mut self, timeout: Duration) -> Self {
         self.defaults.attempt_timeout = timeout;
         self
@@ -98,14 +102,25 @@ impl ClientBuilder {
         self
     }
 
-    /// Sets the token with which the client authenticates to a secured cluster to read the topology. It begins with
-    /// `ck1_read_`, `ck1_data_` or `ck1_operate_`. For the calls themselves, see [`secured_http`](crate::secured_http).
+    /// Sets the token with which the client authenticates to a secured cluster. It begins with `ck1_read_`, which is enough
+    /// for the topology, or with `ck1_data_` or `ck1_operate_`, which typed calls need. For other calls, see [`Client::http`].
     ///
     /// # Errors
     /// [`ConfigError`] if `token` is malformed.
     pub fn token(self, token: &str) -> Result<Self, ConfigError> {
         let source = HttpSource::with_token(token, HttpSourceLimits::default())?;
-        Ok(self.source(source))
+        let http = source.http();
+        Ok(Self {
+            http,
+            ..self.source(source)
+        })
+    }
+
+    /// Sets the HTTP client that opens the connections for typed calls. Default: that of the [`source`](Self::source), if it is an
+    /// [`HttpSource`].
+    pub fn http(mut self, http: HttpClient) -> Self {
+        self.http = Some(http);
+        self
     }
 
     /// Sets the application's hash of keys, for a cluster whose nodes have the same one. With another hasher than the
@@ -183,14 +198,16 @@ impl ClientBuilder {
         };
         let topology = with_key_hasher(&topology, key_hasher, &address)
             .map_err(|source| ConnectError::Incompatible { source })?;
+        let http = self.http.or_else(|| self.source.http()).unwrap_or_default();
         let shared = Arc::new(Shared::new(topology, self.source, self.seeds));
-        let follower = Follower::spawn(follow(Arc::clone(&shared), self.intervals));
+        let follower = OwnedTask::spawn(follow(Arc::clone(&shared), self.intervals));
         Ok(Client::new(
             shared,
             self.routing,
             self.retry,
             self.budget,
             self.defaults,
+            http,
             follower,
         ))
     }

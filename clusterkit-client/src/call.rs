@@ -31,7 +31,7 @@ use crate::{
 const SILENCE_MIN: Duration = Duration::from_millis(100);
 
 /// The longest deadline of a deduplicated call. Nodes remember a request id for at least twice as long.
-const DEDUPLICATED_MAX: Duration = Duration::from_secs(30);
+pub(crate) const DEDUPLICATED_MAX: Duration = Duration::from_secs(30);
 
 /// Returns a new id. It does not come from `fastrand`: two processes that seed it alike would lose writes.
 pub(crate) fn request_id() -> u128 {

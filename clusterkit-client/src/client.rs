@@ -7,12 +7,14 @@ use std::time::Duration;
 
 use clusterkit_core::id::{Epoch, PartitionId, RaftId};
 use clusterkit_core::topology::{LookupError, Topology};
+use clusterkit_http::client::HttpClient;
 
 use crate::breaker::CircuitBreaker;
 use crate::budget::Budget;
 use crate::error::NodeFailure;
 use crate::shared::{Shared, Wanted};
-use crate::tasks::Follower;
+use crate::tasks::OwnedTask;
+use crate::typed::Sender;
 use crate::{Call, RefreshError, RetryBudget, RetryPolicy, RoutingPolicy, Target, TargetRole};
 
 /// The primary of a partition, and the epoch of its last change.
@@ -46,7 +48,8 @@ struct Inner {
     turn: AtomicU64,
     budget: Budget,
     breaker: CircuitBreaker,
-    _follower: Follower,
+    sender: Sender,
+    _follower: OwnedTask,
 }
 
 impl Client {
@@ -56,11 +59,13 @@ impl Client {
         retry: Arc<dyn RetryPolicy>,
         budget: RetryBudget,
         defaults: CallDefaults,
-        follower: Follower,
+        http: HttpClient,
+        follower: OwnedTask,
     ) -> Self {
         let turn = crate::shared::random();
         Self {
             inner: Arc::new(Inner {
+                sender: Sender::new(http, Arc::clone(&shared), defaults.attempt_timeout),
                 shared,
                 routing,
                 retry,
@@ -79,6 +84,12 @@ impl Client {
     #[must_use]
     pub fn topology(&self) -> Arc<Topology> {
         self.inner.shared.topology()
+    }
+
+    /// Returns the HTTP client with the credentials of this client: its token, or the identity of its node.
+    #[must_use]
+    pub fn http(&self) -> &HttpClient {
+        &self.inner.sender.http
     }
 
     /// Returns the primary of `key` in the current topology.
@@ -191,6 +202,18 @@ impl Client {
         wanted: Wanted<'_>,
     ) -> Result<Arc<Topology>, Vec<NodeFailure>> {
         self.inner.shared.refresh(wanted).await
+    }
+
+    pub(crate) fn shared(&self) -> &Shared {
+        &self.inner.shared
+    }
+
+    pub(crate) fn sender(&self) -> &Sender {
+        &self.inner.sender
+    }
+
+    pub(crate) fn defaults(&self) -> CallDefaults {
+        self.inner.defaults
     }
 
     pub(crate) fn routing(&self) -> &dyn RoutingPolicy {

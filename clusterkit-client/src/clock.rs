@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 use tokio::time::Instant;
 
 /// The longest deadline. Longer ones are shortened to it, because they could overflow.
-const DEADLINE_MAX: Duration = Duration::from_secs(30 * 24 * 3_600);
+pub(crate) const DEADLINE_MAX: Duration = Duration::from_secs(30 * 24 * 3_600);
 
 /// Returns the monotonic time.
 #[allow(

@@ -107,6 +107,10 @@ impl HttpSource {
 
 #[async_trait]
 impl TopologySource for HttpSource {
+    fn http(&self) -> Option<HttpClient> {
+        Some(self.http.clone())
+    }
+
     async fn fetch(
         &self,
         address: &str,

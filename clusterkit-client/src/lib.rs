@@ -26,7 +26,7 @@
 //!
 //! A client needs a tokio runtime from [`Client::connect`] on: its background task runs there.
 //!
-//! [`Call::send`] takes a closure for any other protocol, and [`Client::scatter`] calls for many keys with one request
+//! [`typed`] has commands and queries that need no route and no handler. [`Call::send`] takes a closure for any other protocol, and [`Client::scatter`] calls for many keys with one request
 //! per node. [`Call::deduplicated`] retries a write that must happen once, and [`lock`] has locks. The client stores no
 //! data, and is not a member of the cluster. The embedded node is in the crate `clusterkit`.
 //!
@@ -62,6 +62,7 @@ mod simple;
 mod source;
 mod target;
 mod tasks;
+pub mod typed;
 
 pub use backup::{BackupClient, BackupError, BackupPhase, BackupProgress, BackupSummary};
 pub use budget::RetryBudget;
@@ -75,6 +76,7 @@ pub use clusterkit_core::id::{ClusterId, DiskId, Epoch, Incarnation, NodeId, Par
 pub use clusterkit_core::merge;
 pub use clusterkit_core::node::{Drain, Node, NodeSpec, NodeStatus};
 pub use clusterkit_core::security::{Grant, Permission};
+pub use clusterkit_core::text::describe;
 pub use clusterkit_core::time::UnixMillis;
 pub use clusterkit_core::topology::{Location, LookupError, Topology};
 pub use clusterkit_http::api::verify;

@@ -72,6 +72,11 @@ impl Shared {
         self.topology.load_full()
     }
 
+    /// As [`Self::topology`], and cheaper for a short use.
+    pub(crate) fn current(&self) -> arc_swap::Guard<Arc<Topology>> {
+        self.topology.load()
+    }
+
     pub(crate) fn source(&self) -> &dyn TopologySource {
         &*self.source
     }

@@ -11,6 +11,7 @@ use async_trait::async_trait;
 use clusterkit_core::config::ConfigError;
 use clusterkit_core::id::ClusterId;
 use clusterkit_core::topology::Topology;
+use clusterkit_http::client::HttpClient;
 
 /// Fetches or watches the topology of a single node.
 #[async_trait]
@@ -40,6 +41,14 @@ pub trait TopologySource: fmt::Debug + Send + Sync + 'static {
         address: &str,
         base: Arc<Topology>,
     ) -> Result<Box<dyn TopologyFeed>, SourceError>;
+
+    /// Returns the HTTP client with which this source reaches the nodes, if it has one.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    fn http(&self) -> Option<HttpClient> {
+        None
+    }
 }
 
 /// A stream of topologies from one node.

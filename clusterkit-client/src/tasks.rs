@@ -1,24 +1,24 @@
-//! The background tasks of a client: the follower, which ends with its handle, and the renewals of locks.
+//! The background tasks of a client: the follower and the connections for typed calls, which end with their handles, and the renewals of locks.
 
 use std::future::Future;
 
 use tokio_util::task::AbortOnDropHandle;
 
-/// The task that follows the topology.
+/// A task that ends with its owner.
 #[derive(Debug)]
-pub(crate) struct Follower {
+pub(crate) struct OwnedTask {
     _task: AbortOnDropHandle<()>,
 }
 
-impl Follower {
-    /// Runs `follow` until this handle is dropped.
+impl OwnedTask {
+    /// Runs `task` until this handle is dropped.
     #[allow(
         clippy::disallowed_methods,
         reason = "this is the file that spawns; the handle aborts the task when it is dropped"
     )]
-    pub(crate) fn spawn(follow: impl Future<Output = ()> + Send + 'static) -> Self {
+    pub(crate) fn spawn(task: impl Future<Output = ()> + Send + 'static) -> Self {
         Self {
-            _task: AbortOnDropHandle::new(tokio::spawn(follow)),
+            _task: AbortOnDropHandle::new(tokio::spawn(task)),
         }
     }
 }

@@ -124,7 +124,7 @@ const LEAVES: [&str; 5] = [
 const WALLS: &[(&str, &[&str])] = &[
     ("openraft", &["clusterkit-raft"]),
     ("bincode", &["clusterkit-raft"]),
-    ("rmp-serde", &["clusterkit-raft"]), // and tests of the core, which check that its types suit it
+    ("rmp-serde", &["clusterkit-raft", "clusterkit-client"]), // and tests of the core, which check that its types suit it
     ("redb", &["clusterkit-raft", "clusterkit-replica"]),
     (
         "anyhow",

@@ -148,6 +148,7 @@ impl Scan<'_> {
 
 fn is_codec(path: &str) -> bool {
     path.starts_with("clusterkit-raft/src/codec/")
+        || path == "clusterkit-client/src/typed/record.rs"
 }
 
 /// Returns true if this file may access the file system directly. Everywhere else such an access

@@ -1,0 +1,485 @@
+//! [`TypedCall`]: the settings of a typed call, and its four forms. They encode and decode; `send.rs` does the rest.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use clusterkit_core::config::ConfigError;
+use clusterkit_core::id::PartitionId;
+use clusterkit_core::node::Node;
+use clusterkit_http::calls::{
+    CALLS_MAX, CallHead, CallMode, CallRefusal, INPUT_MAX_BYTES, put_call,
+};
+use futures_util::future::{BoxFuture, join_all};
+use futures_util::stream::{self, BoxStream, FuturesUnordered};
+use futures_util::{FutureExt as _, Stream, StreamExt as _};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout_at};
+use tracing::Instrument as _;
+
+use super::send::{Kind, Replied, Request, receive};
+use super::{TypedCallError, TypedCommand, TypedQuery, record};
+use crate::call::DEDUPLICATED_MAX;
+use crate::{Client, clock};
+
+/// The commands of a list share a request while it is smaller.
+const REQUEST_BYTES: usize = 256 << 10;
+
+/// The longest request id. In a list, it gets the index of each command.
+const REQUEST_ID_MAX_BYTES: usize = 255;
+
+/// The settings of a typed call, from [`Client::typed`].
+#[derive(Clone, Copy, Debug)]
+#[must_use = "a call does nothing until it is sent"]
+pub struct TypedCall<'a> {
+    client: &'a Client,
+    deadline: Duration,
+    partition: Option<PartitionId>,
+    request_id: Option<&'a str>,
+    max_age: Option<Duration>,
+}
+
+impl Client {
+    /// Starts a typed call with settings of its own.
+    pub fn typed(&self) -> TypedCall<'_> {
+        TypedCall {
+            client: self,
+            deadline: self.defaults().deadline,
+            partition: None,
+            request_id: None,
+            max_age: None,
+        }
+    }
+
+    /// Applies `command` once: see [`TypedCall::write`].
+    pub fn write<C: TypedCommand>(
+        &self,
+        command: &C,
+    ) -> impl Future<Output = Result<C::Answer, TypedCallError>> + Send + use<'_, C> {
+        self.typed().write(command)
+    }
+
+    /// Applies each of `commands` once, and those of one key in their order: see [`TypedCall::write_all`].
+    pub fn write_all<C: TypedCommand>(
+        &self,
+        commands: &[C],
+    ) -> impl Future<Output = Vec<Result<C::Answer, TypedCallError>>> + Send + use<'_, C> {
+        self.typed().write_all(commands)
+    }
+
+    /// Answers `query` from the latest data: see [`TypedCall::read`].
+    pub fn read<Q: TypedQuery>(
+        &self,
+        query: &Q,
+    ) -> impl Future<Output = Result<Q::Answer, TypedCallError>> + Send + use<'_, Q> {
+        self.typed().read(query)
+    }
+
+    /// Answers `query` in every partition: see [`TypedCall::read_all`].
+    pub fn read_all<Q: TypedQuery>(
+        &self,
+        query: &Q,
+    ) -> impl Stream<Item = (PartitionId, Result<Q::Answer, TypedCallError>)> + Send + Unpin + use<'_, Q>
+    {
+        self.typed().read_all(query)
+    }
+}
+
+/// The partition of a call, and its bytes in a request.
+type Prepared = Result<(PartitionId, Vec<u8>), CallRefusal>;
+
+impl<'a> TypedCall<'a> {
+    /// Sets how long the call may take, including retries. Default: the client's, 5 s. A command ends after 30 s at the latest.
+    pub const fn deadline(mut self, deadline: Duration) -> Self {
+        self.deadline = deadline;
+        self
+    }
+
+    /// Sets the partition of a call that has no key.
+    pub const fn partition(mut self, partition: PartitionId) -> Self {
+        self.partition = Some(partition);
+        self
+    }
+
+    /// Gives a command an id of the caller's: 1 to 255 printable ASCII characters. Any client can then repeat the command within
+    /// the window of the nodes, 5 min by default, and gets the first answer. A list must be repeated in the same order.
+    #[doc(alias = "idempotency_key")]
+    pub const fn request_id(mut self, id: &'a str) -> Self {
+        self.request_id = Some(id);
+        self
+    }
+
+    /// Lets any in-sync replica answer a query, from data that has every write which was acknowledged `max_age` ago.
+    #[doc(alias("stale", "replica"))]
+    pub const fn max_age(mut self, max_age: Duration) -> Self {
+        self.max_age = Some(max_age);
+        self
+    }
+
+    /// Applies `command` once, and returns its answer when it is acknowledged. The client retries through failovers, moves and
+    /// broken connections.
+    ///
+    /// # Errors
+    /// [`TypedCallError`], which tells whether the command may have been applied.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the command is applied once or never.
+    pub fn write<C: TypedCommand>(
+        self,
+        command: &C,
+    ) -> impl Future<Output = Result<C::Answer, TypedCallError>> + Send + use<'a, C> {
+        let prepared = self.prepare(command, command.key(), self.request_id);
+        let sending = self.send(C::NAME, Kind::Commands(1), prepared);
+        sending.map(|replied| first_answer(C::NAME, true, replied))
+    }
+
+    /// Applies each of `commands` once, and returns their results in the same order. The commands of one key are applied in
+    /// their order. The list is no transaction: if a node refuses a command, the later ones of its partition fail without effect,
+    /// and the others go on.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, each command is applied once or never, and still in order.
+    pub fn write_all<C: TypedCommand>(
+        self,
+        commands: &[C],
+    ) -> impl Future<Output = Vec<Result<C::Answer, TypedCallError>>> + Send + use<'a, C> {
+        let prepare = |(index, command): (usize, &C)| {
+            let id = self
+                .request_id
+                .map(|id| format!("{}#{index}", id.trim().trim_matches('"')));
+            self.prepare(command, command.key(), id.as_deref())
+        };
+        let prepared = commands.iter().enumerate().map(prepare).collect();
+        self.send_list(C::NAME, prepared).map(|requests| {
+            let mut results = Vec::new();
+            for (indexes, replied) in requests {
+                match replied {
+                    Ok(replied) => {
+                        results.extend(indexes.into_iter().zip(answers(C::NAME, true, &replied)))
+                    }
+                    Err(error) => {
+                        results.extend(indexes.into_iter().map(|index| (index, Err(error.clone()))))
+                    }
+                }
+            }
+            results.sort_unstable_by_key(|(index, _)| *index);
+            results.into_iter().map(|(_, result)| result).collect()
+        })
+    }
+
+    /// Answers `query`, from data that has every write which was acknowledged before, unless it has a [`Self::max_age`].
+    ///
+    /// # Errors
+    /// [`TypedCallError::Refused`] and [`TypedCallError::Unavailable`].
+    ///
+    /// # Cancel safety
+    /// Dropping the future changes nothing.
+    pub fn read<Q: TypedQuery>(
+        self,
+        query: &Q,
+    ) -> impl Future<Output = Result<Q::Answer, TypedCallError>> + Send + use<'a, Q> {
+        let prepared = self.prepare(query, query.key(), None);
+        let sending = self.send(Q::NAME, Kind::Query(self.max_age), prepared);
+        sending.map(|replied| first_answer(Q::NAME, false, replied))
+    }
+
+    /// Answers `query`, which must have no key, in every partition. Each node gets one request. The stream has exactly one result
+    /// for each partition, in the order of their arrival. The partitions are not read at the same moment.
+    pub fn read_all<Q: TypedQuery>(
+        self,
+        query: &Q,
+    ) -> impl Stream<Item = (PartitionId, Result<Q::Answer, TypedCallError>)> + Send + Unpin + use<'a, Q>
+    {
+        let calls = match query.key() {
+            Some(_) => Err(CallRefusal::new(
+                400,
+                "a query with a key reads only the partition of that key",
+            )),
+            None => encode_call(record::encode(query), None),
+        };
+        let replies = self.scatter(Q::NAME, calls.map(Arc::from));
+        replies.map(|(partition, replied)| (partition, first_answer(Q::NAME, false, replied)))
+    }
+
+    fn prepare(
+        &self,
+        input: &impl Serialize,
+        key: Option<impl AsRef<[u8]>>,
+        id: Option<&str>,
+    ) -> Prepared {
+        let partition = self.route(key.as_ref().map(AsRef::as_ref))?;
+        Ok((partition, encode_call(record::encode(input), id)?))
+    }
+
+    fn route(&self, key: Option<&[u8]>) -> Result<PartitionId, CallRefusal> {
+        let topology = self.client.shared().current();
+        let count = topology.partition_count();
+        let invalid = |partition: PartitionId, limit: &str| {
+            Err(CallRefusal::new(
+                400,
+                ConfigError::new("partition", partition, limit),
+            ))
+        };
+        match (key.map(|key| topology.partition(key)), self.partition) {
+            (Some(own), Some(given)) if own != given => {
+                invalid(given, &format!("{own}, the partition of the key"))
+            }
+            (None, Some(given)) if given.value() >= count => {
+                invalid(given, &format!("below {count}"))
+            }
+            (Some(partition), _) | (None, Some(partition)) => Ok(partition),
+            (None, None) => Err(CallRefusal::new(
+                400,
+                "the call has no key, so it needs a partition",
+            )),
+        }
+    }
+
+    /// Returns when a call that begins now has begun, and its deadline.
+    fn times(&self, kind: Kind) -> (Instant, Instant) {
+        let limit = match kind {
+            Kind::Commands(_) => DEDUPLICATED_MAX,
+            Kind::Query(_) => clock::DEADLINE_MAX,
+        };
+        let now = clock::now();
+        (now, now + self.deadline.min(limit))
+    }
+
+    fn request<'b>(
+        &self,
+        name: &'static str,
+        kind: Kind,
+        (partition, calls): (PartitionId, &'b [u8]),
+        (begun_at, deadline): (Instant, Instant),
+    ) -> Request<'b>
+    where
+        'a: 'b,
+    {
+        let client = self.client;
+        Request {
+            client,
+            name,
+            kind,
+            partition,
+            calls,
+            begun_at,
+            deadline,
+        }
+    }
+
+    async fn send(
+        self,
+        name: &'static str,
+        kind: Kind,
+        prepared: Prepared,
+    ) -> Result<Replied, TypedCallError> {
+        let (partition, calls) =
+            prepared.map_err(|refusal| TypedCallError::new(name, refusal, false))?;
+        let request = self.request(name, kind, (partition, &calls), self.times(kind));
+        let span = tracing::info_span!("call", call = name, partition = partition.value());
+        request.send().instrument(span).await
+    }
+
+    /// Sends the commands of each partition in their order. Returns the results of all requests, with the indexes of their commands.
+    async fn send_list(
+        self,
+        name: &'static str,
+        prepared: Vec<Prepared>,
+    ) -> Vec<(Vec<usize>, Result<Replied, TypedCallError>)> {
+        let (mut ended, mut requests) =
+            (Vec::new(), BTreeMap::<_, Vec<(Vec<usize>, Vec<u8>)>>::new());
+        for (index, prepared) in prepared.into_iter().enumerate() {
+            match prepared {
+                Err(refusal) => {
+                    ended.push((vec![index], Err(TypedCallError::new(name, refusal, false))))
+                }
+                Ok((partition, call)) => {
+                    let own = requests.entry(partition).or_default();
+                    match own.last_mut() {
+                        Some((indexes, calls))
+                            if indexes.len() < CALLS_MAX
+                                && calls.len() + call.len() <= REQUEST_BYTES =>
+                        {
+                            indexes.push(index);
+                            calls.extend(call);
+                        }
+                        _ => own.push((vec![index], call)),
+                    }
+                }
+            }
+        }
+        let times = self.times(Kind::Commands(0));
+        let partitions = requests
+            .into_iter()
+            .map(|(partition, requests)| async move {
+                let (mut ended, mut has_failed) = (Vec::new(), false);
+                for (indexes, calls) in requests {
+                    // The request that has failed may still be applied, and must not come after this one.
+                    let replied = if has_failed {
+                        Err(TypedCallError::new(
+                            name,
+                            CallRefusal::after_failure(),
+                            false,
+                        ))
+                    } else {
+                        let kind = Kind::Commands(indexes.len());
+                        self.request(name, kind, (partition, &calls), times)
+                            .send()
+                            .await
+                    };
+                    let is_done = |replied: &Replied| {
+                        replied
+                            .reply
+                            .results()
+                            .take(indexes.len())
+                            .all(|result| result.is_ok())
+                    };
+                    has_failed = !replied.as_ref().is_ok_and(is_done);
+                    ended.push((indexes, replied));
+                }
+                ended
+            });
+        let sending = join_all(partitions).instrument(tracing::info_span!("call", call = name));
+        ended.extend(sending.await.into_iter().flatten());
+        ended
+    }
+
+    /// Sends a query to the primary of every partition, with one request for each node.
+    fn scatter(
+        self,
+        name: &'static str,
+        calls: Result<Arc<[u8]>, CallRefusal>,
+    ) -> BoxStream<'a, Scattered> {
+        let topology = self.client.topology();
+        let calls = match calls {
+            Ok(calls) => calls,
+            Err(refusal) => {
+                let error = TypedCallError::new(name, refusal, false);
+                let failed = Vec::from_iter(
+                    topology
+                        .partitions()
+                        .map(|partition| (partition, Err(error.clone()))),
+                );
+                return stream::iter(failed).boxed();
+            }
+        };
+        let mut by_node = BTreeMap::<_, (_, Vec<_>)>::new();
+        for partition in topology.partitions() {
+            let primary = topology
+                .primary(partition)
+                .and_then(|node| topology.member(node.raft_id));
+            let entry = by_node.entry(primary.map(|node| node.raft_id));
+            entry
+                .or_insert_with(|| (primary.cloned(), Vec::new()))
+                .1
+                .push(partition);
+        }
+        let span = tracing::info_span!("call", call = name);
+        let nodes = by_node.into_values().map(|(node, partitions)| {
+            let sending = self.scatter_to(name, node, partitions, Arc::clone(&calls));
+            sending.instrument(span.clone()).flatten_stream().boxed()
+        });
+        stream::select_all(nodes).boxed()
+    }
+
+    /// Sends the request for `node`. A partition that gets no reply to it is retried by itself.
+    async fn scatter_to(
+        self,
+        name: &'static str,
+        node: Option<Arc<Node>>,
+        partitions: Vec<PartitionId>,
+        calls: Arc<[u8]>,
+    ) -> FuturesUnordered<BoxFuture<'a, Scattered>> {
+        let kind = Kind::Query(self.max_age);
+        let (times, mut outcomes) = (self.times(kind), Vec::new());
+        let connection = node.map(|node| self.client.sender().connection(&node));
+        if let Some(connection) = &connection
+            && let Ok(Ok(())) = timeout_at(times.1, connection.opened()).await
+        {
+            let head = CallHead {
+                name,
+                mode: CallMode::Query(self.max_age),
+                partitions: &partitions,
+            };
+            // Without it, there are no outcomes.
+            let _unsent = connection.send((&head, &calls), times, &mut || {
+                let (caller, outcome) = oneshot::channel();
+                outcomes.push(outcome);
+                caller
+            });
+        }
+        let mut outcomes = outcomes.into_iter();
+        let reads = partitions.into_iter().map(|partition| {
+            let (outcome, connection, calls) =
+                (outcomes.next(), connection.clone(), Arc::clone(&calls));
+            let reading = async move {
+                let _connection = connection; // ends when it is dropped
+                if let Some(outcome) = outcome
+                    && let Ok(reply) = receive(outcome).await
+                {
+                    return Ok(Replied {
+                        reply,
+                        has_lost_attempt: false,
+                    });
+                }
+                Box::pin(self.request(name, kind, (partition, &calls), times).send()).await
+            };
+            reading.map(move |replied| (partition, replied)).boxed()
+        });
+        reads.collect()
+    }
+}
+
+type Scattered = (PartitionId, Result<Replied, TypedCallError>);
+
+/// Returns the bytes of one call in a request.
+fn encode_call(input: Result<Vec<u8>, String>, id: Option<&str>) -> Result<Vec<u8>, CallRefusal> {
+    let input = input.map_err(|reason| CallRefusal::new(400, reason))?;
+    if input.len() > INPUT_MAX_BYTES {
+        let reason = format_args!(
+            "the input has {} bytes, must be at most {INPUT_MAX_BYTES}",
+            input.len()
+        );
+        return Err(CallRefusal::new(413, reason));
+    }
+    if let Some(id) = id.filter(|id| !(1..=REQUEST_ID_MAX_BYTES + 2).contains(&id.trim().len())) {
+        let limit = format_args!("1 to {REQUEST_ID_MAX_BYTES} printable ASCII characters");
+        return Err(CallRefusal::new(
+            400,
+            ConfigError::new("request id", id, limit),
+        ));
+    }
+    let id = id.unwrap_or_default().trim();
+    let mut call = Vec::with_capacity(8 + id.len() + input.len());
+    put_call(&mut call, id, &input);
+    Ok(call)
+}
+
+/// Decodes the answers of `replied`.
+fn answers<'a, A: DeserializeOwned>(
+    name: &'static str,
+    is_command: bool,
+    replied: &'a Replied,
+) -> impl Iterator<Item = Result<A, TypedCallError>> + use<'a, A> {
+    replied.reply.results().map(move |result| {
+        let decoded = result.and_then(|answer| {
+            record::decode(answer).map_err(|reason| CallRefusal::new(500, reason))
+        });
+        decoded.map_err(|refusal| {
+            let may_be_applied =
+                replied.has_lost_attempt || (is_command && matches!(refusal.status, 500 | 504));
+            TypedCallError::new(name, refusal, may_be_applied)
+        })
+    })
+}
+
+fn first_answer<A: DeserializeOwned>(
+    name: &'static str,
+    is_command: bool,
+    replied: Result<Replied, TypedCallError>,
+) -> Result<A, TypedCallError> {
+    let first = answers(name, is_command, &replied?).next();
+    first.expect("invariant: the results of a reply do not end")
+}
