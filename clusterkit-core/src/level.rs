@@ -50,6 +50,7 @@ pub const LEVELS: &[(u32, &str)] = &[
         11,
         "a replica on a full disk does not allow the stop of another; an alarm of loss ends when the replicas that were given up disprove it",
     ),
+    (12, "the commands of typed calls have sequence numbers"),
 ];
 
 /// From this level on, commands carry the name of the operator.
@@ -108,6 +109,12 @@ pub const LIVENESS: u32 = 10;
 
 /// From this level on, `apply` refuses a stop that leaves only full disks, and withdraws a loss that is disproved.
 pub(crate) const FINDINGS: u32 = 11;
+
+/// From this level on, an entry of `clusterkit-replica` may say which commands its client no longer waits for.
+///
+/// Unstable: only for the crates of ClusterKit.
+#[doc(hidden)]
+pub const SEQUENCE_NUMBERS: u32 = 12;
 
 /// The feature level of this build: the newest of [`LEVELS`].
 pub const FEATURE_LEVEL: u32 = LEVELS[LEVELS.len() - 1].0;

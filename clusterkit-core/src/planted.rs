@@ -258,6 +258,8 @@ bugs! {
         SizeZeroStops = "size-zero-stops",
         /// A repeated write is not recognised while the first one is still in flight.
         IgnoreIdsInFlight = "ignore-ids-in-flight",
+        /// A typed command is forgotten once it is applied, although its client still waits for it.
+        ForgetOpenCommands = "forget-open-commands",
         /// A subscriber whose position has left the history continues at its start.
         FeedSkipsEvicted = "feed-skips-evicted",
         /// A timer fires as soon as it is the next one.

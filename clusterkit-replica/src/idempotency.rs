@@ -20,7 +20,7 @@ const ID_MAX_BYTES: usize = 255;
 pub struct IdempotencyKey(pub(crate) IdHash);
 
 impl IdempotencyKey {
-    fn parse(field: &str, text: &[u8]) -> Result<Self, Error> {
+    pub(crate) fn parse(field: &str, text: &[u8]) -> Result<Self, Error> {
         let id = text.trim_ascii();
         let unquoted = id.strip_prefix(b"\"").and_then(|it| it.strip_suffix(b"\""));
         let id = unquoted.unwrap_or(id);

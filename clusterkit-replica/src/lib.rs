@@ -58,7 +58,7 @@
 //! - [`Replica::run_each`] runs a job for each partition, on one node at a time.
 //! - A [`State`] lives in memory. For data that is larger than memory, use `OnDisk` (feature `redb`), or implement
 //!   [`Store`] for a database of your own and test it with [`check_store`].
-//! - [`Replica::builder`] adds [request ids](idempotency), a [change feed](feed), further [states] and, with the feature
+//! - [`Replica::builder`] adds [typed calls](typed), [request ids](idempotency), a [change feed](feed), further [states] and, with the feature
 //!   `axum`, locks. Any state can have [timers].
 //!
 //! Operations are ordered only within a partition: there are no transactions across partitions.
@@ -106,16 +106,18 @@ mod store;
 #[cfg(feature = "testing")]
 pub mod testing;
 pub mod timers;
+pub mod typed;
 
 pub use ack::Ack;
 pub use check::{StoreDefect, check_store};
 pub use clusterkit::{ClusterKit, Epoch, NoToken, Options, PartitionId, StartError, UnixMillis};
 #[cfg(feature = "axum")]
 pub use clusterkit::{OwnedKey, OwnerLayer};
+pub use engine::reads::Fresh;
 pub use error::Error;
 #[cfg(feature = "redb")]
 pub use on_disk::{DiskState, DiskView, OnDisk, Transaction};
 pub use position::{Position, Write, Written};
+pub use replica::Replica;
 pub use replica::jobs::OwnedPartition;
-pub use replica::{Fresh, Replica};
 pub use store::{InMemory, Snapshot, State, Store, StoreError, buffer};

@@ -8,12 +8,13 @@ use std::time::Duration;
 use clusterkit::Metric;
 use clusterkit::metrics::{Counters, Durations, Gauges};
 use clusterkit::{Instant, NodeId};
+use clusterkit_http::DurationSeries;
 
 use crate::error::Error;
 use crate::machine::{DEFAULT, Machine};
 
 /// The upper bounds of the buckets, in seconds.
-const BOUNDS: &[f64] = &[
+pub(crate) const BOUNDS: &[f64] = &[
     0.0005, 0.001, 0.002, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0,
 ];
 
@@ -38,6 +39,8 @@ const WARN_INTERVAL: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub(crate) struct Metrics {
     writes: Durations,
+    /// The series of `writes` for those that are acknowledged.
+    acknowledged: DurationSeries,
     refused: Counters,
     fsyncs: Durations,
     wal: Gauges,
@@ -75,14 +78,11 @@ impl Warning {
 
 impl Metrics {
     pub(crate) fn new() -> Self {
+        let help = "Time until a write was acknowledged, or ended with an unknown outcome";
+        let writes = Durations::new("replica_write_duration", help, BOUNDS);
         let metrics = Self {
-            writes: Durations::new(
-                "replica_write_duration",
-                "Time until a write was acknowledged, or ended with an unknown outcome",
-                BOUNDS,
-            )
-            .with(&[("result", "ok")])
-            .with(&[("result", "unknown")]),
+            acknowledged: writes.series(&[("result", "ok")]),
+            writes: writes.with(&[("result", "unknown")]),
             refused: Counters::new("replica_writes_refused", "Writes that were not written"),
             fsyncs: Durations::new(
                 "replica_wal_fsync_duration",
@@ -204,7 +204,7 @@ impl Metrics {
     /// Records a write that ended after `took`, with or without an `error`.
     pub(crate) fn record_write(&self, error: Option<&Error>, took: Duration) {
         let reason = match error {
-            None => return self.writes.record(&[("result", "ok")], took),
+            None => return self.acknowledged.record(took),
             Some(Error::Unknown { .. }) => {
                 return self.writes.record(&[("result", "unknown")], took);
             }

@@ -4,23 +4,19 @@ mod feed;
 pub(crate) mod jobs;
 
 use std::fmt;
-use std::future::ready;
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
-use clusterkit::{
-    ClusterKit, Epoch, GuardError, Instant, NoToken, OwnershipToken, PartitionId, StopCause,
-};
+use clusterkit::{ClusterKit, PartitionId, StopCause};
 use clusterkit_raft::codec;
 use serde::de::DeserializeOwned;
-use tokio::sync::OwnedRwLockReadGuard;
 
 use crate::ack::Ack;
 use crate::engine::Engine;
+use crate::engine::reads::Fresh;
 use crate::engine::writes::FirstAnswer;
 use crate::error::Error;
-use crate::host::{Host, WAIT_TIMEOUT};
+use crate::host::Host;
 use crate::idempotency::IdempotencyKey;
 use crate::machine::AnyAnswer;
 use crate::machine::adapter::{Adapter, AnyStore as _};
@@ -29,20 +25,6 @@ use crate::machine::operation::Encoded;
 use crate::partitions::Partitions;
 use crate::position::{Position, Written};
 use crate::store::Store;
-
-/// The consistency level of a read: how stale its data may be.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[doc(alias("consistency", "staleness"))]
-#[non_exhaustive]
-pub enum Fresh {
-    /// Sees every write that was acknowledged before the read. Only the primary can serve it.
-    #[doc(alias = "linearizable")]
-    Latest,
-    /// Bounded staleness: sees every write that was acknowledged this long ago. Every replica can serve it.
-    Within(Duration),
-    /// Read-your-writes: sees the write that returned this position. Every replica can serve it.
-    After(Position),
-}
 
 /// A node of the cluster whose partitions are replicated. Clones share it; call [`Self::shutdown`] to stop it.
 ///
@@ -119,11 +101,8 @@ impl<S: Store> Replica<S> {
         op: S::Op,
     ) -> Result<Written<S::Answer>, Error> {
         let op = self.encode(&op, None)?;
-        self.guarded(partition, async |epoch| {
-            let written = self.0.engine.submit(partition, epoch, op, None).await;
-            written.map(typed)
-        })
-        .await
+        let written = self.0.engine.write(partition, self.0.state, op, None);
+        written.await.map(typed)
     }
 
     /// Writes `op` as [`Self::write`] does, but only once for each `id` in `partition`. A repetition gets the answer and
@@ -154,19 +133,20 @@ impl<S: Store> Replica<S> {
             return Err(Error::NotConfigured { needs });
         }
         let op = self.encode(&op, id.into().map(|it| it.0))?;
-        self.guarded(partition, async |epoch| {
-            let written = self.0.engine.submit(partition, epoch, op, None).await?;
-            let position = written.position;
-            let Some(FirstAnswer(first)) = written.answer.downcast_ref() else {
-                return Ok(typed(written));
-            };
-            let answer = codec::decode("answer", first).map_err(|_| Error::Unknown {
-                partition,
-                position,
-            });
-            Ok(Written::new(position, answer?))
-        })
-        .await
+        let written = self
+            .0
+            .engine
+            .write(partition, self.0.state, op, None)
+            .await?;
+        let position = written.position;
+        let Some(FirstAnswer(first)) = written.answer.downcast_ref() else {
+            return Ok(typed(written));
+        };
+        let answer = codec::decode("answer", first).map_err(|_| Error::Unknown {
+            partition,
+            position,
+        });
+        Ok(Written::new(position, answer?))
     }
 
     /// Writes `op` to `partition` with the acknowledgement level `ack`. Returns the result of `apply`, except for
@@ -185,24 +165,14 @@ impl<S: Store> Replica<S> {
         ack: Ack,
     ) -> Result<Written<Option<S::Answer>>, Error> {
         let op = self.encode(&op, None)?;
-        self.guarded(partition, async |epoch| {
-            if ack == Ack::Primary {
-                let position = self
-                    .0
-                    .engine
-                    .submit_to_primary(partition, epoch, op)
-                    .await?;
-                return Ok(Written::new(position, None));
-            }
-            let written = self
-                .0
-                .engine
-                .submit(partition, epoch, op, Some(ack))
-                .await?;
-            let Written { position, answer } = typed(written);
-            Ok(Written::new(position, Some(answer)))
-        })
-        .await
+        let written = self
+            .0
+            .engine
+            .write(partition, self.0.state, op, Some(ack))
+            .await?;
+        let position = written.position;
+        let answer = (ack != Ack::Primary).then(|| typed(written).answer);
+        Ok(Written::new(position, answer))
     }
 
     fn encode(&self, op: &S::Op, id: Option<IdHash>) -> Result<Encoded, Error> {
@@ -213,39 +183,8 @@ impl<S: Store> Replica<S> {
             .and_then(|()| Adapter::<S>::encode(op).map_err(Error::Encode));
         let (machine, state) = (self.0.engine.machine(), self.0.state);
         let encoded =
-            record.and_then(|record| machine.encode(state, id, &record, S::is_delete(op)));
+            record.and_then(|record| machine.encode(state, (id, None), &record, S::is_delete(op)));
         encoded.or_else(|error| self.0.engine.record_write(self.host().now(), Err(error)))
-    }
-
-    /// Runs `write` with the epoch in which this node owns `partition`.
-    async fn guarded<A>(
-        &self,
-        partition: PartitionId,
-        write: impl AsyncFnOnce(Epoch) -> Result<Written<A>, Error>,
-    ) -> Result<Written<A>, Error> {
-        let (begun, mut result) = (self.host().now(), None);
-        if let Err(error) = self.0.engine.admit_state(self.0.state).await {
-            return self.0.engine.record_write(begun, Err(error));
-        }
-        let attempt = self.host().attempt(begun);
-        let write =
-            async |token: OwnershipToken| result.insert(write(token.epoch()).await).is_err();
-        let guarded = self
-            .cluster()
-            .guard_checked(partition, write, |is_error| *is_error);
-        let result = match (guarded.await, result) {
-            // The operation may be written although this node has lost the partition.
-            (Err(_), Some(Ok(Written { position, .. }))) => Err(Error::Unknown {
-                partition,
-                position,
-            }),
-            (_, Some(result)) => result,
-            (Err(error), None) => Err(not_primary(partition, error)),
-            (Ok(_), None) => Err(Error::TooOld { partition }),
-        };
-        self.0
-            .engine
-            .record_write(begun, self.host().conclude(attempt, result))
     }
 
     /// Calls `read` with the data of `partition` on this node, once that is as recent as `fresh` requires.
@@ -265,27 +204,7 @@ impl<S: Store> Replica<S> {
         read: impl FnOnce(&S::View) -> T,
     ) -> Result<T, Error> {
         let view = || self.0.store.view(partition, read);
-        if self.0.engine.machine().is_blocking() {
-            let view = |_shared| ready(view());
-            return Box::pin(self.read_shared(partition, fresh, view)).await;
-        }
-        let begun = self.host().now();
-        let Some(position) = self.oldest_allowed(partition, fresh).await? else {
-            return self.read_latest(partition, async { view() }).await;
-        };
-        let mut view = Some(view);
-        let found = self
-            .partitions()
-            .wait_for(partition, WAIT_TIMEOUT, |local| {
-                // The lock is held, so the replica cannot be deleted between the check and the read.
-                view.take_if(|_| local.is_readable(position))
-                    .map(|view| view())
-            });
-        self.count_read(
-            partition,
-            begun,
-            found.await.unwrap_or(Err(Error::TooOld { partition })),
-        )
+        self.0.engine.read(partition, fresh, view).await
     }
 
     /// Reads as [`Self::read`] does, but calls `read` on tokio's pool for blocking work if the store
@@ -302,11 +221,9 @@ impl<S: Store> Replica<S> {
         fresh: Fresh,
         read: impl FnOnce(&S::View) -> T + Send + 'static,
     ) -> Result<T, Error> {
-        if !self.0.engine.machine().is_blocking() {
-            return self.read(partition, fresh, read).await;
-        }
-        let view = |shared| self.view_on_pool(partition, shared, read);
-        Box::pin(self.read_shared(partition, fresh, view)).await
+        let store = Arc::clone(&self.0.store);
+        let view = move || store.view(partition, read);
+        self.0.engine.read_blocking(partition, fresh, view).await
     }
 
     /// Reads as [`Self::read_blocking`] does, and also returns the position of exactly the data that `read` has seen. A
@@ -330,106 +247,17 @@ impl<S: Store> Replica<S> {
             let viewed = viewing.await.map_err(Error::Store)?;
             viewed.ok_or(Error::NoCopy { partition })?
         };
-        Box::pin(self.read_shared(partition, fresh, view)).await
+        Box::pin(self.0.engine.read_shared(partition, fresh, view)).await
     }
 
-    async fn view_on_pool<T: Send + 'static>(
-        &self,
-        partition: PartitionId,
-        shared: OwnedRwLockReadGuard<()>,
-        read: impl FnOnce(&S::View) -> T + Send + 'static,
-    ) -> Result<T, Error> {
-        let store = Arc::clone(&self.0.store);
-        let viewing = self.0.engine.machine().call_store(move |_| {
-            let _shared = shared;
-            Ok(store.view(partition, read))
-        });
-        viewing.await.map_err(Error::Store)?
-    }
-
-    /// Reads from a blocking store: calls `view` with the lock that keeps its data unchanged.
-    async fn read_shared<T, F: Future<Output = Result<T, Error>>>(
-        &self,
-        partition: PartitionId,
-        fresh: Fresh,
-        view: impl FnOnce(OwnedRwLockReadGuard<()>) -> F,
-    ) -> Result<T, Error> {
-        let begun = self.host().now();
-        let oldest = self.oldest_allowed(partition, fresh).await?;
-        let reading = async {
-            let shared = self
-                .partitions()
-                .share_data(partition, oldest.unwrap_or_default())
-                .await?;
-            view(shared).await
-        };
-        match oldest {
-            Some(_) => self.count_read(partition, begun, reading.await),
-            None => self.read_latest(partition, reading).await,
-        }
-    }
-
-    /// Adds a read that needed no primary to the load of this node.
-    fn count_read<T>(
-        &self,
-        partition: PartitionId,
-        begun: Instant,
-        read: Result<T, Error>,
-    ) -> Result<T, Error> {
-        let latency = self.host().now().saturating_since(begun);
-        self.cluster()
-            .load()
-            .add_read(partition, latency, read.is_err());
-        read
-    }
-
-    /// Returns the position that a read on any replica needs, or `None` if only the primary can serve it.
-    async fn oldest_allowed(
-        &self,
-        partition: PartitionId,
-        fresh: Fresh,
-    ) -> Result<Option<Position>, Error> {
-        self.host().pass_fence().await?;
-        let replication = self.0.engine.replication();
-        let position = match fresh {
-            Fresh::Latest => return Ok(None),
-            _ if self.host().is_elsewhere(partition) => return Err(Error::NoCopy { partition }),
-            Fresh::After(position) => position,
-            Fresh::Within(age) => replication.read_index(partition, age).await?,
-        };
-        // The replica may not have seen its assignment yet.
-        self.partitions().update(partition, |_| ());
-        Ok(Some(position))
-    }
-
-    /// Runs `reading` as the primary, after the read barrier.
-    async fn read_latest<T>(
-        &self,
-        partition: PartitionId,
-        reading: impl Future<Output = Result<T, Error>>,
-    ) -> Result<T, Error> {
-        let (attempt, mut result) = (self.host().attempt(self.host().now()), None);
-        // `guard` checks the ownership again after the read: a node that was paused must not return stale data.
-        let read = async |token: OwnershipToken| {
-            let read = match self
-                .partitions()
-                .read_barrier(partition, token.epoch())
-                .await
-            {
-                Ok(_) => reading.await,
-                Err(error) => Err(error),
-            };
-            result.insert(read).is_err()
-        };
-        let guarded = self
-            .cluster()
-            .guard_checked(partition, read, |is_error| *is_error);
-        let result = match (guarded.await, result) {
-            (Ok(_), Some(result)) => result,
-            (Ok(_), None) => Err(Error::TooOld { partition }),
-            (Err(error), _) => Err(not_primary(partition, error)),
-        };
-        self.host().conclude(attempt, result)
+    /// Returns a future that ends when any replica on this node applies an operation after this call. A handler that waits for
+    /// data creates it, reads, and awaits it if it has found nothing.
+    ///
+    /// # Cancel safety
+    /// Dropping the future changes nothing.
+    #[doc(alias("wait", "long_poll"))]
+    pub fn changed(&self) -> impl Future<Output = ()> + Send + '_ {
+        self.0.engine.machine().changed.notified()
     }
 
     /// Waits for a signal to stop, and stops the node: see [`ClusterKit::run_until_signal`].
@@ -471,12 +299,4 @@ fn typed<A: 'static>(written: Written<AnyAnswer>) -> Written<A> {
     let answer =
         answer.expect("invariant: the state that has applied the operation is the writer's");
     Written::new(written.position, *answer)
-}
-
-const fn not_primary(partition: PartitionId, error: GuardError) -> Error {
-    let reason = match error {
-        GuardError::NotOwner(reason) | GuardError::Lost(reason) => reason,
-        _ => NoToken::NotPrimary { partition },
-    };
-    Error::NotPrimary { partition, reason }
 }

@@ -1,4 +1,4 @@
-//! A node with several named states, request ids or change feeds: see [`Replica::builder`] and the manual's page "Several states".
+//! A node with typed calls, several named states, request ids or change feeds: see [`Replica::builder`] and the manual's page "Several states".
 
 use std::any::{Any, type_name};
 use std::fmt;
@@ -22,6 +22,7 @@ use crate::machine::{DEFAULT, Machine, NamedState, check_name, store_file};
 use crate::replica::Replica;
 use crate::rt::calls::Calls;
 use crate::store::{Store, name_panicking_entries};
+use crate::typed::{CallRegistry, Handler, Service};
 
 /// Twice the time for which the clients retry.
 const WINDOW_MIN: Duration = Duration::from_secs(60);
@@ -34,6 +35,7 @@ pub struct ReplicaBuilder<S: Store> {
     states: Vec<NamedState>,
     ids: Option<IdLimits>,
     calls: Arc<Calls>,
+    handlers: Vec<Handler>,
 }
 
 impl<S: Store> fmt::Debug for ReplicaBuilder<S> {
@@ -57,16 +59,42 @@ impl<S: Store> ReplicaBuilder<S> {
             first,
             ids: None,
             calls,
+            handlers: Vec::new(),
         }
+    }
+
+    /// Serves the [typed calls](crate::typed) that `add` registers for the first state, on the port of the cluster.
+    pub fn calls(mut self, add: impl FnOnce(CallRegistry<S>) -> CallRegistry<S>) -> Self
+    where
+        S::Answer: DeserializeOwned,
+    {
+        let registry = add(CallRegistry::new(Arc::clone(&self.first), 0));
+        self.handlers.extend(registry.handlers);
+        self
     }
 
     /// Adds a state on the same partitions, which [`Replica::state`] returns. Its `name` is stored with its data: 1 to 32
     /// of the characters a-z, 0-9, `-` and `_`. Once it was written to, every node of the cluster must have it.
-    pub fn state<T>(mut self, name: &str, store: T) -> Self
+    pub fn state<T>(self, name: &str, store: T) -> Self
+    where
+        T: Store<Answer: Serialize + DeserializeOwned>,
+    {
+        self.state_with_calls(name, store, |calls| calls)
+    }
+
+    /// Adds a [state](Self::state) with its [typed calls](Self::calls). A caller needs only the name of a call, not that of its state.
+    pub fn state_with_calls<T>(
+        mut self,
+        name: &str,
+        store: T,
+        add: impl FnOnce(CallRegistry<T>) -> CallRegistry<T>,
+    ) -> Self
     where
         T: Store<Answer: Serialize + DeserializeOwned>,
     {
         let store = Adapter::new(store, &self.calls, encode_answer());
+        let registry = add(CallRegistry::new(Arc::clone(&store), self.states.len()));
+        self.handlers.extend(registry.handlers);
         self.states.push(NamedState::new(name, store));
         self
     }
@@ -117,9 +145,8 @@ impl<S: Store> ReplicaBuilder<S> {
     /// # Cancel safety
     /// If the future is dropped, the node stops.
     pub async fn start(self) -> Result<Replica<S>, Error> {
-        let (options, store, machine) = self.finish()?;
-        let engine = Box::pin(Engine::start(options, machine)).await?;
-        Ok(Replica::new(engine, store, 0))
+        let (options, machine, attach) = self.finish()?;
+        Ok(attach(Box::pin(Engine::start(options, machine)).await?))
     }
 
     /// Starts the node without a WAL, as [`Replica::start_in_memory`] does.
@@ -130,12 +157,16 @@ impl<S: Store> ReplicaBuilder<S> {
     /// # Cancel safety
     /// If the future is dropped, the node stops.
     pub async fn start_in_memory(self) -> Result<Replica<S>, Error> {
-        let (options, store, machine) = self.finish()?;
-        let engine = Box::pin(Engine::start_in_memory(options, machine)).await?;
-        Ok(Replica::new(engine, store, 0))
+        let (options, machine, attach) = self.finish()?;
+        Ok(attach(
+            Box::pin(Engine::start_in_memory(options, machine)).await?,
+        ))
     }
 
-    fn finish(self) -> Result<(Options, Arc<Adapter<S>>, Machine), StartError> {
+    /// Returns what starts the engine, and what makes the running engine a node.
+    fn finish(
+        self,
+    ) -> Result<(Options, Machine, impl FnOnce(Arc<Engine>) -> Replica<S>), StartError> {
         for (index, state) in self.states.iter().enumerate() {
             check_name(&state.name)?;
             if self.states[..index].iter().any(|it| it.name == state.name) {
@@ -158,14 +189,25 @@ impl<S: Store> ReplicaBuilder<S> {
             return Err(StartError::Config(error));
         }
         name_panicking_entries();
-        let options = self.states.iter().fold(self.options, |options, state| {
+        let service = (!self.handlers.is_empty())
+            .then(|| Service::new(self.handlers))
+            .transpose()?;
+        let options = service
+            .iter()
+            .cloned()
+            .fold(self.options, Options::call_service);
+        let options = self.states.iter().fold(options, |options, state| {
             let options = options.lasting_file(store_file(&state.name));
             options.state_version(&state.name, state.versions.own)
         });
         let mut machine = Machine::new(self.states, ids, self.calls);
         machine.memory = memory;
         machine.skipped = options.skipped_entries().to_vec();
-        Ok((options.request_id_window(ids.window), self.first, machine))
+        let attach = move |engine| {
+            service.inspect(|service| service.attach(&engine));
+            Replica::new(engine, self.first, 0)
+        };
+        Ok((options.request_id_window(ids.window), machine, attach))
     }
 }
 

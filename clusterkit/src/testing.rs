@@ -4,6 +4,7 @@
 //! thousands of random faults in virtual time, use the crate `clusterkit-sim` instead.
 
 mod application;
+mod clock;
 mod hooks;
 mod transport;
 
@@ -11,6 +12,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::pin::Pin;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -28,7 +30,9 @@ use crate::config::options::Options;
 use crate::config::profile::Profile;
 use crate::error::StartError;
 use crate::node::ClusterKit;
+use crate::rt::clock::SystemClock;
 pub use application::{Application, ApplicationCluster};
+use clock::TestClock;
 pub use hooks::{HookDefect, LostWrite, check_hooks};
 pub use transport::{TransportViolation, check_transport};
 
@@ -65,6 +69,8 @@ type Starting = BoxFuture<'static, Result<Box<dyn Application>, StartError>>;
 pub struct TestCluster {
     nodes: Vec<TestNode>,
     cuts: Cuts,
+    /// What [`Self::advance`] has added to the wall clocks, in milliseconds.
+    ahead_ms: Arc<AtomicU64>,
     start: Start,
     directory: TempDir,
     /// The number of nodes with which the cluster was formed.
@@ -160,6 +166,7 @@ impl TestCluster {
         let mut cluster = Self {
             nodes: Vec::new(),
             cuts: Cuts::default(),
+            ahead_ms: Arc::default(),
             start,
             directory,
             expected: count,
@@ -193,6 +200,10 @@ impl TestCluster {
         };
         let environment = Environment {
             network: Arc::new(links),
+            clock: Arc::new(TestClock {
+                system: SystemClock::new(),
+                ahead_ms: Arc::clone(&self.ahead_ms),
+            }),
             ..Environment::default()
         };
         let id = format!("node-{number}");
@@ -254,6 +265,23 @@ impl TestCluster {
         self.cut(|from, to| from == number || to == port);
         instance.shutdown().await;
         *locked(&self.cuts) = before;
+    }
+
+    /// Kills the [primary](Self::primary) of `key`, and returns its number.
+    pub async fn kill_primary(&mut self, key: &[u8]) -> usize {
+        let number = self.primary(key).await;
+        self.kill(number).await;
+        number
+    }
+
+    /// Advances the time of the cluster by `time`, so that a test need not wait for a timer. The timers that are then due fire in
+    /// a moment. Timeouts, such as those of failure detection and of clients, keep the real time.
+    pub fn advance(&self, time: Duration) {
+        let millis = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+        self.ahead_ms.fetch_add(millis, Ordering::Relaxed);
+        for node in self.running() {
+            node.inner.cluster_clock.follow_system();
+        }
     }
 
     /// Shuts a node down gracefully, as in a rolling upgrade: its roles move to other nodes first.

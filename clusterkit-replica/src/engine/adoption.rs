@@ -5,8 +5,11 @@
 //! state: see `partitions::apply` and `partitions::install`.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
+use clusterkit::PartitionId;
 use futures_util::future::join_all;
 
 use crate::engine::Engine;
@@ -18,6 +21,9 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The backoff before the members are asked again on behalf of a timer.
 const TIMER_BACKOFF: Duration = Duration::from_secs(1);
+
+/// The first command of each name waits so long for a member that may not know it.
+const READER_TIMEOUT: Duration = Duration::from_millis(250);
 
 impl Engine {
     /// Fails unless the cluster uses `version` of `state`, or a later one.
@@ -55,6 +61,35 @@ impl Engine {
             }
             tokio::time::sleep(TIMER_BACKOFF).await;
         }
+    }
+
+    /// Fails if a live member says that it cannot read `entry`, at which its replicas would halt. Does nothing once `is_adopted`, which
+    /// it sets.
+    pub(crate) async fn adopt_operation(
+        &self,
+        is_adopted: &AtomicBool,
+        partition: PartitionId,
+        entry: Bytes,
+    ) -> Result<(), Error> {
+        let _alone = tokio::time::timeout(READER_TIMEOUT, self.adopting.lock()).await;
+        if is_adopted.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        let (view, query) = (self.host.view(), Query::Outcomes(partition, Some(entry)));
+        let replies = join_all(view.live_peers().into_iter().map(async |node| {
+            (
+                &node.id,
+                self.peers.query(node.raft_id, &query, READER_TIMEOUT).await,
+            )
+        }));
+        for (node, reply) in replies.await {
+            if let Some(QueryReply::Outcomes(_, false)) = reply {
+                let needs = format!("the build of `{node}` cannot read the operation");
+                return Err(Error::NotUpgraded { needs });
+            }
+        }
+        is_adopted.store(true, Ordering::Relaxed);
+        Ok(())
     }
 
     async fn ask_members(&self, state: &NamedState) -> Result<(), Error> {

@@ -5,9 +5,9 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use crate::machine::operation::Encoded;
 use crate::protocol::log::Entry;
 
 /// One permit for each byte.
@@ -19,19 +19,22 @@ impl WriteBudget {
         Self(Arc::new(Semaphore::new(bytes)))
     }
 
-    /// Returns a permit for `op` if there is one at once: `offered`, if it belongs to this budget.
+    /// Returns a permit for `bytes` if there is one at once: `offered`, if it belongs to this budget.
     pub(super) fn try_acquire(
         &self,
-        op: &Bytes,
+        bytes: usize,
         offered: Option<OwnedSemaphorePermit>,
     ) -> Option<OwnedSemaphorePermit> {
         let offered = offered.filter(|it| self.owns(it));
-        offered.or_else(|| self.try_acquire_bytes(cost(op)))
+        offered.or_else(|| self.try_acquire_bytes(bytes.try_into().ok()?))
     }
 
-    /// Waits for a permit for `op`.
-    pub(super) async fn acquire(&self, op: &Bytes) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.0).acquire_many_owned(cost(op)).await.ok()
+    /// Waits for a permit for `bytes`.
+    pub(super) async fn acquire(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.0)
+            .acquire_many_owned(bytes.try_into().ok()?)
+            .await
+            .ok()
     }
 
     /// Replaces a `permit` of another budget by one of this budget, if it has enough left. Returns the former permit.
@@ -52,6 +55,7 @@ impl WriteBudget {
     }
 }
 
-fn cost(op: &Bytes) -> u32 {
-    u32::try_from(size_of::<Entry>() + op.len()).unwrap_or(u32::MAX)
+/// Returns what `op` counts.
+pub(super) fn cost(op: &Encoded) -> usize {
+    size_of::<Entry>() + op.bytes.len()
 }

@@ -1,7 +1,7 @@
 //! [`Engine`]: creates the parts of a node, connects them, and admits the application's writes.
 //!
 //! `lifecycle` starts and stops their tasks. `hooks` and `queries` pass events and messages to the part that they
-//! concern. `writes` is the write path: `repeats` decides about writes that must happen once, `adoption` about those
+//! concern. `reads` is the read path, and `writes` the write path: `repeats` decides about writes that must happen once, `adoption` about those
 //! that other nodes may not know, and `budget` and `lag` about their memory.
 //!
 //! This folder may use every part. Its own state is that of admission; any other state belongs in a part.
@@ -13,6 +13,7 @@ mod hooks;
 mod lag;
 mod lifecycle;
 mod queries;
+pub(crate) mod reads;
 mod repeats;
 pub(crate) mod writes;
 
@@ -94,10 +95,6 @@ impl Engine {
 
     pub(crate) const fn partitions(&self) -> &Arc<Partitions> {
         &self.partitions
-    }
-
-    pub(crate) const fn replication(&self) -> &Arc<Replication> {
-        &self.replication
     }
 
     pub(crate) const fn backups(&self) -> &Arc<Backups> {

@@ -26,23 +26,73 @@ const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// What the log of a primary has of one client of typed calls. It spares each command of a batch a search of the log.
+pub(super) struct ClientLog {
+    client: u64,
+    /// The client waits for no command with a lower number.
+    floor: u64,
+    /// No entry that is not applied yet has a higher number.
+    highest: u64,
+}
+
 impl Engine {
-    /// Returns the position of the first write with the id of `op`, or `None` if `op` may be appended.
+    fn client_log(&self, partition: PartitionId, local: &LocalPartition, client: u64) -> ClientLog {
+        let floor = self.machine.ids.floor(partition, client);
+        let mut log = ClientLog {
+            client,
+            floor,
+            highest: 0,
+        };
+        for operation in local
+            .replica
+            .unapplied()
+            .map(|(_, bytes)| Operation::decode(bytes))
+        {
+            if let Some([_, number]) = operation.id.filter(|id| id[0] == client) {
+                log.highest = log.highest.max(number);
+                log.floor = log.floor.max(operation.floor.map_or(0, u64::from));
+            }
+        }
+        log
+    }
+
+    /// Returns the position of the first write with the id of `op`, or `None` if `op` may be appended. `known` is kept while the
+    /// replica stays locked.
     pub(super) fn find_first(
         &self,
         partition: PartitionId,
         local: &LocalPartition,
         op: &Encoded,
+        known: &mut Option<ClientLog>,
     ) -> Result<Option<Position>, Error> {
         let Some(id) = op.id else { return Ok(None) };
-        self.host.require_level("a request id")?;
+        if known.is_none() {
+            self.host.require_level("a request id")?;
+        }
         // The ids come with the snapshot.
         if !local.condition().is_complete() {
             return Err(Error::TooOld { partition });
         }
         let ids = &self.machine.ids;
+        let mut may_be_in_flight = true;
+        if op.floor.is_some() {
+            let [client, number] = id;
+            known.take_if(|log| log.client != client);
+            let log = known.get_or_insert_with(|| self.client_log(partition, local, client));
+            // A late copy of a command that may be applied and forgotten. Nobody waits for this error.
+            if number < log.floor {
+                let position = local.replica.last();
+                return Err(Error::RequestIdReused {
+                    partition,
+                    position,
+                });
+            }
+            may_be_in_flight = number <= log.highest;
+            log.highest = log.highest.max(number);
+        }
         let in_flight = || {
             planted!(IgnoreIdsInFlight => return None);
+            may_be_in_flight.then_some(())?;
             let mut entries = local.replica.unapplied();
             let (position, bytes) = entries.find(|it| Operation::decode(it.1).id == Some(id))?;
             Some((position, fingerprint(bytes)))
@@ -50,7 +100,8 @@ impl Engine {
         let applied = ids.get(partition, id).map(|it| (it.at, it.op));
         match applied.or_else(in_flight) {
             Some((position, first))
-                if first == fingerprint(&op.bytes)
+                if op.floor.is_some()
+                    || first == fingerprint(&op.bytes)
                     || self.may_have_other_encoding(partition, position, op) =>
             {
                 Ok(Some(position))

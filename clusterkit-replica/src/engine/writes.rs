@@ -1,15 +1,20 @@
 //! The application's writes on a primary: their admission control, and the wait for their acknowledgement.
+//!
+//! The unit is a batch of one partition. It takes one proof of ownership and one update of the replica, so its entries share a
+//! record of the WAL, a request to each follower, and a commit. Each operation still has its own position.
 
+use std::pin::pin;
+use std::slice;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use clusterkit::{Epoch, NoToken, PartitionId, UnixMillis};
+use clusterkit::{Epoch, GuardError, NoToken, OwnershipToken, PartitionId, UnixMillis};
 use clusterkit_core::time::Instant;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use crate::ack::Ack;
 use crate::engine::Engine;
-use crate::engine::budget::WriteBudget;
+use crate::engine::budget::{WriteBudget, cost};
 use crate::error::Error;
 use crate::host::WAIT_TIMEOUT;
 use crate::host::view::PartitionView;
@@ -18,78 +23,192 @@ use crate::machine::operation::Encoded;
 use crate::partitions::local::LocalPartition;
 use crate::persist::space::Admission;
 use crate::position::{Position, Written};
-use crate::protocol::log::Entry;
 
 /// What a repeated write gets in place of an answer: that of the first one, as a record.
 pub(crate) struct FirstAnswer(pub(crate) Bytes);
 
+/// How a write has ended. With [`Ack::Primary`], its answer is `()`.
+pub(crate) type Outcome = Result<Written<AnyAnswer>, Error>;
+
+/// A result for each operation of a batch, or one error for all, of which none was written.
+pub(crate) type Batched<T> = Result<Vec<Result<T, Error>>, Error>;
+
 /// The position of a write, and the receiver of its answer. A repetition has none.
 type Appended = (Position, Option<oneshot::Receiver<AnyAnswer>>);
 
+pub(crate) const fn not_primary(partition: PartitionId, error: GuardError) -> Error {
+    let reason = match error {
+        GuardError::NotOwner(reason) | GuardError::Lost(reason) => reason,
+        _ => NoToken::NotPrimary { partition },
+    };
+    Error::NotPrimary { partition, reason }
+}
+
+fn only<T>(batch: Batched<T>) -> Result<T, Error> {
+    batch?
+        .pop()
+        .expect("invariant: each operation has a result")
+}
+
+fn first_error<T>(batch: &Batched<T>) -> Option<&Error> {
+    batch.as_ref().map_or_else(Some, |results| {
+        results.iter().find_map(|result| result.as_ref().err())
+    })
+}
+
 impl Engine {
-    /// Appends an operation as the primary of `epoch`, and waits until it is applied. Without an `ack`, the setting of
-    /// the cluster applies.
+    /// Writes one operation of `state`. Without an `ack`, the setting of the cluster applies.
+    pub(crate) async fn write(
+        &self,
+        partition: PartitionId,
+        state: usize,
+        op: Encoded,
+        ack: Option<Ack>,
+    ) -> Outcome {
+        let begun = self.host.now();
+        if let Err(error) = self.admit_state(state).await {
+            return self.record_write(begun, Err(error));
+        }
+        only(
+            self.write_all(partition, slice::from_ref(&op), ack, begun)
+                .await,
+        )
+    }
+
+    /// Writes `ops`, whose states are admitted, in their order.
+    pub(crate) async fn write_all(
+        &self,
+        partition: PartitionId,
+        ops: &[Encoded],
+        ack: Option<Ack>,
+        begun: Instant,
+    ) -> Batched<Written<AnyAnswer>> {
+        let (attempt, mut batch) = (self.host.attempt(begun), None);
+        let write = async |token: OwnershipToken| {
+            let submitted = self.submit_all(partition, token.epoch(), ops, ack).await;
+            first_error(batch.insert(submitted)).is_some()
+        };
+        let guarded = self
+            .host
+            .node()
+            .guard_checked(partition, write, |is_error| *is_error);
+        let batch = match (guarded.await, batch) {
+            // The operations may be written although this node has lost the partition.
+            (Err(_), Some(Ok(outcomes))) => {
+                let unknown = |Written { position, .. }| {
+                    Err(Error::Unknown {
+                        partition,
+                        position,
+                    })
+                };
+                Ok(outcomes
+                    .into_iter()
+                    .map(|outcome| outcome.and_then(unknown))
+                    .collect())
+            }
+            (_, Some(batch)) => batch,
+            (Err(error), None) => Err(not_primary(partition, error)),
+            (Ok(_), None) => Err(Error::TooOld { partition }),
+        };
+        self.host.conclude(attempt, first_error(&batch));
+        self.host
+            .node()
+            .load()
+            .add_batched(partition, ops.len().saturating_sub(1), false);
+        let took = self.host.now().saturating_since(begun);
+        for index in 0..ops.len() {
+            let error = batch
+                .as_ref()
+                .map_or_else(Some, |outcomes| outcomes[index].as_ref().err());
+            self.host.metrics.record_write(error, took);
+        }
+        batch
+    }
+
+    /// Appends an operation as the primary of `epoch`, and waits until it is applied.
     pub(crate) async fn submit(
         &self,
         partition: PartitionId,
         epoch: Epoch,
         op: Encoded,
-        ack: Option<Ack>,
-    ) -> Result<Written<AnyAnswer>, Error> {
-        let id = op.id;
-        let (position, answer) = self.append(partition, epoch, op, ack).await?;
-        let answer = match (answer, id) {
-            (Some(answer), _) => {
-                let answer = tokio::time::timeout(WAIT_TIMEOUT, answer).await;
-                answer.ok().and_then(Result::ok)
-            }
-            (None, Some(id)) => {
-                let first = Box::pin(self.first_answer(partition, epoch, (id, position))).await;
-                first.map(|it| Box::new(FirstAnswer(it)) as _)
-            }
-            (None, None) => None,
-        };
-        match answer {
-            Some(answer) => Ok(Written::new(position, answer)),
-            None => Err(Error::Unknown {
-                partition,
-                position,
-            }),
-        }
+    ) -> Outcome {
+        only(
+            self.submit_all(partition, epoch, slice::from_ref(&op), None)
+                .await,
+        )
     }
 
-    /// Appends an operation as the primary of `epoch`, and waits until it is durable on this node.
-    pub(crate) async fn submit_to_primary(
+    /// Appends `ops` as the primary of `epoch`, and waits until they are acknowledged.
+    async fn submit_all(
         &self,
         partition: PartitionId,
         epoch: Epoch,
-        op: Encoded,
-    ) -> Result<Position, Error> {
-        let (position, _) = self
-            .append(partition, epoch, op, Some(Ack::Primary))
-            .await?;
+        ops: &[Encoded],
+        ack: Option<Ack>,
+    ) -> Batched<Written<AnyAnswer>> {
+        let appended = self.append(partition, epoch, ops, ack).await?;
+        let mut timeout = pin!(tokio::time::sleep(WAIT_TIMEOUT));
+        let mut outcomes = Vec::with_capacity(ops.len());
+        // From the last one on, so that the task is woken once.
+        for (op, appended) in ops.iter().zip(appended).rev() {
+            let (position, answer) = match appended {
+                Ok(appended) => appended,
+                Err(error) => {
+                    outcomes.push(Err(error));
+                    continue;
+                }
+            };
+            let answering = async {
+                match (answer, op.id) {
+                    _ if ack == Some(Ack::Primary) => {
+                        Box::pin(self.await_durable(partition, epoch, position)).await
+                    }
+                    (Some(answer), _) => answer.await.ok(),
+                    (None, id) => {
+                        let first =
+                            Box::pin(self.first_answer(partition, epoch, (id?, position))).await;
+                        Some(Box::new(FirstAnswer(first?)) as _)
+                    }
+                }
+            };
+            let answer = tokio::select! {
+                biased;
+                answer = answering => answer,
+                () = &mut timeout => None,
+            };
+            let written = answer.map(|answer| Written::new(position, answer));
+            outcomes.push(written.ok_or(Error::Unknown {
+                partition,
+                position,
+            }));
+        }
+        outcomes.reverse();
+        Ok(outcomes)
+    }
+
+    /// Waits until the entry at `position` is durable on this node, the primary of `epoch`.
+    async fn await_durable(
+        &self,
+        partition: PartitionId,
+        epoch: Epoch,
+        position: Position,
+    ) -> Option<AnyAnswer> {
         let durable = self.partitions.wait_for(partition, WAIT_TIMEOUT, |local| {
             let is_primary = local.replica.is_primary_in(epoch);
             (!is_primary || local.replica.is_durable(position)).then_some(is_primary)
         });
-        match durable.await {
-            Some(true) => Ok(position),
-            _ => Err(Error::Unknown {
-                partition,
-                position,
-            }),
-        }
+        durable.await?.then(|| Box::new(()) as _)
     }
 
-    /// Appends an operation as the primary of `epoch`. Waits for reconciliation, disk space and write budget.
+    /// Appends `ops` as the primary of `epoch`. Waits for reconciliation, disk space and write budget.
     async fn append(
         &self,
         partition: PartitionId,
         epoch: Epoch,
-        op: Encoded,
+        ops: &[Encoded],
         ack: Option<Ack>,
-    ) -> Result<Appended, Error> {
-        let mut appended = self.try_append(partition, epoch, &op, ack, None);
+    ) -> Batched<Appended> {
+        let mut appended = self.try_append(partition, epoch, ops, ack, None);
         // Another thread may have finished the reconciliation since the rejection.
         let is_due = |local: &mut LocalPartition| {
             local.replica.needs_reconciliation() || local.replica.is_primary_in(epoch)
@@ -98,7 +217,7 @@ impl Engine {
             && self.partitions.peek(partition, is_due) == Some(true)
         {
             Box::pin(self.partitions.read_barrier(partition, epoch)).await?;
-            appended = self.try_append(partition, epoch, &op, ack, None);
+            appended = self.try_append(partition, epoch, ops, ack, None);
         }
         if matches!(appended, Err(Error::TooFewCopies { .. }))
             && self.host.view().slow_node().is_some()
@@ -112,7 +231,7 @@ impl Engine {
                 (!view.partition(partition).is_some_and(is_due)).then_some(())
             });
             Box::pin(readmitted).await;
-            appended = self.try_append(partition, epoch, &op, ack, None);
+            appended = self.try_append(partition, epoch, ops, ack, None);
         }
         if matches!(appended, Err(Error::Busy { .. }))
             && let Ok(locks) = self.partitions.locks(partition)
@@ -120,21 +239,21 @@ impl Engine {
             let waiting = async {
                 let _first = locks.queue.lock().await;
                 while matches!(appended, Err(Error::Busy { .. })) {
-                    self.wait_for_space(&op).await;
+                    self.wait_for_space(ops).await;
                     let is_stalled = self.partitions.wait_for(partition, WAIT_TIMEOUT, |local| {
                         let may_proceed = local.has_room() || !local.replica.is_primary_in(epoch);
                         may_proceed.then_some(local.is_stalled)
                     });
                     let budget = self.budget(is_stalled.await == Some(true));
                     // Only now, so that one full partition does not take the budget of the others.
-                    let reserved = budget.acquire(&op.bytes).await;
-                    appended = self.try_append(partition, epoch, &op, ack, reserved);
+                    let reserved = budget.acquire(ops.iter().map(cost).sum()).await;
+                    appended = self.try_append(partition, epoch, ops, ack, reserved);
                 }
             };
             // After a timeout, the result is still `Busy`.
             let waited = Box::pin(tokio::time::timeout(WAIT_TIMEOUT, waiting)).await;
             if let (Err(_), Some(disk)) = (waited, &self.disk)
-                && self.admit(&op) != Admission::Accept
+                && self.admit(ops.iter()) != Admission::Accept
             {
                 disk.space().refused();
                 return Err(Error::DiskFull { partition });
@@ -143,19 +262,19 @@ impl Engine {
         appended
     }
 
-    /// Appends an operation as the primary of `epoch`, without waiting. Without a permit in `reserved`, takes one from
+    /// Appends `ops` as the primary of `epoch`, without waiting. Without a permit in `reserved`, takes one from
     /// the write budget.
     fn try_append(
         &self,
         partition: PartitionId,
         epoch: Epoch,
-        op: &Encoded,
+        ops: &[Encoded],
         ack: Option<Ack>,
         reserved: Option<OwnedSemaphorePermit>,
-    ) -> Result<Appended, Error> {
+    ) -> Batched<Appended> {
         let wall = self.host.node().wall();
         let appended = self.partitions.update(partition, |local| {
-            self.append_to(partition, local, (epoch, wall), (op, ack), reserved)
+            self.append_to(partition, local, (epoch, wall), (ops, ack), reserved)
         });
         let reason = NoToken::NotPrimary { partition };
         appended.unwrap_or(Err(Error::NotPrimary { partition, reason }))
@@ -167,9 +286,9 @@ impl Engine {
         partition: PartitionId,
         local: &mut LocalPartition,
         (epoch, wall): (Epoch, UnixMillis),
-        (op, ack): (&Encoded, Option<Ack>),
-        reserved: Option<OwnedSemaphorePermit>,
-    ) -> Result<Appended, Error> {
+        (ops, ack): (&[Encoded], Option<Ack>),
+        mut reserved: Option<OwnedSemaphorePermit>,
+    ) -> Batched<Appended> {
         if local.awaits_restore {
             return Err(Error::RestoreInProgress);
         }
@@ -194,44 +313,96 @@ impl Engine {
                 need,
             });
         }
-        if let Some(first) = self.find_first(partition, local, op)? {
-            return Ok((first, None));
+        let mut appended: Vec<Result<Appended, Error>> = Vec::with_capacity(ops.len());
+        let (mut admitted, mut client_log) = (None, None);
+        for (index, op) in ops.iter().enumerate() {
+            if op.needs_previous && appended.last().is_some_and(Result::is_err) {
+                appended.push(Err(Error::Busy { partition }));
+                continue;
+            }
+            if let Some(first) = self
+                .find_first(partition, local, op, &mut client_log)
+                .transpose()
+            {
+                appended.push(first.map(|first| (first, None)));
+                continue;
+            }
+            // Only now, because a repetition needs no room. Nothing was appended before.
+            let (permit, takes_only_deletes) = match &mut admitted {
+                Some(admitted) => admitted,
+                None => admitted.insert(self.make_room(
+                    partition,
+                    local,
+                    need,
+                    &ops[index..],
+                    reserved.take(),
+                )?),
+            };
+            appended.push(if *takes_only_deletes && !op.is_delete {
+                Err(Error::DiskFull { partition })
+            } else {
+                let permit = permit
+                    .split(cost(op))
+                    .expect("invariant: the permit covers the batch");
+                let (position, answer) = local.append(op.bytes.clone(), ack, wall, permit);
+                Ok((position, Some(answer)))
+            });
         }
-        let view = self.host.view();
-        let (full, others) = view.full_replicas(partition);
-        if !op.is_delete && full > 0 && others < need.max(local.min_in_sync) {
-            return Err(Error::DiskFull { partition });
-        }
-        match self.admit(op) {
+        Ok(appended)
+    }
+
+    /// Admits `ops`, which `need` so many replicas. Returns their share of the write budget, and whether the disks have room only for
+    /// the deletes among them.
+    fn make_room(
+        &self,
+        partition: PartitionId,
+        local: &LocalPartition,
+        need: u32,
+        ops: &[Encoded],
+        reserved: Option<OwnedSemaphorePermit>,
+    ) -> Result<(OwnedSemaphorePermit, bool), Error> {
+        let (full, others) = self.host.view().full_replicas(partition);
+        let admission = if full > 0 && others < need.max(local.min_in_sync) {
+            Admission::Refuse
+        } else {
+            self.admit(ops.iter())
+        };
+        let takes_only_deletes = admission == Admission::Refuse;
+        let mut deletes = ops.iter().filter(|op| op.is_delete).peekable();
+        let admission = if takes_only_deletes && deletes.peek().is_some() {
+            self.admit(deletes)
+        } else {
+            admission
+        };
+        match admission {
             Admission::Accept => {}
             Admission::Wait => return Err(Error::Busy { partition }),
             Admission::Refuse => return Err(Error::DiskFull { partition }),
         }
-        let permit = self
-            .budget(local.is_stalled)
-            .try_acquire(&op.bytes, reserved);
+        let budget = self.budget(local.is_stalled);
+        let permit = budget.try_acquire(ops.iter().map(cost).sum(), reserved);
         let permit = permit.filter(|_| local.has_room());
-        let permit = permit.ok_or(Error::Busy { partition })?;
-        let (position, answer) = local.append(op.bytes.clone(), ack, wall, permit);
-        Ok((position, Some(answer)))
+        Ok((permit.ok_or(Error::Busy { partition })?, takes_only_deletes))
     }
 
-    fn admit(&self, op: &Encoded) -> Admission {
-        let bytes = size_of::<Entry>() + op.bytes.len();
-        let disk = self.disk.as_ref();
-        disk.map_or(Admission::Accept, |it| {
-            it.space().admit(bytes, op.is_delete)
-        })
+    fn admit<'a>(&self, ops: impl Iterator<Item = &'a Encoded>) -> Admission {
+        let Some(disk) = &self.disk else {
+            return Admission::Accept;
+        };
+        let (bytes, are_deletes) = ops.fold((0, true), |(bytes, are_deletes), op| {
+            (bytes + cost(op), are_deletes && op.is_delete)
+        });
+        disk.space().admit(bytes, are_deletes)
     }
 
-    /// Waits while a compaction may make room for `op`.
-    async fn wait_for_space(&self, op: &Encoded) {
+    /// Waits while a compaction may make room for `ops`.
+    async fn wait_for_space(&self, ops: &[Encoded]) {
         let Some(disk) = &self.disk else { return };
         let mut measured = disk.measured();
-        if self.admit(op) == Admission::Wait {
+        if self.admit(ops.iter()) == Admission::Wait {
             disk.wake();
         }
-        while self.admit(op) == Admission::Wait {
+        while self.admit(ops.iter()) == Admission::Wait {
             measured.await;
             measured = disk.measured();
         }
@@ -258,8 +429,8 @@ impl Engine {
     /// Admits the operations of timers as it does other writes.
     pub(super) async fn submit_timers(self: Arc<Self>) {
         let firing = self.partitions.run_timers(|partition, local, at, op| {
-            let appended = self.append_to(partition, local, at, (op, None), None);
-            appended.is_ok()
+            let appended = self.append_to(partition, local, at, (slice::from_ref(op), None), None);
+            only(appended).is_ok()
         });
         firing.await;
     }

@@ -299,7 +299,7 @@ impl Feeds {
         state: usize,
         mut cursor: Cursor,
     ) -> Result<Feed<Op, Answer>, Error> {
-        let (cluster, count) = (self.open_feed(state).await?, self.partitions.ids().count());
+        let (cluster, count) = (self.open_feed(state).await?, self.partitions.count());
         let last = cursor.positions.last().map(|it| it.0);
         let is_foreign = ![0, cluster].contains(&cursor.cluster);
         match last {

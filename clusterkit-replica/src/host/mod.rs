@@ -209,23 +209,18 @@ impl Host {
     }
 
     /// Ends `attempt`. A client that has asked the wrong node, or for something invalid, is no failure of the cluster.
-    pub(crate) fn conclude<T>(
-        &self,
-        mut attempt: Attempt<'_>,
-        result: Result<T, Error>,
-    ) -> Result<T, Error> {
-        match &result {
-            Err(error @ Error::NotPrimary { partition, .. })
+    pub(crate) fn conclude(&self, mut attempt: Attempt<'_>, error: Option<&Error>) {
+        match error {
+            Some(error @ Error::NotPrimary { partition, .. })
                 if self.primary(*partition) == self.view().me() =>
             {
-                attempt.fail(error)
+                attempt.fail(error);
             }
-            Err(error) if error.status() > 500 || matches!(error, Error::Store(_)) => {
-                attempt.fail(error)
+            Some(error) if error.status() > 500 || matches!(error, Error::Store(_)) => {
+                attempt.fail(error);
             }
             _ => attempt.end(),
         }
-        result
     }
 
     pub(crate) fn on_route<F>(
@@ -269,6 +264,10 @@ impl Host {
 
     pub(crate) fn checked_wall(&self) -> Option<UnixMillis> {
         self.handle().checked_wall()
+    }
+
+    pub(crate) async fn time_advanced(&self) {
+        self.handle().time_advanced().await;
     }
 
     pub(crate) fn scrub_interval(&self) -> Duration {

@@ -27,8 +27,9 @@ use clusterkit_http::query::Query;
 use self::holdback::{Holdback, Promise};
 use self::queue::{Queues, Ticket};
 use self::state::{Action, Locks, Standing};
+use crate::engine::reads::Fresh;
 use crate::error::Error;
-use crate::replica::{Fresh, Replica};
+use crate::replica::Replica;
 use crate::states::ReplicaBuilder;
 use crate::store::{InMemory, Store};
 

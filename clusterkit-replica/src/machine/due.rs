@@ -1,6 +1,7 @@
 //! [`Due`]: a committed entry on its way through the machine.
 
 use std::any::Any;
+use std::num::NonZeroU64;
 
 use bytes::Bytes;
 use clusterkit::UnixMillis;
@@ -19,6 +20,7 @@ pub(crate) struct Due {
     /// `None`: it is a no-op entry.
     pub(crate) state: Option<usize>,
     pub(crate) id: Option<IdHash>,
+    pub(super) floor: Option<NonZeroU64>,
     /// The bytes of the entry, and where the application's operation begins in them.
     pub(super) bytes: Bytes,
     pub(super) record_at: usize,

@@ -1,4 +1,5 @@
 //! [`Ids`]: the request ids of the recent writes, with their answers. `engine::repeats` looks repetitions up here.
+//! `sessions` has those of typed calls.
 //!
 //! Every replica derives the table from its log, and only the primary decides by it. So replicas need not agree on when
 //! they forget an id.
@@ -14,18 +15,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use clusterkit::{PartitionId, UnixMillis};
 use clusterkit_raft::codec;
-use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use xxhash_rust::xxh3::xxh3_128;
 
-use crate::position::Position;
+use super::remembered::ID_BYTES;
+pub(crate) use super::remembered::{IdHash, Remembered};
+use super::sessions::Sessions;
 use crate::store::{PAGE_BYTES, PerPartition, StoreError};
-
-/// What an id takes in memory besides its answer, in bytes.
-const ID_BYTES: usize = 200;
-
-/// The hash of a request id.
-pub(crate) type IdHash = [u64; 2];
 
 /// How long, and in how many bytes, a node remembers request ids.
 #[derive(Clone, Copy, Debug)]
@@ -43,27 +39,6 @@ impl Default for IdLimits {
     }
 }
 
-/// A write with a request id.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Remembered {
-    pub(crate) id: IdHash,
-    /// The hash of its entry.
-    pub(crate) op: u64,
-    pub(crate) at: Position,
-    pub(crate) time: UnixMillis,
-    /// See [`Due::encoded`](super::Due::encoded).
-    pub(crate) answer: Option<Bytes>,
-    /// Whether a blocking store is still applying it.
-    #[serde(skip)]
-    pub(crate) is_pending: bool,
-}
-
-impl Remembered {
-    fn size(&self) -> usize {
-        ID_BYTES + self.answer.as_ref().map_or(0, Bytes::len)
-    }
-}
-
 #[derive(Default)]
 struct Table {
     /// In the order of the log.
@@ -74,6 +49,7 @@ struct Table {
     numbers: BTreeMap<IdHash, usize>,
     /// The writes before `writes`, in the order of the log.
     inherited: Vec<Inherited>,
+    sessions: Sessions,
 }
 
 /// A partition's use of a page of its parent.
@@ -188,10 +164,22 @@ impl Ids {
 
     pub(crate) fn get(&self, partition: PartitionId, id: IdHash) -> Option<Remembered> {
         let find = |table: &mut Table| {
-            let own = table.get_mut(id).cloned();
+            let own = table
+                .sessions
+                .get(id)
+                .cloned()
+                .or_else(|| table.get_mut(id).cloned());
             own.or_else(|| table.inherited.iter().rev().find_map(|page| page.get(id)))
         };
         self.tables.with_existing(partition, find)?
+    }
+
+    /// Returns the number below which `client` waits for no command in `partition`.
+    pub(crate) fn floor(&self, partition: PartitionId, client: u64) -> u64 {
+        let floor = self
+            .tables
+            .with_existing(partition, |table| table.sessions.floor(client));
+        floor.unwrap_or(0)
     }
 
     /// Adds the newest write of `partition`, or completes one that is pending.
@@ -200,6 +188,11 @@ impl Ids {
         self.tables.with(partition, |table| {
             if self.bytes.fetch_add(added, Ordering::Relaxed) == 0 {
                 self.filled.notify_one();
+            }
+            if write.is_sequenced {
+                let (added, freed) = table.sessions.insert(write);
+                self.bytes.fetch_add(added, Ordering::Relaxed);
+                return self.release(freed);
             }
             let freed = match table.get_mut(write.id).filter(|it| it.at == write.at) {
                 Some(pending) => std::mem::replace(pending, write).size(),
@@ -243,7 +236,7 @@ impl Ids {
 
     fn forget_before(&self, partition: PartitionId, time: UnixMillis) {
         self.tables.with_existing(partition, |table| {
-            self.release(table.forget_before(time));
+            self.release(table.forget_before(time) + table.sessions.forget_before(time));
         });
     }
 
@@ -273,7 +266,10 @@ impl Ids {
         &self,
         partition: PartitionId,
     ) -> impl Iterator<Item = Result<Vec<u8>, StoreError>> + use<> {
-        let writes = self.tables.with_existing(partition, |it| it.writes.clone());
+        let all = |table: &mut Table| {
+            VecDeque::from_iter(table.writes.iter().chain(table.sessions.writes()).cloned())
+        };
+        let writes = self.tables.with_existing(partition, all);
         let mut writes = writes.unwrap_or_default();
         std::iter::from_fn(move || {
             let (mut page, mut bytes) = (Vec::new(), 0);
@@ -343,6 +339,7 @@ mod tests {
     use clusterkit::Epoch;
 
     use super::*;
+    use crate::position::Position;
 
     const P: PartitionId = PartitionId(1);
     const WINDOW: u64 = 300_000;
@@ -357,6 +354,7 @@ mod tests {
             },
             time: UnixMillis(time),
             answer: Some("answer".into()),
+            is_sequenced: false,
             is_pending: false,
         }
     }
@@ -389,6 +387,33 @@ mod tests {
         assert!(pages.count() > 1);
         assert!((0..count).all(|it| copy.get(P, [it, 0]).unwrap().at.seq == it));
         assert_eq!(copy.bytes(), ids.bytes());
+    }
+
+    #[test]
+    fn a_client_costs_the_commands_that_it_waits_for_and_a_snapshot_has_them() {
+        let command = |number: u64, floor: u64| Remembered {
+            id: [7, number],
+            op: floor,
+            is_sequenced: true,
+            ..write(0, number, 10)
+        };
+        let ids = Ids::default();
+        ids.insert(P, command(1, 1));
+        let one = ids.bytes();
+        (2..10_000).for_each(|number| ids.insert(P, command(number, number)));
+        assert_eq!(ids.bytes(), one);
+        // The second one is a retry, which has an older floor.
+        ids.insert(P, command(10_001, 10_000));
+        ids.insert(P, command(10_000, 9_999));
+        let copy = Ids::default();
+        ids.pages(P)
+            .for_each(|page| copy.restore(P, &page.unwrap()).unwrap());
+        for ids in [ids, copy] {
+            let known = [9_999, 10_000, 10_001].map(|number| ids.get(P, [7, number]).is_some());
+            assert_eq!((known, ids.floor(P, 7)), ([false, true, true], 10_000));
+            ids.expire(UnixMillis(11));
+            assert_eq!((ids.floor(P, 7), ids.bytes()), (0, 0));
+        }
     }
 
     #[test]

@@ -18,11 +18,14 @@ pub(crate) mod history;
 pub(crate) mod ids;
 pub(crate) mod operation;
 pub(crate) mod pages;
+mod remembered;
 pub(crate) mod results;
 pub(crate) mod retired;
+mod sessions;
 pub(crate) mod versions;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU64;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
@@ -73,6 +76,8 @@ pub(crate) struct Machine {
     pub(crate) has_applied: AtomicBool,
     /// The number of operations that this process has applied.
     pub(crate) operations: AtomicU64,
+    /// Notifies that there are more of them.
+    pub(crate) changed: Notify,
     pub(crate) bases: Bases,
     pub(crate) calls: Arc<Calls>,
     is_blocking: bool,
@@ -160,6 +165,7 @@ impl Machine {
             memory: MemoryBudget::default(),
             has_applied: AtomicBool::new(false),
             operations: AtomicU64::new(0),
+            changed: Notify::new(),
             bases: Bases::new(history_bytes),
             calls,
             execution: Execution::Inline,
@@ -351,13 +357,16 @@ impl Machine {
         let operation = entry.op().map(Operation::decode);
         let state = operation.as_ref().map(|it| self.mark_used(it.state));
         let state = state.transpose()?;
-        let (id, length) = operation.map_or((None, 0), |it| (it.id, it.record.len()));
+        let (id, floor, length) = operation.map_or((None, None, 0), |operation| {
+            (operation.id, operation.floor, operation.record.len())
+        });
         let bytes = entry.2.unwrap_or_default();
         Ok(Due {
             position,
             time: entry.1,
             state,
             id,
+            floor,
             record_at: bytes.len() - length,
             bytes,
             version: 0,
@@ -417,7 +426,8 @@ impl Machine {
         let Some(id) = due.id else { return };
         let write = Remembered {
             id,
-            op: fingerprint(&due.bytes),
+            op: due.floor.map_or_else(|| fingerprint(&due.bytes), u64::from),
+            is_sequenced: due.floor.is_some(),
             at: due.position,
             time: due.time,
             answer: due.encoded.clone(),
@@ -448,6 +458,7 @@ impl Machine {
             self.states[state].applied.fetch_add(1, Ordering::Relaxed);
             self.operations.fetch_add(1, Ordering::Relaxed);
             self.has_applied.store(true, Ordering::Relaxed);
+            self.changed.notify_waiters();
         }
     }
 
@@ -516,7 +527,7 @@ impl Machine {
     pub(crate) fn encode(
         &self,
         state: usize,
-        id: Option<IdHash>,
+        (id, floor): (Option<IdHash>, Option<NonZeroU64>),
         record: &[u8],
         is_delete: bool,
     ) -> Result<Encoded, Error> {
@@ -526,8 +537,16 @@ impl Machine {
         }
         let state = &self.states[state].name;
         Ok(Encoded {
-            bytes: Operation { state, id, record }.encode(),
+            bytes: Operation {
+                state,
+                id,
+                floor,
+                record,
+            }
+            .encode(),
             id,
+            floor,
+            needs_previous: false,
             is_delete,
         })
     }

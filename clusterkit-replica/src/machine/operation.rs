@@ -3,6 +3,8 @@
 //! An operation of the default state without a request id is only its record, as in every earlier build. Any other one
 //! has a tag before its record.
 
+use std::num::NonZeroU64;
+
 use bytes::{Buf as _, BufMut as _, Bytes};
 
 use super::ids::IdHash;
@@ -17,6 +19,10 @@ const TAGGED: u8 = 3;
 pub(crate) struct Encoded {
     pub(crate) bytes: Bytes,
     pub(crate) id: Option<IdHash>,
+    /// See [`Operation::floor`]. Below its feature level, it is not in `bytes`.
+    pub(crate) floor: Option<NonZeroU64>,
+    /// Whether it must be refused if the operation before it in its batch is.
+    pub(crate) needs_previous: bool,
     /// See [`Store::is_delete`](crate::Store::is_delete).
     pub(crate) is_delete: bool,
 }
@@ -26,6 +32,8 @@ pub(crate) struct Encoded {
 pub(crate) struct Operation<'a> {
     pub(crate) state: &'a str,
     pub(crate) id: Option<IdHash>,
+    /// Set if the id is a client and a sequence number: the client waits for no command with a number below this one.
+    pub(crate) floor: Option<NonZeroU64>,
     /// The application's operation.
     pub(crate) record: &'a [u8],
 }
@@ -41,12 +49,14 @@ impl<'a> Operation<'a> {
         } else {
             self.state
         };
-        let length = 3 + name.len() + self.id.map_or(0, |_| 16) + self.record.len();
+        let floor = self.floor.map(NonZeroU64::get);
+        let words = self.id.into_iter().flatten().chain(floor);
+        let length = 3 + name.len() + 8 * words.clone().count() + self.record.len();
         let mut bytes = Vec::with_capacity(length);
         bytes.put_u8(TAGGED);
         put_name(&mut bytes, name);
-        bytes.put_u8(self.id.is_some().into());
-        self.id.iter().flatten().for_each(|it| bytes.put_u64(*it));
+        bytes.put_u8(u8::from(self.id.is_some()) + u8::from(floor.is_some()));
+        words.for_each(|word| bytes.put_u64(word));
         bytes.extend_from_slice(self.record);
         bytes.into()
     }
@@ -56,16 +66,27 @@ impl<'a> Operation<'a> {
         let tagged = || {
             let mut rest = bytes.strip_prefix(&[TAGGED])?;
             let name = take_name(&mut rest)?;
-            let id = match rest.try_get_u8().ok()? {
-                0 => None,
-                1 => Some([rest.try_get_u64().ok()?, rest.try_get_u64().ok()?]),
+            let kind = rest.try_get_u8().ok()?;
+            let mut word = || rest.try_get_u64().ok();
+            let (id, floor) = match kind {
+                0 => (None, None),
+                1 => (Some([word()?, word()?]), None),
+                2 => (Some([word()?, word()?]), Some(NonZeroU64::new(word()?)?)),
                 _ => return None,
             };
-            let state = if name.is_empty() { DEFAULT } else { name };
-            Some((state, id, rest))
+            Some(Self {
+                state: if name.is_empty() { DEFAULT } else { name },
+                id,
+                floor,
+                record: rest,
+            })
         };
-        let (state, id, record) = tagged().unwrap_or((DEFAULT, None, bytes));
-        Self { state, id, record }
+        tagged().unwrap_or(Self {
+            state: DEFAULT,
+            id: None,
+            floor: None,
+            record: bytes,
+        })
     }
 }
 
@@ -85,18 +106,30 @@ mod tests {
 
     #[test]
     fn the_stored_bytes_are_written_and_read() {
-        let stored: [(_, _, &[u8]); 3] = [
-            (DEFAULT, None, b"\x02\x07"),
-            ("locks", None, b"\x03\x05locks\0\x02\x07"),
+        let stored: [(_, _, _, &[u8]); 4] = [
+            (DEFAULT, None, 0, b"\x02\x07"),
+            ("locks", None, 0, b"\x03\x05locks\0\x02\x07"),
             (
                 DEFAULT,
                 Some([1, 2]),
+                0,
                 b"\x03\0\x01\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x02\x02\x07",
             ),
+            (
+                DEFAULT,
+                Some([1, 4]),
+                3,
+                b"\x03\0\x02\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x04\0\0\0\0\0\0\0\x03\x02\x07",
+            ),
         ];
-        for (state, id, bytes) in stored {
-            let record = b"\x02\x07";
-            let operation = Operation { state, id, record };
+        for (state, id, floor, bytes) in stored {
+            let (record, floor) = (b"\x02\x07", NonZeroU64::new(floor));
+            let operation = Operation {
+                state,
+                id,
+                floor,
+                record,
+            };
             assert_eq!(operation.encode(), bytes);
             assert_eq!(Operation::decode(bytes), operation);
             for truncated in (0..bytes.len() - 2).map(|length| &bytes[..length]) {

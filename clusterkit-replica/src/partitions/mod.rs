@@ -147,9 +147,12 @@ impl Partitions {
         Ok(slot.locks.get_or_init(Box::default))
     }
 
+    pub(crate) fn count(&self) -> usize {
+        self.slots.get().map_or(0, |slots| slots.len())
+    }
+
     pub(crate) fn ids(&self) -> impl Iterator<Item = PartitionId> + use<> {
-        let count = self.slots.get().map_or(0, |slots| slots.len());
-        (0..count).map(PartitionId::from_index)
+        (0..self.count()).map(PartitionId::from_index)
     }
 
     /// Calls `work` with the replica of `partition`, under its current assignment. Afterwards applies committed

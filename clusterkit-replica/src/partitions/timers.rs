@@ -40,7 +40,9 @@ impl Partitions {
         let states = self.machine.states.iter().enumerate();
         let timers = states.filter_map(|(index, state)| {
             let encode = |op: TimerOp| {
-                let op = self.machine.encode(index, None, &op.record, op.is_delete);
+                let op = self
+                    .machine
+                    .encode(index, (None, None), &op.record, op.is_delete);
                 op.inspect_err(|error| tracing::error!(%partition, %error, "a timer cannot fire"))
                     .ok()
             };
@@ -108,7 +110,12 @@ impl Partitions {
                 }
                 Some((time, _)) => {
                     let sleep = Duration::from_millis(time.0 - now.0).min(SLEEP_MAX);
-                    let _ = tokio::time::timeout(sleep, self.alarms.has_earlier.notified()).await;
+                    tokio::select! {
+                        biased;
+                        () = self.alarms.has_earlier.notified() => {}
+                        () = self.host.time_advanced() => {}
+                        () = tokio::time::sleep(sleep) => {}
+                    }
                 }
                 None => self.alarms.has_earlier.notified().await,
             }

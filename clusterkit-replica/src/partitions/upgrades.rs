@@ -41,6 +41,7 @@ impl Partitions {
                 let entry = Operation {
                     state: &state.name,
                     id: None,
+                    floor: None,
                     record: &encode_upgrade(version),
                 }
                 .encode();

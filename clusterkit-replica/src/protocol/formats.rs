@@ -190,6 +190,7 @@ fn queries_and_pages_of_every_level_are_read() {
         at: AT,
         time: UnixMillis(7),
         answer: Some(answer),
+        is_sequenced: false,
         is_pending: false,
     };
     let key = BaseKey {

@@ -7,7 +7,8 @@ use std::time::Duration;
 use clusterkit::{Epoch, GuardError, PartitionId};
 use tokio::sync::OwnedRwLockReadGuard;
 
-use super::{Replica, not_primary, typed};
+use super::{Replica, typed};
+use crate::engine::writes::not_primary;
 use crate::error::Error;
 use crate::position::{Position, Written};
 use crate::store::Store;
@@ -221,7 +222,7 @@ impl<S: Store> OwnedPartition<S> {
         let begun = engine.host().now();
         let writing = async {
             engine.adopt(self.replica.0.state).await?;
-            let written = engine.submit(self.partition(), self.epoch(), op, None);
+            let written = engine.submit(self.partition(), self.epoch(), op);
             written.await.map(typed)
         };
         engine.record_write(begun, writing.await)
@@ -250,10 +251,11 @@ impl<S: Store> OwnedPartition<S> {
         &self,
         read: impl FnOnce(&S::View) -> T + Send + 'static,
     ) -> Result<T, Error> {
-        let (replica, partition) = (&self.replica, self.partition());
+        let (store, partition) = (Arc::clone(&self.replica.0.store), self.partition());
+        let view = move || store.view(partition, read);
         match self.read_barrier().await? {
-            Some(shared) => replica.view_on_pool(partition, shared, read).await,
-            None => replica.0.store.view(partition, read),
+            Some(shared) => self.replica.0.engine.view_on_pool(shared, view).await,
+            None => view(),
         }
     }
 

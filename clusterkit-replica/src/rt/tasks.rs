@@ -45,6 +45,22 @@ impl Tasks {
         tasks.spawn_on(task.boxed(), &self.runtime);
     }
 
+    /// Runs `work` on the runtime of the application. Dropping the future ends it. Returns `None` if it panics, or the node stops.
+    pub(crate) async fn run<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = T> + Send + 'static,
+    ) -> Option<T> {
+        let (mut done, result) = oneshot::channel();
+        self.spawn(async move {
+            tokio::select! {
+                biased;
+                () = done.closed() => {}
+                value = work => drop(done.send(value)),
+            }
+        });
+        result.await.ok()
+    }
+
     /// Runs `work` in a task that it shares with others, of which there is one for every two threads. Futures that are
     /// woken together then wake no second thread.
     pub(crate) fn spawn_grouped(&self, work: impl Future<Output = ()> + Send + 'static) {

@@ -54,7 +54,7 @@ impl Gate {
         self.1.notify_all();
     }
 
-    fn pass(&self) {
+    pub(crate) fn pass(&self) {
         let is_closed = self.0.lock().unwrap();
         let waited = self.1.wait_timeout_while(is_closed, LIMIT, |it| *it);
         *waited.unwrap().0 = false;

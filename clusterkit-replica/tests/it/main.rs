@@ -32,5 +32,6 @@ mod tally;
 mod tally_state;
 mod test_cluster;
 mod timers;
+mod typed;
 mod verify;
 mod versions;

@@ -8,6 +8,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use clusterkit_core::id::RaftId;
 use clusterkit_http::backend::Snapshots;
+use clusterkit_http::calls::CallService;
 use clusterkit_http::server::Handler;
 
 use crate::rt::runtime::Runtimes;
@@ -43,6 +44,7 @@ pub(crate) struct Answerers {
     by_protocol: BTreeMap<String, Arc<dyn Answerer>>,
     /// Handles the requests of backups for replicated partitions.
     pub(crate) snapshots: Option<Arc<dyn Snapshots>>,
+    pub(crate) calls: Option<Arc<dyn CallService>>,
 }
 
 impl Answerers {

@@ -683,6 +683,15 @@ impl Options {
         self
     }
 
+    /// Serves the typed calls of the application.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    pub fn call_service(mut self, calls: impl clusterkit_http::calls::CallService) -> Self {
+        self.answerers.calls = Some(Arc::new(calls));
+        self
+    }
+
     /// Sets the network, the clock, the source of randomness and the threads that the node uses.
     /// Default: those of the operating system.
     pub fn environment(mut self, environment: Environment) -> Self {

@@ -41,6 +41,14 @@ impl Load<'_> {
     pub fn add_key(self, key: &[u8], units: u64) {
         let partition = self.0.partition(key);
         self.add(partition, units);
+        self.count_key(partition, key);
+    }
+
+    /// Counts one use of `key`, which belongs to `partition`, in the search for hot keys.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    pub fn count_key(self, partition: PartitionId, key: &[u8]) {
         self.0.inner.balancer.meter.add_key(partition, key);
     }
 
@@ -66,6 +74,28 @@ impl Load<'_> {
     #[must_use]
     pub fn interval(self) -> Duration {
         self.0.inner.settings.load.interval
+    }
+
+    /// Counts the further `calls` of a batch that was counted as one request, or as one read on any replica.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    pub fn add_batched(self, partition: PartitionId, calls: usize, is_on_any_replica: bool) {
+        if let Some(counters) = self
+            .0
+            .inner
+            .balancer
+            .meter
+            .of(partition)
+            .filter(|_| calls > 0)
+        {
+            let counter = if is_on_any_replica {
+                &counters.reads
+            } else {
+                &counters.requests
+            };
+            counter.fetch_add(calls as u64, Relaxed);
+        }
     }
 
     /// Counts a read that any replica can serve and that has taken `latency`, unless it is part of guarded work.

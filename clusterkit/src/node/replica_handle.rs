@@ -179,6 +179,11 @@ impl ReplicaHandle {
         is_checked.then(|| self.0.wall())
     }
 
+    /// Waits until a test has advanced the time. Only one task may wait.
+    pub async fn time_advanced(&self) {
+        self.0.inner.cluster_clock.stepped.notified().await;
+    }
+
     /// Returns `Options::scrub_interval` of this node.
     #[must_use]
     pub fn scrub_interval(&self) -> Duration {

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 
 use clusterkit_core::planted;
 use clusterkit_core::time::{Instant, UnixMillis};
+use tokio::sync::Notify;
 
 use crate::rt::clock::Clock;
 
@@ -33,6 +34,8 @@ pub(crate) struct ClusterClock {
     /// The [`Offset`] of the cluster's time. A step away from it takes effect only after a comparison.
     anchor: AtomicI64,
     is_checked: AtomicBool,
+    /// Notifies that a test has advanced the time.
+    pub(crate) stepped: Notify,
 }
 
 impl Offset {
@@ -55,6 +58,7 @@ impl ClusterClock {
             system,
             anchor: AtomicI64::new(NO_ANCHOR),
             is_checked: AtomicBool::new(false),
+            stepped: Notify::new(),
         }
     }
 
@@ -74,6 +78,14 @@ impl ClusterClock {
             Ordering::Relaxed,
         );
         self.is_checked.store(true, Ordering::Release);
+    }
+
+    /// Follows a step of the machine's clock at once.
+    #[cfg(feature = "testing")]
+    pub(crate) fn follow_system(&self) {
+        let system = Offset::of(self.system.wall(), self.now());
+        self.set_anchor(self.anchor().map(|_| system));
+        self.stepped.notify_one();
     }
 
     pub(crate) fn reading(&self) -> Reading {

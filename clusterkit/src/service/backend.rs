@@ -32,6 +32,7 @@ use clusterkit_http::api::{Problem, ProblemCode};
 use clusterkit_http::backend::{
     Access, Backend, Balancer, Figure, FigureValue, NodeInfo, PeerIdentity, Snapshots,
 };
+use clusterkit_http::calls::CallService;
 use clusterkit_http::server::{Handler, Request};
 use clusterkit_raft::transport::PeerHandler;
 
@@ -335,6 +336,10 @@ impl Backend for NodeBackend {
 
     fn snapshots(&self) -> Option<Arc<dyn Snapshots>> {
         self.inner.settings.answerers.snapshots.clone()
+    }
+
+    fn calls(&self) -> Option<Arc<dyn CallService>> {
+        self.inner.settings.answerers.calls.clone()
     }
 
     fn legacy_addresses(&self) -> bool {

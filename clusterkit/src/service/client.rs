@@ -6,6 +6,7 @@ use async_trait::async_trait;
 use clusterkit_client::{Client, ClientBuilder, SourceError, TopologyFeed, TopologySource};
 use clusterkit_core::id::Epoch;
 use clusterkit_core::topology::Topology;
+use clusterkit_http::client::{ClientLimits, HttpClient};
 
 use crate::node::ClusterKit;
 
@@ -13,7 +14,8 @@ impl ClusterKit {
     /// Returns a client for the application's services on all nodes. It sends each call to the node that serves the
     /// key, and retries where that is safe. It takes the topology from this node, without requests.
     ///
-    /// The client keeps a handle of this node.
+    /// The client keeps a handle of this node. Its [typed calls](clusterkit_client::typed) and its [HTTP client](Client::http) have
+    /// the identity of this node, so they need no token.
     ///
     /// # Examples
     /// ```
@@ -34,7 +36,10 @@ impl ClusterKit {
     /// # }
     /// ```
     pub fn client(&self) -> ClientBuilder {
-        Client::builder([self.address()]).source(OfNode(self.clone()))
+        let network = Arc::clone(&self.inner.settings.environment.network);
+        Client::builder([self.address()])
+            .source(OfNode(self.clone()))
+            .http(HttpClient::over(network, ClientLimits::default()))
     }
 }
 

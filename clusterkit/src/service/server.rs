@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use clusterkit_http::calls::CallService;
 use clusterkit_http::routes::{ApiLimits, ClusterApi};
 use clusterkit_http::server::{
     Handler, Request, RequestClass, Response, RunningServer, Server, ServerLimits,
@@ -103,6 +104,11 @@ impl Handler for NodeHandler {
     fn multiplexes_on(&self) -> Option<Handle> {
         // Forwarded requests are the application's, and then need no hop between the runtimes.
         Some(self.inner.runtimes.program.clone())
+    }
+
+    fn calls_on(&self, head: &Request) -> Option<(Arc<dyn CallService>, Handle)> {
+        let service = self.api.call_service(head).ok()?;
+        Some((service, self.inner.runtimes.program.clone()))
     }
 
     fn refuse(&self, status: u16, message: &str) -> Response {

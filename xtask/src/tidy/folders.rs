@@ -16,8 +16,8 @@ const LAYERS: [(&str, &str); 2] = [
     (
         "clusterkit-replica/src/",
         "rt position ack timers store check error protocol machine metrics host net persist \
-         on_disk partitions compaction feed monitor replication backup engine idempotency replica \
-         states locks testing fuzzing lib",
+         on_disk partitions compaction feed monitor replication backup engine idempotency typed \
+         replica states locks testing fuzzing lib",
     ),
 ];
 

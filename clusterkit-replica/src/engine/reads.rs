@@ -1,0 +1,164 @@
+//! The application's reads: what each level of [`Fresh`] waits for, and where the store is called.
+
+use std::future::ready;
+use std::time::Duration;
+
+use clusterkit::{Instant, OwnershipToken, PartitionId};
+use tokio::sync::OwnedRwLockReadGuard;
+
+use crate::engine::Engine;
+use crate::engine::writes::not_primary;
+use crate::error::Error;
+use crate::host::WAIT_TIMEOUT;
+use crate::position::Position;
+
+/// The consistency level of a read: how stale its data may be.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[doc(alias("consistency", "staleness"))]
+#[non_exhaustive]
+pub enum Fresh {
+    /// Sees every write that was acknowledged before the read. Only the primary can serve it.
+    #[doc(alias = "linearizable")]
+    Latest,
+    /// Bounded staleness: sees every write that was acknowledged this long ago. Every replica can serve it.
+    Within(Duration),
+    /// Read-your-writes: sees the write that returned this position. Every replica can serve it.
+    After(Position),
+}
+
+impl Engine {
+    /// Calls `view` in this task, once the stores have `partition` as recent as `fresh` requires.
+    pub(crate) async fn read<T>(
+        &self,
+        partition: PartitionId,
+        fresh: Fresh,
+        view: impl FnOnce() -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        if self.machine.is_blocking() {
+            let view = |_shared| ready(view());
+            return Box::pin(self.read_shared(partition, fresh, view)).await;
+        }
+        let Some(position) = self.oldest_allowed(partition, fresh).await? else {
+            return self.read_latest(partition, async { view() }).await;
+        };
+        let (begun, mut view) = (self.host.now(), Some(view));
+        let found = self.partitions.wait_for(partition, WAIT_TIMEOUT, |local| {
+            // The lock is held, so the replica cannot be deleted between the check and the read.
+            view.take_if(|_| local.is_readable(position))
+                .map(|view| view())
+        });
+        let found = found.await.unwrap_or(Err(Error::TooOld { partition }));
+        self.count_read(partition, begun, found)
+    }
+
+    /// As [`Self::read`], but on the pool for blocking work if a store may block.
+    pub(crate) async fn read_blocking<T: Send + 'static>(
+        &self,
+        partition: PartitionId,
+        fresh: Fresh,
+        view: impl FnOnce() -> Result<T, Error> + Send + 'static,
+    ) -> Result<T, Error> {
+        if !self.machine.is_blocking() {
+            return self.read(partition, fresh, view).await;
+        }
+        let view = |shared| self.view_on_pool(shared, view);
+        Box::pin(self.read_shared(partition, fresh, view)).await
+    }
+
+    /// Calls `view` on the pool for blocking work, and holds `shared` until it returns.
+    pub(crate) async fn view_on_pool<T: Send + 'static>(
+        &self,
+        shared: OwnedRwLockReadGuard<()>,
+        view: impl FnOnce() -> Result<T, Error> + Send + 'static,
+    ) -> Result<T, Error> {
+        let viewing = self.machine.call_store(move |_| {
+            let _shared = shared;
+            Ok(view())
+        });
+        viewing.await.map_err(Error::Store)?
+    }
+
+    /// Reads from a blocking store: calls `view` with the lock that keeps its data unchanged.
+    pub(crate) async fn read_shared<T, F: Future<Output = Result<T, Error>>>(
+        &self,
+        partition: PartitionId,
+        fresh: Fresh,
+        view: impl FnOnce(OwnedRwLockReadGuard<()>) -> F,
+    ) -> Result<T, Error> {
+        let begun = self.host.now();
+        let oldest = self.oldest_allowed(partition, fresh).await?;
+        let reading = async {
+            let shared = self
+                .partitions
+                .share_data(partition, oldest.unwrap_or_default())
+                .await?;
+            view(shared).await
+        };
+        match oldest {
+            Some(_) => self.count_read(partition, begun, reading.await),
+            None => self.read_latest(partition, reading).await,
+        }
+    }
+
+    /// Adds a read that needed no primary to the load of this node.
+    fn count_read<T>(
+        &self,
+        partition: PartitionId,
+        begun: Instant,
+        read: Result<T, Error>,
+    ) -> Result<T, Error> {
+        let latency = self.host.now().saturating_since(begun);
+        self.host
+            .node()
+            .load()
+            .add_read(partition, latency, read.is_err());
+        read
+    }
+
+    /// Returns the position that a read on any replica needs, or `None` if only the primary can serve it.
+    async fn oldest_allowed(
+        &self,
+        partition: PartitionId,
+        fresh: Fresh,
+    ) -> Result<Option<Position>, Error> {
+        self.host.pass_fence().await?;
+        let replication = &self.replication;
+        let position = match fresh {
+            Fresh::Latest => return Ok(None),
+            _ if self.host.is_elsewhere(partition) => return Err(Error::NoCopy { partition }),
+            Fresh::After(position) => position,
+            Fresh::Within(age) => replication.read_index(partition, age).await?,
+        };
+        // The replica may not have seen its assignment yet.
+        self.partitions.update(partition, |_| ());
+        Ok(Some(position))
+    }
+
+    /// Runs `reading` as the primary, after the read barrier.
+    async fn read_latest<T>(
+        &self,
+        partition: PartitionId,
+        reading: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
+        let (attempt, mut result) = (self.host.attempt(self.host.now()), None);
+        // `guard` checks the ownership again after the read: a node that was paused must not return stale data.
+        let read = async |token: OwnershipToken| {
+            let read = match self.partitions.read_barrier(partition, token.epoch()).await {
+                Ok(_) => reading.await,
+                Err(error) => Err(error),
+            };
+            result.insert(read).is_err()
+        };
+        let guarded = self
+            .host
+            .node()
+            .guard_checked(partition, read, |is_error| *is_error);
+        let result = match (guarded.await, result) {
+            (Ok(_), Some(result)) => result,
+            (Ok(_), None) => Err(Error::TooOld { partition }),
+            (Err(error), _) => Err(not_primary(partition, error)),
+        };
+        self.host.conclude(attempt, result.as_ref().err());
+        result
+    }
+}

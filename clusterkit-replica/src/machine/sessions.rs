@@ -1,0 +1,86 @@
+//! [`Sessions`]: the commands of typed calls that their clients may still repeat in one partition. `ids` owns them.
+//!
+//! The id of such a command is its client and a sequence number. It also carries a floor: the client waits for no command with a
+//! lower number. So these are forgotten at once, and refused from then on. What stays of an idle client is its last command.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use clusterkit::UnixMillis;
+use clusterkit_core::planted;
+
+use super::remembered::{IdHash, Remembered};
+
+/// What a client takes in memory besides its commands, in bytes.
+const SESSION_BYTES: usize = 400;
+
+#[derive(Default)]
+pub(super) struct Sessions(BTreeMap<u64, Session>);
+
+#[derive(Default)]
+struct Session {
+    /// The highest floor so far. The command that has brought it is in `writes`, so a snapshot needs nothing else.
+    floor: u64,
+    /// The time of the last command.
+    time: UnixMillis,
+    /// Sorted by their numbers.
+    writes: VecDeque<Remembered>,
+}
+
+impl Session {
+    fn find(&self, number: u64) -> Result<usize, usize> {
+        self.writes
+            .binary_search_by_key(&number, |write| write.id[1])
+    }
+}
+
+impl Sessions {
+    pub(super) fn get(&self, [client, number]: IdHash) -> Option<&Remembered> {
+        planted!(ForgetOpenCommands => return None);
+        let session = self.0.get(&client)?;
+        session.writes.get(session.find(number).ok()?)
+    }
+
+    /// Returns the number below which `client` waits for no command.
+    pub(super) fn floor(&self, client: u64) -> u64 {
+        self.0.get(&client).map_or(0, |session| session.floor)
+    }
+
+    /// Adds `write`, or completes it. Returns how many bytes that has added besides `write`, and how many it has freed.
+    pub(super) fn insert(&mut self, write: Remembered) -> (usize, usize) {
+        let ([client, number], mut added, mut freed) = (write.id, 0, 0);
+        let session = self.0.entry(client).or_insert_with(|| {
+            added = SESSION_BYTES;
+            Session::default()
+        });
+        session.floor = session.floor.max(write.op);
+        session.time = session.time.max(write.time);
+        match session.find(number) {
+            Ok(index) => freed += std::mem::replace(&mut session.writes[index], write).size(),
+            Err(index) => session.writes.insert(index, write),
+        }
+        while let Some(done) = session
+            .writes
+            .pop_front_if(|write| write.id[1] < session.floor)
+        {
+            freed += done.size();
+        }
+        // Most bursts come again, so only the memory of a large one is returned.
+        if session.writes.capacity() > 4 * session.writes.len().max(8) {
+            session.writes.shrink_to(2 * session.writes.len());
+        }
+        (added, freed)
+    }
+
+    /// Forgets the clients whose last command was before `time`, and returns their size.
+    pub(super) fn forget_before(&mut self, time: UnixMillis) -> usize {
+        let idle = self.0.extract_if(.., |_, session| session.time < time);
+        let size = |session: Session| {
+            SESSION_BYTES + session.writes.iter().map(Remembered::size).sum::<usize>()
+        };
+        idle.map(|(_, session)| size(session)).sum()
+    }
+
+    pub(super) fn writes(&self) -> impl Iterator<Item = &Remembered> {
+        self.0.values().flat_map(|session| &session.writes)
+    }
+}

@@ -1,0 +1,187 @@
+//! Runs a batch of commands as one batch of the engine.
+//!
+//! What is applied of a request is always a prefix of it. Otherwise a retry could apply a refused command after a later one.
+
+use std::num::NonZeroU64;
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use clusterkit_core::level::SEQUENCE_NUMBERS;
+use clusterkit_http::calls::{CallMode, CallRefusal, CallRequest};
+
+use super::handler::{Command, Kind, Prepared, catching, refusal};
+use super::server::{Batch, Known};
+use crate::engine::writes::Outcome;
+use crate::error::Error;
+use crate::idempotency::IdempotencyKey;
+use crate::machine::operation::{Encoded, Operation};
+
+/// A request whose first commands are in the batch.
+struct Taken {
+    known: Known,
+    operations: usize,
+    /// Why the next command is not.
+    refusal: Option<CallRefusal>,
+}
+
+impl Batch {
+    pub(super) async fn run_commands(self, requests: Vec<CallRequest>) {
+        let (mut taken, mut ops) = (
+            Vec::with_capacity(requests.len()),
+            Vec::with_capacity(requests.len()),
+        );
+        let has_floors = self.engine.host().view().has_level(SEQUENCE_NUMBERS);
+        for known in requests
+            .into_iter()
+            .filter_map(|request| self.resolve(request, true))
+        {
+            let before = ops.len();
+            let refused = self.prepare(&known, has_floors, &mut ops).err();
+            if let Some(first) = ops.get(before)
+                && let Err(error) = self.admit(&known, first).await
+            {
+                ops.truncate(before);
+                self.refuse(&known, &refusal(&error));
+                continue;
+            }
+            let operations = ops.len() - before;
+            taken.push(Taken {
+                known,
+                operations,
+                refusal: refused,
+            });
+        }
+        let written = if ops.is_empty() {
+            Ok(Vec::new())
+        } else {
+            self.engine
+                .write_all(self.partition, &ops, None, self.begun)
+                .await
+        };
+        let mut outcomes = match written {
+            Ok(outcomes) => outcomes.into_iter(),
+            Err(error) => {
+                let refusal = refusal(&error);
+                return taken
+                    .iter()
+                    .for_each(|taken| self.refuse(&taken.known, &refusal));
+            }
+        };
+        let (ended, mut results) = (self.engine.host().now(), Vec::new());
+        for taken in taken {
+            results.clear();
+            match self.collect(
+                &taken,
+                outcomes.by_ref().take(taken.operations),
+                &mut results,
+            ) {
+                Ok(()) => self.reply(&taken.known, &results, ended),
+                Err(refusal) => self.refuse(&taken.known, &refusal),
+            }
+        }
+    }
+
+    fn command(&self, known: &Known) -> &Command {
+        match &self.server.handler(known).kind {
+            Kind::Command(command) => command,
+            Kind::Query(_) => unreachable!("the request was resolved as a command"),
+        }
+    }
+
+    /// Adds the operations of a request to `ops`, up to the first one that is refused.
+    fn prepare(
+        &self,
+        known: &Known,
+        has_floors: bool,
+        ops: &mut Vec<Encoded>,
+    ) -> Result<(), CallRefusal> {
+        let CallMode::Command(sequence) = known.request.mode else {
+            unreachable!("a batch has one mode");
+        };
+        let (state, command) = (self.server.handler(known).state, self.command(known));
+        for (number, (request_id, input)) in (sequence.number..).zip(known.request.calls()) {
+            let Prepared {
+                record,
+                version,
+                is_delete,
+            } = catching(400, || (command.prepare)(self.place(), input))?;
+            let encode = || {
+                self.engine.require_version(state, version)?;
+                let (id, floor) = match request_id {
+                    [] => ([sequence.client, number], NonZeroU64::new(sequence.floor)),
+                    own => (IdempotencyKey::parse("request id", own)?.0, None),
+                };
+                // Below the feature level, the id is remembered for the whole window, as one of the caller's.
+                let stored = (Some(id), floor.filter(|_| has_floors));
+                Ok(Encoded {
+                    floor,
+                    needs_previous: number > sequence.number,
+                    ..self
+                        .engine
+                        .machine()
+                        .encode(state, stored, &record, is_delete)?
+                })
+            };
+            ops.push(encode().map_err(|error: Error| refusal(&error))?);
+        }
+        Ok(())
+    }
+
+    /// Lets a request pass whose first operation is `op`.
+    async fn admit(&self, known: &Known, op: &Encoded) -> Result<(), Error> {
+        self.engine
+            .admit_state(self.server.handler(known).state)
+            .await?;
+        let is_adopted = &self.command(known).is_adopted;
+        if is_adopted.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        let entry = Operation {
+            id: None,
+            floor: None,
+            ..Operation::decode(&op.bytes)
+        };
+        let adopted = Box::pin(self.engine.adopt_operation(
+            is_adopted,
+            self.partition,
+            entry.encode(),
+        ))
+        .await;
+        let host = self.engine.host();
+        host.conclude(host.attempt(self.begun), adopted.as_ref().err());
+        adopted
+    }
+
+    /// Adds the result of each command of a request to `results`. Fails if the client should repeat the request.
+    fn collect(
+        &self,
+        taken: &Taken,
+        outcomes: impl Iterator<Item = Outcome>,
+        results: &mut Vec<Result<Bytes, CallRefusal>>,
+    ) -> Result<(), CallRefusal> {
+        let (mut refused, mut must_retry) = (None, false);
+        for outcome in outcomes {
+            match outcome {
+                Ok(written) => results.push(catching(500, || {
+                    (self.command(&taken.known).answer)(written.answer)
+                })),
+                Err(error) => {
+                    let is_unknown = matches!(error, Error::Unknown { .. });
+                    must_retry |= is_unknown
+                        || (results.is_empty() && error.status() == 503 && refused.is_none());
+                    if refused.is_none() || is_unknown {
+                        refused = Some(refusal(&error));
+                    }
+                }
+            }
+        }
+        match refused {
+            Some(refusal) if must_retry => return Err(refusal),
+            refused => results.extend(refused.or_else(|| taken.refusal.clone()).map(Err)),
+        }
+        results.resize_with(taken.known.request.count(), || {
+            Err(CallRefusal::after_failure())
+        });
+        Ok(())
+    }
+}

@@ -1,0 +1,202 @@
+//! [`CallRegistry`]: the commands and queries of one state. It hides their types in a [`Handler`].
+
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use bytes::Bytes;
+use clusterkit::client::typed::{TypedCommand, TypedQuery};
+use clusterkit::{PartitionId, UnixMillis, describe};
+use clusterkit_http::calls::CallRefusal;
+use clusterkit_raft::codec::{self, CodecError};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::answer::TypedAnswer;
+use super::handler::{Command, Handler, Kind, Place, Prepared, refusal};
+use super::json;
+use crate::engine::writes::FirstAnswer;
+use crate::error::Error;
+use crate::machine::AnyAnswer;
+use crate::machine::adapter::Adapter;
+use crate::store::{Store, StoreError, ignored_field};
+
+/// The commands and queries of the store `S`: see [`ReplicaBuilder::calls`](crate::states::ReplicaBuilder::calls).
+#[must_use = "the builder needs the registry back"]
+pub struct CallRegistry<S: Store> {
+    store: Arc<Adapter<S>>,
+    state: usize,
+    pub(crate) handlers: Vec<Handler>,
+}
+
+impl<S: Store> fmt::Debug for CallRegistry<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let names = self.handlers.iter().map(|handler| handler.name);
+        f.debug_list().entries(names).finish()
+    }
+}
+
+/// Where and when a query runs.
+#[derive(Clone, Copy, Debug)]
+pub struct QueryContext<'a>(Place<'a>);
+
+impl QueryContext<'_> {
+    /// Returns the partition that is read.
+    #[must_use]
+    pub const fn partition(self) -> PartitionId {
+        self.0.partition
+    }
+
+    /// Returns the time of the cluster, for data that has expired although its timer is late.
+    #[must_use]
+    pub fn time(self) -> UnixMillis {
+        self.0.node.wall()
+    }
+}
+
+impl<S: Store<Answer = TypedAnswer>> CallRegistry<S> {
+    /// Serves the command `C` as the operation that `to_op` returns, which is usually a variant of an enum. The state gives the
+    /// answer with [`answer`](super::answer()).
+    pub fn command<C: TypedCommand>(
+        self,
+        to_op: impl Fn(C) -> S::Op + Send + Sync + 'static,
+    ) -> Self {
+        self.add_command(move |command| Ok(to_op(command)), |answer| Ok(answer.0))
+    }
+
+    /// As [`Self::command`], for a command that needs validation. An error of `to_op` is the reason why the caller is
+    /// [refused](super::TypedCallError::Refused), and nothing enters the log.
+    pub fn try_command<C: TypedCommand>(
+        self,
+        to_op: impl Fn(C) -> Result<S::Op, String> + Send + Sync + 'static,
+    ) -> Self {
+        self.add_command(to_op, |answer| Ok(answer.0))
+    }
+}
+
+impl<S: Store<Answer: DeserializeOwned>> CallRegistry<S> {
+    pub(crate) const fn new(store: Arc<Adapter<S>>, state: usize) -> Self {
+        Self {
+            store,
+            state,
+            handlers: Vec::new(),
+        }
+    }
+
+    /// As [`Self::try_command`], for a state that has its own type of answers, such as one with stored data. `to_answer` converts
+    /// the answer of the operation.
+    pub fn command_with<C: TypedCommand>(
+        self,
+        to_op: impl Fn(C) -> Result<S::Op, String> + Send + Sync + 'static,
+        to_answer: impl Fn(S::Answer) -> C::Answer + Send + Sync + 'static,
+    ) -> Self {
+        self.add_command(to_op, move |answer| encode_answer(&to_answer(answer)))
+    }
+
+    /// Serves the query `Q` with `run`, which gets the data of one partition.
+    ///
+    /// If no store [may block](Store::is_blocking), `run` is called in the task of the client's connection, and should be quick.
+    pub fn query<Q: TypedQuery>(
+        self,
+        run: impl Fn(&S::View, Q) -> Q::Answer + Send + Sync + 'static,
+    ) -> Self {
+        self.query_with(move |view, query, _| Ok::<_, Error>(run(view, query)))
+    }
+
+    /// As [`Self::query`], for a query that needs the time or can fail. The caller gets the text of an error in a
+    /// [`TypedCallError::Unavailable`](super::TypedCallError::Unavailable). An error that is an answer belongs into the answer type.
+    pub fn query_with<Q: TypedQuery, E: Into<StoreError>>(
+        mut self,
+        run: impl Fn(&S::View, Q, QueryContext<'_>) -> Result<Q::Answer, E> + Send + Sync + 'static,
+    ) -> Self {
+        let store = Arc::clone(&self.store);
+        let run = move |place: Place<'_>, input: &[u8]| {
+            let query: Q = decode_input(input)?;
+            place.take_key(query.key().as_ref().map(AsRef::as_ref))?;
+            let found = store.view(place.partition, |view| {
+                run(view, query, QueryContext(place))
+            });
+            let answer = found.and_then(|found| found.map_err(|error| Error::Store(error.into())));
+            encode_answer(&answer.map_err(|error| refusal(&error))?)
+        };
+        self.handlers.push(Handler {
+            name: Q::NAME,
+            state: self.state,
+            kind: Kind::Query(Box::new(run)),
+            call_json: json::query::<Q>,
+        });
+        self
+    }
+
+    fn add_command<C: TypedCommand>(
+        mut self,
+        to_op: impl Fn(C) -> Result<S::Op, String> + Send + Sync + 'static,
+        to_answer: impl Fn(S::Answer) -> Result<Bytes, CallRefusal> + Send + Sync + 'static,
+    ) -> Self {
+        let prepare = move |place: Place<'_>, input: &[u8]| {
+            let command: C = decode_input(input)?;
+            place.take_key(command.key().as_ref().map(AsRef::as_ref))?;
+            prepare::<S>(&to_op(command).map_err(|reason| CallRefusal::new(400, reason))?)
+        };
+        let command = Command {
+            prepare: Box::new(prepare),
+            answer: Box::new(move |answer| to_answer(own_answer::<S>(answer)?)),
+            is_adopted: AtomicBool::new(false),
+        };
+        self.handlers.push(Handler {
+            name: C::NAME,
+            state: self.state,
+            kind: Kind::Command(command),
+            call_json: json::command::<C>,
+        });
+        self
+    }
+}
+
+fn prepare<S: Store>(op: &S::Op) -> Result<Prepared, CallRefusal> {
+    Ok(Prepared {
+        record: Adapter::<S>::encode(op).map_err(|error| refusal(&Error::Encode(error)))?,
+        version: S::needs_version(op),
+        is_delete: S::is_delete(op),
+    })
+}
+
+fn own_answer<S: Store<Answer: DeserializeOwned>>(
+    answer: AnyAnswer,
+) -> Result<S::Answer, CallRefusal> {
+    let first = match answer.downcast() {
+        Ok(answer) => return Ok(*answer),
+        Err(other) => other.downcast::<FirstAnswer>(),
+    };
+    let first = first.expect("invariant: the state that has applied the operation is the writer's");
+    if first.0.is_empty() {
+        return Err(CallRefusal::new(500, "the application panicked in apply"));
+    }
+    codec::decode("answer", &first.0).map_err(|error| failed(500, &error))
+}
+
+/// Decodes an input. One from a later build is refused if this build would ignore a part of it.
+fn decode_input<T: Serialize + DeserializeOwned>(input: &[u8]) -> Result<T, CallRefusal> {
+    let decoded: T = codec::decode("the input", input).map_err(|error| failed(400, &error))?;
+    let again = codec::encode("the input", &decoded).map_err(|error| failed(400, &error))?;
+    match ignored_field::<T>(input, &again) {
+        Ok(None) => Ok(decoded),
+        Ok(Some(field)) => {
+            let reason = format_args!(
+                "the build of this node does not know the field `{}`",
+                field.escape_debug()
+            );
+            Err(CallRefusal::new(400, reason))
+        }
+        Err(reason) => Err(CallRefusal::new(400, reason)),
+    }
+}
+
+fn encode_answer<A: Serialize>(answer: &A) -> Result<Bytes, CallRefusal> {
+    let record = codec::encode("the answer", answer);
+    record.map(Bytes::from).map_err(|error| failed(500, &error))
+}
+
+fn failed(status: u16, error: &CodecError) -> CallRefusal {
+    CallRefusal::new(status, describe(error))
+}
