@@ -2,13 +2,14 @@
 //!
 //! The data of one partition is a map ([`Records`]), which `clusterkit-replica` replicates: in memory, or in a
 //! database on disk. [`KvNode`] starts a node and serves the API on the port that it announces as `kv`, or on the cluster
-//! port if the cluster is secured. `watch` serves the change feed, and `clusterkit-replica` the locks.
+//! port if the cluster is secured. [`calls`] serves the same data as typed calls, `watch` the change feed, and `clusterkit-replica` the locks.
 //!
 //! A request passes three steps before its handler:
 //! 1. `normalize_request` validates it, and moves the key into the query string.
 //! 2. `encode_response` asks for raw values, and encodes them as JSON on the way back.
 //! 3. `OwnerLayer` forwards it to the node that owns the key, unless that is this node.
 
+pub mod calls;
 mod records;
 mod watch;
 
@@ -43,15 +44,13 @@ use clusterkit_replica::{
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use self::calls::KEY_MAX_BYTES;
 use self::records::KvStore;
 pub use self::records::{Op, Records};
 use crate::legacy_store::refuse_lone_file;
 
 /// The name under which nodes announce the address of the service.
 const SERVICE: &str = "kv";
-
-/// The longest key, in bytes. Even when escaped, it fits into the head of a request.
-const KEY_MAX_BYTES: usize = 4_096;
 
 /// The largest value, in bytes. With its key, it fits into one operation of the replica.
 pub const VALUE_MAX_BYTES: usize = 8 << 20;
@@ -529,7 +528,9 @@ enum KvReplica {
 impl KvReplica {
     async fn start(options: Options, medium: Medium, limits: KvLimits) -> Result<Self, Error> {
         fn build<S: KvStore>(options: Options, store: S, limits: KvLimits) -> ReplicaBuilder<S> {
-            let builder = Replica::builder(options, store);
+            let register =
+                |registry| calls::register(registry, limits.value_max_bytes.min(VALUE_MAX_BYTES));
+            let builder = Replica::builder(options, store).calls(register);
             match limits.feed_bytes {
                 0 => builder.locks(),
                 bytes => builder.feed(bytes).locks(),

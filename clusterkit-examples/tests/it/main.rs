@@ -19,6 +19,7 @@ mod few_files;
 mod fleet;
 mod load;
 mod process;
+mod queue;
 mod releases;
 mod services;
 #[cfg(unix)]

@@ -1,0 +1,231 @@
+//! A node with typed calls, and the load for it and for Valkey, for `cargo xtask bench`. It is no example.
+//!
+//! Without arguments it is the node, which keeps no WAL with `STORE=memory`. With `ours|valkey set|get CALLERS MILLIS ADDRESS...` it
+//! is one client with so many callers, and prints what they have done. Both systems get the same batching: the commands that have
+//! queued for a primary of Valkey are one pipeline, with one `WAIT 2 0` after writes.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, bail, ensure};
+use bytes::{Bytes, BytesMut};
+use clusterkit_client::Client;
+use clusterkit_client::typed::{TypedCommand, TypedQuery};
+use clusterkit_replica::typed::{TypedAnswer, answer};
+use clusterkit_replica::{InMemory, Options, Replica, State, Write};
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinSet;
+
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+const VALUE: &[u8] = &[b'v'; 100];
+const KEYS: usize = 10_000;
+
+/// A caller times one call in so many.
+const TIMED_EVERY: u64 = 8;
+
+#[derive(Serialize, Deserialize)]
+struct Set(Bytes, Bytes);
+
+impl TypedCommand for Set {
+    const NAME: &str = "set";
+    type Answer = ();
+
+    fn key(&self) -> Option<impl AsRef<[u8]>> {
+        Some(&self.0)
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+struct Get(Bytes);
+
+impl TypedQuery for Get {
+    const NAME: &str = "get";
+    type Answer = Option<Bytes>;
+
+    fn key(&self) -> Option<impl AsRef<[u8]>> {
+        Some(&self.0)
+    }
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Map(HashMap<Bytes, Bytes>);
+
+impl State for Map {
+    type Op = Set;
+    type Answer = TypedAnswer;
+
+    fn apply(&mut self, write: Write<Set>) -> TypedAnswer {
+        answer(write.op, |Set(key, value)| drop(self.0.insert(key, value)))
+    }
+}
+
+fn main() -> anyhow::Result<()> {
+    let args = Vec::from_iter(std::env::args().skip(1));
+    if args.is_empty() {
+        return tokio::runtime::Runtime::new()?.block_on(serve());
+    }
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    runtime.block_on(load(&args))
+}
+
+async fn serve() -> anyhow::Result<()> {
+    let builder = Replica::builder(Options::from_env()?, InMemory::<Map>::default());
+    let builder = builder.calls(|calls| {
+        let calls = calls.command(|set: Set| set);
+        calls.query(|map, Get(key)| map.0.get(&key).cloned())
+    });
+    let node = match std::env::var("STORE").as_deref() {
+        Ok("memory") => builder.start_in_memory().await?,
+        _ => builder.start().await?,
+    };
+    Ok(node.run_until_signal().await?)
+}
+
+type Command = (Bytes, oneshot::Sender<()>);
+
+enum System {
+    Ours(Client),
+    /// The queue of each primary.
+    Valkey(Vec<mpsc::UnboundedSender<Command>>),
+}
+
+impl System {
+    async fn call(&self, is_write: bool, (number, key): (usize, &Bytes)) -> anyhow::Result<()> {
+        match self {
+            Self::Ours(client) if is_write => client.write(&Set(key.clone(), VALUE.into())).await?,
+            Self::Ours(client) => {
+                let value = client.read(&Get(key.clone())).await?;
+                ensure!(value.as_deref() == Some(VALUE), "a wrong value");
+            }
+            Self::Valkey(primaries) => {
+                let (done, waiting) = oneshot::channel();
+                // Consecutive keys of a caller go to different primaries, as they do with a hash.
+                primaries[number / 7 % primaries.len()].send((key.clone(), done))?;
+                waiting
+                    .await
+                    .context("the connection to Valkey has failed")?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Sends whatever has queued as one pipeline, and checks the replies.
+async fn pipeline(
+    mut socket: TcpStream,
+    is_write: bool,
+    mut queue: mpsc::UnboundedReceiver<Command>,
+) -> anyhow::Result<()> {
+    let (mut batch, mut input) = (Vec::new(), BytesMut::new());
+    let (before, after, reply) = if is_write {
+        (
+            &b"*3\r\n$3\r\nSET\r\n$9\r\n"[..],
+            [b"\r\n$100\r\n", VALUE, b"\r\n"].concat(),
+            b"+OK\r\n".to_vec(),
+        )
+    } else {
+        (
+            &b"*2\r\n$3\r\nGET\r\n$9\r\n"[..],
+            b"\r\n".to_vec(),
+            [b"$100\r\n", VALUE, b"\r\n"].concat(),
+        )
+    };
+    while queue.recv_many(&mut batch, 4_096).await > 0 {
+        let (mut output, mut expected) = (Vec::new(), reply.repeat(batch.len()));
+        for part in batch.iter().flat_map(|(key, _)| [before, key, &after]) {
+            output.extend_from_slice(part);
+        }
+        if is_write {
+            output.extend_from_slice(b"*3\r\n$4\r\nWAIT\r\n$1\r\n2\r\n$1\r\n0\r\n");
+            expected.extend_from_slice(b":2\r\n");
+        }
+        socket.write_all(&output).await?;
+        while input.len() < expected.len() {
+            input.reserve(1 << 16);
+            ensure!(socket.read_buf(&mut input).await? > 0, "closed");
+        }
+        ensure!(input.split_to(expected.len()) == expected, "a wrong reply");
+        for (_, caller) in batch.drain(..) {
+            let _ = caller.send(());
+        }
+        tokio::task::yield_now().await;
+    }
+    Ok(())
+}
+
+#[allow(clippy::print_stdout, reason = "xtask reads the result")]
+async fn load(args: &[String]) -> anyhow::Result<()> {
+    let [system, access, callers, millis, addresses @ ..] = args else {
+        bail!("the arguments must be ours|valkey set|get CALLERS MILLIS ADDRESS...");
+    };
+    let (is_write, callers) = (access == "set", callers.parse::<usize>()?);
+    let (lasts, mut pipelines) = (Duration::from_millis(millis.parse()?), JoinSet::new());
+    let system = Arc::new(if system == "ours" {
+        System::Ours(Client::connect(addresses).await?)
+    } else {
+        let mut queues = Vec::new();
+        for address in addresses {
+            let ((queue, queued), socket) = (
+                mpsc::unbounded_channel(),
+                TcpStream::connect(address).await?,
+            );
+            socket.set_nodelay(true)?;
+            pipelines.spawn(pipeline(socket, is_write, queued));
+            queues.push(queue);
+        }
+        System::Valkey(queues)
+    });
+    let keys: Arc<[Bytes]> = (0..KEYS)
+        .map(|number| format!("k{number:08}").into())
+        .collect();
+    let (start, mut tasks) = (now(), JoinSet::new());
+    for caller in 0..callers {
+        let (keys, system) = (Arc::clone(&keys), Arc::clone(&system));
+        tasks.spawn(async move {
+            let own = keys.iter().enumerate().skip(caller).step_by(callers);
+            // Without a time, each key is written once.
+            let own = own.clone().cycle().take(if lasts.is_zero() {
+                own.count()
+            } else {
+                usize::MAX
+            });
+            let (mut count, mut latencies) = (0_u64, Vec::new());
+            for key in own {
+                let begun = count.is_multiple_of(TIMED_EVERY).then(now);
+                if !lasts.is_zero() && begun.is_some_and(|begun| begun > start + lasts) {
+                    break;
+                }
+                system.call(is_write, key).await?;
+                latencies.extend(begun.map(|begun| begun.elapsed()));
+                count += 1;
+            }
+            anyhow::Ok((count, latencies))
+        });
+    }
+    let (mut count, mut latencies) = (0, Vec::new());
+    for done in tasks.join_all().await {
+        let (own_count, own_latencies) = done?;
+        count += own_count;
+        latencies.extend(own_latencies);
+    }
+    let seconds = start.elapsed().as_secs_f64();
+    latencies.sort_unstable();
+    let p99 = latencies
+        .get(latencies.len() * 99 / 100)
+        .context("no call was made")?;
+    println!("{count} {seconds} {}", p99.as_secs_f64());
+    Ok(())
+}
+
+#[allow(clippy::disallowed_methods, reason = "this program measures time")]
+fn now() -> Instant {
+    Instant::now()
+}
