@@ -164,6 +164,7 @@ checkers! {
     LossIsShown = "loss-is-shown" [0, 10, 5];
     BuildsAgree = "builds-agree" [0, 30, 0];
     RequestIds = "request-ids" [0, 400, 400] "applied-twice" "increment-lost";
+    TypedCommands = "typed-commands" [0, 200, 0] "command-applied-twice" "command-lost" "list-out-of-order" "command-refused";
     FinalCounters = "final-counters" [0, 300, 300] "counter-differs";
     FeedOrder = "feed-order" [0, 400, 0] "feed-has-gap" "feeds-differ";
     FeedCatchesUp = "feed-catches-up" [0, 250, 0] "feed-stalls";

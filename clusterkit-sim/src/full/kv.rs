@@ -104,6 +104,8 @@ struct Shape {
     balance: BalanceMode,
     scrub_interval: Duration,
     store_memory: usize,
+    /// Whether the clients make half of their calls as typed calls.
+    has_typed_calls: bool,
 }
 
 /// Returns the service for a cluster of `nodes`, with options drawn from `rng`.
@@ -123,6 +125,7 @@ pub(super) fn cast_on(media: &[Medium], rng: &mut Rng, nodes: u32) -> Cast {
         has_short_ids: rng.split("ids").chance(500),
         scrub_interval: Duration::from_secs(rng.split("scrub").below(2)),
         store_memory: STORE_MEMORY[rng.split("memory").index(STORE_MEMORY.len())],
+        has_typed_calls: rng.split("typed calls").chance(500),
         balance: MODES[rng.split("balance").index(MODES.len())],
     };
     let has_restores = rng.split("restores").chance(RESTORES_PERMILLE);
@@ -132,9 +135,9 @@ pub(super) fn cast_on(media: &[Medium], rng: &mut Rng, nodes: u32) -> Cast {
     );
     let keys = rng.within(2..=12);
     let clients = u32::try_from(rng.within(1..=3)).unwrap_or(1);
-    let workload = Arc::new(Workload::new(keys, clients));
+    let workload = Arc::new(Workload::new(keys, clients, shape.has_typed_calls));
     let kv = Kv {
-        services: Services::new(shape.feed_bytes > FEED_BYTES[0]),
+        services: Services::new(shape.feed_bytes > FEED_BYTES[0], shape.has_typed_calls),
         shape,
         workload,
         restores: Restores::default(),

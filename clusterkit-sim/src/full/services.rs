@@ -1,6 +1,7 @@
-//! The clients of `kv`'s request ids, timers, change feed and locks. `services::checks` verifies what they have seen.
+//! The clients of `kv`'s typed commands, request ids, timers, change feed and locks. `services::checks` verifies what they have seen.
 
 mod checks;
+mod commands;
 mod ending;
 mod waiters;
 
@@ -10,7 +11,7 @@ use std::time::Duration;
 use clusterkit_client::{Client, HttpSource, HttpSourceLimits};
 use clusterkit_http::client::{ClientLimits, HttpClient, HttpError, HttpRequest, ServerEvent};
 use clusterkit_http::headers::IDEMPOTENCY_KEY;
-use futures_util::future::join_all;
+use futures_util::future::{OptionFuture, join_all};
 use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
@@ -40,6 +41,7 @@ const CATCH_UP_MAX: Duration = Duration::from_secs(15);
 pub(super) struct Services {
     /// Whether the history of the feed has room for the whole run.
     keeps_all: bool,
+    has_typed_calls: bool,
     seen: Mutex<Seen>,
 }
 
@@ -51,9 +53,13 @@ struct Caller<'a> {
 }
 
 impl Services {
-    pub(super) fn new(keeps_all: bool) -> Self {
+    pub(super) fn new(keeps_all: bool, has_typed_calls: bool) -> Self {
         let seen = Mutex::default();
-        Self { keeps_all, seen }
+        Self {
+            keeps_all,
+            has_typed_calls,
+            seen,
+        }
     }
 
     fn seen(&self) -> MutexGuard<'_, Seen> {
@@ -83,15 +89,16 @@ impl Services {
         let calling = async {
             let (caller, rng) = (self.connect(&me).await, |name| rng.split(name));
             tokio::join!(
-                            biased;
-                            caller.count(rng("count")),
-                            caller.set_timers(rng("timers")),
-            caller.set_batches(rng("batches")),
-                            caller.subscribe(0, rng("first subscriber")),
-                            caller.subscribe(1, rng("second subscriber")),
-                            caller.contend(rng("first holder")),
-                            caller.contend(rng("second holder")),
-                        );
+                biased;
+                caller.count(rng("count")),
+                caller.set_timers(rng("timers")),
+                caller.set_batches(rng("batches")),
+                caller.subscribe(0, rng("first subscriber")),
+                caller.subscribe(1, rng("second subscriber")),
+                caller.contend(rng("first holder")),
+                caller.contend(rng("second holder")),
+                OptionFuture::from(self.has_typed_calls.then(|| caller.send_commands(rng("commands")))),
+            );
         };
         let closing = async {
             while !me.is_closing() {
@@ -117,6 +124,7 @@ impl Services {
             seen.forget_from(restored_at);
             Cause::Restore.skips(&[
                 Checker::RequestIds,
+                Checker::TypedCommands,
                 Checker::FeedOrder,
                 Checker::CursorsLast,
                 Checker::Timestamps,
@@ -126,6 +134,14 @@ impl Services {
         seen.check_locks(me, LOCK).map_err(violation)?;
         for key in COUNTERS {
             seen.check_increments(me, key).map_err(violation)?;
+        }
+        for round in &seen.rounds {
+            let judged = me.judge(
+                Checker::TypedCommands,
+                me.partition(&round.key),
+                round.verdict.clone(),
+            );
+            judged.map_err(violation)?;
         }
         seen.check_feeds(me).map_err(violation)?;
         if self.keeps_all {

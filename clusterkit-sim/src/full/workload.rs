@@ -14,6 +14,8 @@ use bytes::Bytes;
 use clusterkit_client::{CallError, Client, HttpSource, HttpSourceLimits, Target};
 use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::id::LogIndex;
+use clusterkit_core::level::REPLICA_STATES;
+use clusterkit_examples::kv::calls::{GetValue, SetValue};
 use clusterkit_http::client::{ClientLimits, HttpClient, HttpError, HttpRequest, HttpResponse};
 use clusterkit_http::{Method, headers};
 
@@ -41,6 +43,7 @@ pub(super) struct Workload {
     keys: u64,
     /// The number of the client that keeps the ledger.
     bookkeeper: u32,
+    has_typed_calls: bool,
     state: Mutex<State>,
 }
 
@@ -68,10 +71,11 @@ enum Service {
 }
 
 impl Workload {
-    pub(super) fn new(keys: u64, bookkeeper: u32) -> Self {
+    pub(super) fn new(keys: u64, bookkeeper: u32, has_typed_calls: bool) -> Self {
         Self {
             keys,
             bookkeeper,
+            has_typed_calls,
             state: Mutex::default(),
         }
     }
@@ -263,13 +267,35 @@ impl Worker {
         self.work.key("k", self.me.rng().below(self.work.keys))
     }
 
+    /// Returns whether the call with this number is a typed one. A command needs request ids.
+    fn is_typed(&self, number: u64) -> bool {
+        let topology = self.client.topology();
+        self.work.has_typed_calls
+            && number.is_multiple_of(2)
+            && topology
+                .nodes()
+                .iter()
+                .all(|node| node.feature_level >= REPLICA_STATES)
+    }
+
     async fn put(&self, key: &str) -> Ending {
         let value = self.work.value();
         let call = ClientCall::Write(Value(value));
         let ticket = self.begin(Service::Records, key, call);
-        let request =
-            HttpRequest::post(format!("/kv/set?key={key}")).body(Bytes::from(value.to_string()));
-        let ending = self.write(key, request).await;
+        let body = Bytes::from(value.to_string());
+        let ending = if self.is_typed(value) {
+            match self.client.write(&SetValue(key.to_owned(), body)).await {
+                Ok(()) => {
+                    self.me.record_request(key, true);
+                    Ending::Done(Answer::Written(None))
+                }
+                Err(error) if error.is_without_effect() => Ending::Failed,
+                Err(_) => Ending::Unknown,
+            }
+        } else {
+            let request = HttpRequest::post(format!("/kv/set?key={key}"));
+            self.write(key, request.body(body)).await
+        };
         self.end(Service::Records, ticket, ending);
         ending
     }
@@ -320,6 +346,17 @@ impl Worker {
         let fresh = self.me.clocks_are_kept();
         let call = ClientCall::Read { fresh };
         let ticket = self.begin(Service::Records, key, call);
+        let number = self.work.lock().next_value;
+        if self.is_typed(number) {
+            let ending = match self.client.read(&GetValue(key.to_owned())).await {
+                Ok(Some(value)) => {
+                    Ending::Done(Answer::Found(Seen::Value(Value::of(&value), None)))
+                }
+                Ok(None) => Ending::Done(Answer::Found(Seen::Absent)),
+                Err(_) => Ending::Failed,
+            };
+            return self.end(Service::Records, ticket, ending);
+        }
         let sent = self
             .client
             .call(key.as_bytes())

@@ -533,6 +533,12 @@ const TABLE: &[Row] = &[
         20,
         "a write with a request id is applied twice",
     ),
+    full(
+        "forget-open-commands",
+        Checker::TypedCommands,
+        60,
+        "the retry of a typed command is applied again",
+    ),
     objects(
         "object-ignores-condition",
         Checker::Linearizable,

@@ -7,6 +7,7 @@ use clusterkit_core::collections::{CollectTree as _, SharedSort as _};
 use clusterkit_core::id::PartitionId;
 use serde_json::Value;
 
+use super::commands::Round;
 use crate::coverage::{Cause, Checker};
 use crate::full::clock::BEGINNING;
 use crate::full::losses::Verdict;
@@ -26,6 +27,7 @@ pub(super) struct Seen {
     /// Each subscriber starts a new subscription when its cursor has expired.
     subscribers: [Vec<Subscription>; 2],
     pub(super) holds: Vec<Hold>,
+    pub(super) rounds: Vec<Round>,
 }
 
 #[derive(Debug)]
@@ -185,6 +187,7 @@ impl Seen {
             subscription.expired_at.take_if(|it| *it >= time);
         }
         self.acknowledged.retain(|it| it.0 < time);
+        self.rounds.retain(|round| round.ended_at < time);
     }
 
     /// Checks that each id of the counter `key` has one answer, which no other id has.
