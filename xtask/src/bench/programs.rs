@@ -18,6 +18,7 @@ pub(super) enum Program {
     /// Optimised for size.
     Embed,
     Measure,
+    MeasureCalls,
     Cli,
     Agent,
     /// `kv` of the first release.
@@ -34,6 +35,7 @@ impl Program {
             Self::Hooks => "hooks",
             Self::Embed => "embed",
             Self::Measure => "measure",
+            Self::MeasureCalls => "measure-calls",
             Self::Cli => "clusterkit",
             Self::Agent => "clusterkit-agent",
             Self::FirstKv => "kv-f3c2f78",

@@ -14,7 +14,7 @@ use super::command::framed;
 use super::programs::{Program, Programs};
 use super::row::{self, Row};
 use super::subjects::{
-    agent, balancing, failover, footprint, formation, idle, library, objects, records, resp,
+    agent, balancing, calls, failover, footprint, formation, idle, library, objects, records, resp,
     services, throughput,
 };
 use super::turns::Turns;
@@ -27,7 +27,7 @@ pub(super) struct ReportArgs {
     /// Measure only these sections.
     #[arg(long, value_enum, value_delimiter = ',', value_name = "SECTIONS")]
     only: Vec<Section>,
-    /// Build nothing, and take `kv`, `resp`, `hooks`, `embed`, `measure`, `clusterkit`, `clusterkit-agent`, `kv-f3c2f78` and
+    /// Build nothing, and take `kv`, `resp`, `hooks`, `embed`, `measure`, `measure-calls`, `clusterkit`, `clusterkit-agent`, `kv-f3c2f78` and
     /// `kv-56d6c244` from this directory. Rows whose program is missing are skipped.
     #[arg(long, value_name = "DIR")]
     programs: Option<PathBuf>,
@@ -50,6 +50,8 @@ pub(super) struct ReportArgs {
 enum Section {
     /// Commits of the control plane, against etcd.
     Commits,
+    /// Typed calls, against Valkey with three primaries and the same batching.
+    Calls,
     /// Writes and reads of `kv`, against Valkey.
     Kv,
     /// `OnDisk` with 200,000 records, against etcd and against the release 56d6c244, which is built for it.
@@ -91,6 +93,7 @@ impl Section {
         match self {
             Self::Commits | Self::Idle => &[Program::Hooks],
             Self::Kv | Self::Services | Self::Balancing | Self::ManyRecords => &[Program::Kv],
+            Self::Calls => &[Program::MeasureCalls],
             Self::Records => &[Program::Kv, Program::UnbufferedKv],
             Self::Resp | Self::RespLatency => &[Program::Resp],
             Self::Library => &[Program::Kv, Program::Measure],
@@ -118,6 +121,7 @@ impl Section {
     async fn measure(self, programs: &Programs, turns: &mut Turns) -> Vec<Row> {
         match self {
             Self::Commits => Box::pin(throughput::commits(programs, turns)).await,
+            Self::Calls => Box::pin(calls::rows(programs, turns)).await,
             Self::Kv => Box::pin(throughput::kv(programs, turns)).await,
             Self::Records => Box::pin(records::rows(programs)).await,
             Self::ManyRecords => Box::pin(records::growth(programs)).await,

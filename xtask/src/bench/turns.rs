@@ -72,7 +72,7 @@ fn medians(samples: &[Sample]) -> Sample {
 
 pub(crate) struct Turns {
     pub(super) rounds: u8,
-    lasts: Duration,
+    pub(super) lasts: Duration,
     /// The rounds of every load in all runs so far, by its name.
     samples: BTreeMap<String, Vec<Sample>>,
 }

@@ -2,6 +2,7 @@
 
 pub(super) mod agent;
 pub(super) mod balancing;
+pub(super) mod calls;
 pub(super) mod control_plane;
 pub(super) mod failover;
 pub(super) mod failover_steps;
