@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use clusterkit::client::http::{HttpClient, HttpRequest, Method};
+use clusterkit::client::http::{HttpClient, HttpRequest};
 use serde_json::Value;
 
 use crate::dev::{Dev, example, program};
@@ -170,10 +170,11 @@ async fn dev_runs_the_service() {
     let dev = Dev::run_program(10, 3, &[], None, &[template.to_str().unwrap()]);
     let addresses = ["node-1", "node-2"].map(|node| {
         let line = dev.hear(node);
-        let port = line
-            .split_whitespace()
-            .find_map(|it| it.strip_prefix("PORT="));
-        format!("127.0.0.1:{}", port.unwrap())
+        let mut words = line.split_whitespace();
+        words
+            .find_map(|word| word.strip_prefix("http://"))
+            .unwrap()
+            .to_owned()
     });
     dev.hear("healthy");
     let http = HttpClient::default();
@@ -184,12 +185,10 @@ async fn dev_runs_the_service() {
         }
     };
     let requests = async {
-        send(
-            &addresses[0],
-            HttpRequest::new(Method::Put, "/lists/shopping/milk"),
-        )
-        .await;
-        send(&addresses[1], HttpRequest::get("/lists/shopping")).await
+        let add = HttpRequest::post("/v1/calls/add").body(r#"{"list":"shopping","item":"milk"}"#);
+        send(&addresses[0], add).await;
+        let show = HttpRequest::post("/v1/calls/show").body(r#"{"list":"shopping"}"#);
+        send(&addresses[1], show).await
     };
     let list = tokio::time::timeout(Duration::from_secs(60), requests).await;
     assert_eq!(list.unwrap(), r#"["milk"]"#);

@@ -50,8 +50,8 @@ const IN_MEMORY: Template = Template {
     manifest: include_str!("manifest.toml"),
     sources: &[("src/main.rs", include_str!("template.rs"))],
     requests: [
-        "-X PUT 127.0.0.1:28051/lists/shopping/milk",
-        "127.0.0.1:28052/lists/shopping",
+        r#"-d '{"list":"shopping","item":"milk"}' 127.0.0.1:28001/v1/calls/add"#,
+        r#"-d '{"list":"shopping"}' 127.0.0.1:28002/v1/calls/show"#,
     ],
 };
 

@@ -1,23 +1,63 @@
-//! A replicated service that keeps lists of items. Any node accepts any request:
+//! A replicated service that keeps lists of items. It has the commands `add` and `remove`, and the query `show`.
 //!
-//! - `PUT /lists/{list}/{item}` adds an item, and `DELETE` removes it.
-//! - `GET /lists/{list}` returns the items as JSON.
+//! Rust programs call them with `Client::write` and `Client::read`. Others send JSON to any node: `POST /v1/calls/add`.
 //!
-//! A write with the header `Idempotency-Key` is applied once, however often the client repeats it.
-//!
-//! `clusterkit dev` runs it as a local cluster, and `cargo test` runs the tests at the end of this file.
+//! `clusterkit dev` runs it as a local cluster, and `cargo test` runs the tests at the end of this file. The calls use the port of
+//! the cluster, so secure the cluster before others can reach that port.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use axum::extract::{self, Path};
-use axum::routing::{get, put};
-use axum::{Json, Router};
-use clusterkit_replica::idempotency::IdempotencyKey;
-use clusterkit_replica::{
-    Error, Fresh, InMemory, Options, OwnedKey, OwnerLayer, Replica, State, Write,
-};
+use clusterkit_replica::typed::{TypedAnswer, TypedCommand, TypedQuery, answer};
+use clusterkit_replica::{Error, InMemory, Options, Replica, State, Write};
 use serde::{Deserialize, Serialize};
-use tokio::net::TcpListener;
+
+// The calls. Move them into a crate that depends on `clusterkit-client`, and that crate is your SDK.
+
+#[derive(Serialize, Deserialize)]
+struct Add {
+    list: String,
+    item: String,
+}
+
+impl TypedCommand for Add {
+    const NAME: &str = "add";
+    /// The length of the list.
+    type Answer = usize;
+
+    fn key(&self) -> Option<impl AsRef<[u8]>> {
+        Some(&self.list)
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+struct Remove {
+    list: String,
+    item: String,
+}
+
+impl TypedCommand for Remove {
+    const NAME: &str = "remove";
+    /// Whether the list had the item.
+    type Answer = bool;
+
+    fn key(&self) -> Option<impl AsRef<[u8]>> {
+        Some(&self.list)
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+struct Show {
+    list: String,
+}
+
+impl TypedQuery for Show {
+    const NAME: &str = "show";
+    type Answer = BTreeSet<String>;
+
+    fn key(&self) -> Option<impl AsRef<[u8]>> {
+        Some(&self.list)
+    }
+}
 
 /// The data of one partition. It is stored, so give a new field `#[serde(default)]`.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -25,28 +65,29 @@ struct Lists {
     items: BTreeMap<String, BTreeSet<String>>,
 }
 
-/// A change of the data. Operations are stored too: add variants, but do not change them.
+/// A change of the data. Operations are stored too: add variants, but do not change them or their commands.
 #[derive(Serialize, Deserialize)]
 enum Op {
-    Add { list: String, item: String },
-    Remove { list: String, item: String },
+    Add(Add),
+    Remove(Remove),
 }
 
 impl State for Lists {
     type Op = Op;
-    type Answer = ();
+    type Answer = TypedAnswer;
 
     /// Runs on every replica, so it must be deterministic.
-    fn apply(&mut self, write: Write<Op>) {
+    fn apply(&mut self, write: Write<Op>) -> TypedAnswer {
         match write.op {
-            Op::Add { list, item } => {
-                self.items.entry(list).or_default().insert(item);
-            }
-            Op::Remove { list, item } => {
-                if let Some(items) = self.items.get_mut(&list) {
-                    items.remove(&item);
-                }
-            }
+            Op::Add(add) => answer(add, |Add { list, item }| {
+                let items = self.items.entry(list).or_default();
+                items.insert(item);
+                items.len()
+            }),
+            Op::Remove(remove) => answer(remove, |Remove { list, item }| {
+                let items = self.items.get_mut(&list);
+                items.is_some_and(|items| items.remove(&item))
+            }),
         }
     }
 
@@ -56,55 +97,15 @@ impl State for Lists {
     }
 }
 
-type Node = Replica<InMemory<Lists>>;
-
-async fn add(
-    node: extract::State<Node>,
-    key: OwnedKey,
-    id: Option<IdempotencyKey>,
-    Path((list, item)): Path<(String, String)>,
-) -> Result<(), Error> {
-    let op = Op::Add { list, item };
-    node.write_once(key.partition(), id, op).await?;
-    Ok(())
-}
-
-async fn remove(
-    node: extract::State<Node>,
-    key: OwnedKey,
-    id: Option<IdempotencyKey>,
-    Path((list, item)): Path<(String, String)>,
-) -> Result<(), Error> {
-    let op = Op::Remove { list, item };
-    node.write_once(key.partition(), id, op).await?;
-    Ok(())
-}
-
-async fn show(
-    node: extract::State<Node>,
-    key: OwnedKey,
-    Path(list): Path<String>,
-) -> Result<Json<BTreeSet<String>>, Error> {
-    let find = |lists: &Lists| lists.items.get(&list).cloned().unwrap_or_default();
-    Ok(Json(node.read(key.partition(), Fresh::Latest, find).await?))
-}
-
-fn routes(node: &Node) -> Router {
-    Router::new()
-        .route("/lists/{list}", get(show))
-        .route("/lists/{list}/{item}", put(add).delete(remove))
-        // Forwards each request to the primary of its key: the segment after `/lists/`.
-        .layer(OwnerLayer::by_segment(node.cluster(), 1))
-        .with_state(node.clone())
-}
-
-/// Starts a node that serves the routes on the cluster port, where other nodes forward requests to.
-async fn start(options: Options) -> Result<Node, Error> {
-    let node = Replica::builder(options, InMemory::default())
-        .start()
-        .await?;
-    node.cluster().serve(routes(&node));
-    Ok(node)
+async fn start(options: Options) -> Result<Replica<InMemory<Lists>>, Error> {
+    let builder = Replica::builder(options, InMemory::<Lists>::default());
+    let builder = builder.calls(|calls| {
+        calls
+            .command(Op::Add)
+            .command(Op::Remove)
+            .query(|lists, Show { list }| lists.items.get(&list).cloned().unwrap_or_default())
+    });
+    builder.start().await
 }
 
 #[tokio::main]
@@ -115,43 +116,39 @@ async fn main() -> std::process::ExitCode {
 async fn run_node() -> Result<(), Box<dyn std::error::Error>> {
     let log = clusterkit::log::LogOutput::stdout();
     tracing_subscriber::fmt().with_writer(log.writer()).init();
-    let options = Options::from_env()?;
-    // Users get a port of their own, because the cluster port also has the operator's endpoints. Listen on 0.0.0.0 to
-    // accept them from other machines.
-    let port = std::env::var("PORT").unwrap_or_else(|_| String::from("3000"));
-    let address = format!("127.0.0.1:{}", port.trim());
-    let users = TcpListener::bind(&address).await;
-    let users = users.map_err(|error| format!("cannot listen on {address} (PORT): {error}"))?;
-    // Closes the connections of clients that have vanished.
-    clusterkit::net::keep_alive(&users)?;
-    let node = start(options).await?;
-    let cluster = node.cluster().clone();
-    let stopped = async move { cluster.left().await };
-    let server = axum::serve(users, routes(&node)).with_graceful_shutdown(stopped);
-    tokio::try_join!(node.run_until_signal(), server.into_future())?;
-    Ok(())
+    let node = start(Options::from_env()?).await?;
+    Ok(node.run_until_signal().await?)
 }
 
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
 
-    use clusterkit::client::http::{HttpClient, HttpRequest, Method};
+    use clusterkit::client::Client;
     use clusterkit::{Options, Profile};
     use clusterkit_replica::testing::TestCluster;
     use clusterkit_replica::{InMemory, StoreDefect, check_store};
 
-    use super::{Lists, Op};
+    use super::{Add, Lists, Op, Remove, Show};
+
+    fn add(item: &str) -> Add {
+        let (list, item) = (String::from("shopping"), String::from(item));
+        Add { list, item }
+    }
+
+    fn remove(item: &str) -> Remove {
+        let (list, item) = (String::from("shopping"), String::from(item));
+        Remove { list, item }
+    }
 
     /// Give it a sample of each new operation: serde can write values that it cannot read.
     #[test]
     fn the_operations_and_the_state_read_back() -> Result<(), StoreDefect> {
-        let (list, item) = (String::from("shopping"), String::from("milk"));
-        let add = |item: &str| Op::Add {
-            list: list.clone(),
-            item: item.into(),
-        };
-        let samples = [add(&item), add("tea"), Op::Remove { list, item }];
+        let samples = [
+            Op::Add(add("milk")),
+            Op::Add(add("tea")),
+            Op::Remove(remove("milk")),
+        ];
         check_store(
             |_| Ok(InMemory::<Lists>::default()),
             &samples,
@@ -166,22 +163,16 @@ mod tests {
             |_, options: Options| super::start(options.partitions(16).profile(Profile::Lan));
         let mut cluster = TestCluster::start_application(3, start).await?;
         let seeds = cluster.running().map(|node| node.address().to_owned());
-        let client = clusterkit::client::Client::connect(seeds).await?;
-        let http = HttpClient::default();
-        let send = async |method, path: &str| {
-            let call = client.call(b"shopping").deduplicated();
-            let call = call.deadline(Duration::from_secs(60));
-            call.send_http(&http, HttpRequest::new(method, path)).await
-        };
+        let client = Client::builder(seeds).call_deadline(Duration::from_secs(30));
+        let client = client.connect().await?;
 
-        send(Method::Put, "/lists/shopping/milk").await?;
-        send(Method::Put, "/lists/shopping/tea").await?;
-        let primary = cluster.primary(b"shopping").await;
-        cluster.kill(primary).await;
-        send(Method::Delete, "/lists/shopping/tea").await?;
+        assert_eq!(client.write(&add("milk")).await?, 1);
+        assert_eq!(client.write(&add("tea")).await?, 2);
+        cluster.kill_primary(b"shopping").await;
+        assert!(client.write(&remove("tea")).await?);
 
-        let list = send(Method::Get, "/lists/shopping").await?;
-        assert_eq!(list.body(), r#"["milk"]"#);
+        let list = String::from("shopping");
+        assert_eq!(client.read(&Show { list }).await?, ["milk".into()].into());
         cluster.shutdown().await;
         Ok(())
     }
