@@ -3,20 +3,18 @@
 //! The node runs in this process on a network in memory, and can open no connection. A panic in any of its tasks is a finding.
 #![no_main]
 
-use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+mod memory;
+
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use async_trait::async_trait;
-use clusterkit::net::{Arrival, BoxStream, Destination, Listener, Network, Proof};
 use clusterkit::{ClusterKit, Environment, Execution, Options};
 use tempfile::TempDir;
 use tokio::io::{AsyncWriteExt, DuplexStream};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{Mutex, mpsc};
 
-const ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 8080);
+use self::memory::{ADDRESS, Memory};
 
 /// How long a response may take. A watch has no end.
 const TIMEOUT: Duration = Duration::from_millis(10);
@@ -67,43 +65,5 @@ impl Server {
             tokio::io::copy(&mut client, &mut tokio::io::sink()).await
         };
         let _ = tokio::time::timeout(TIMEOUT, exchange).await;
-    }
-}
-
-#[derive(Clone, Debug)]
-struct Memory(Arc<Mutex<mpsc::Receiver<DuplexStream>>>);
-
-#[async_trait]
-impl Network for Memory {
-    async fn connect(&self, _to: &Destination<'_>) -> io::Result<(BoxStream, Proof)> {
-        Err(io::ErrorKind::ConnectionRefused.into())
-    }
-
-    async fn bind(&self, _host: &str, _port: u16) -> io::Result<Box<dyn Listener>> {
-        Ok(Box::new(self.clone()))
-    }
-
-    fn is_own(&self, _host: &str) -> bool {
-        true
-    }
-
-    fn address_toward(&self, _host: &str, _port: u16) -> Option<IpAddr> {
-        Some(ADDRESS.ip())
-    }
-}
-
-#[async_trait]
-impl Listener for Memory {
-    fn local_addr(&self) -> io::Result<SocketAddr> {
-        Ok(ADDRESS)
-    }
-
-    async fn accept(&self) -> io::Result<Arrival> {
-        let stream = self.0.lock().await.recv().await;
-        let stream: BoxStream = Box::new(stream.ok_or(io::ErrorKind::NotConnected)?);
-        Ok(Arrival {
-            address: ADDRESS,
-            greet: Box::pin(async { Ok((stream, Proof::Plain)) }),
-        })
     }
 }
