@@ -99,6 +99,8 @@ impl Batch {
             unreachable!("a batch has one mode");
         };
         let (state, command) = (self.server.handler(known).state, self.command(known));
+        // Each partition has its own numbers, and a restore into another layout hands a partition the ids of others.
+        let client = sequence.client.wrapping_add(self.partition.0.into());
         for (number, (request_id, input)) in (sequence.number..).zip(known.request.calls()) {
             let Prepared {
                 record,
@@ -108,7 +110,7 @@ impl Batch {
             let encode = || {
                 self.engine.require_version(state, version)?;
                 let (id, floor) = match request_id {
-                    [] => ([sequence.client, number], NonZeroU64::new(sequence.floor)),
+                    [] => ([client, number], NonZeroU64::new(sequence.floor)),
                     own => (IdempotencyKey::parse("request id", own)?.0, None),
                 };
                 // Below the feature level, the id is remembered for the whole window, as one of the caller's.
