@@ -186,12 +186,14 @@ const REQUESTS: [(Method, &str, &str, &str); 59] = [
 
 /// The others: they do not return JSON, or need replicated partitions, a secured cluster or one without a quorum. Other
 /// tests use them.
-const NOT_TRIED: [(&str, &str); 15] = [
+const NOT_TRIED: [(&str, &str); 17] = [
     ("get", "/metrics"),
     ("post", "/join"),
     ("get", "/v1/watch"),
     ("get", "/v1/authority"),
     ("get", "/v1/data/{key}"),
+    ("get", "/v1/calls"),
+    ("post", "/v1/calls/{name}"),
     ("get", "/v1/backup/data"),
     ("get", "/v1/backup/partitions/{partition}"),
     ("post", "/v1/backup/partitions/{partition}"),
