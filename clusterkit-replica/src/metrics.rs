@@ -172,7 +172,8 @@ impl Metrics {
     pub(crate) fn sample(&self, machine: &Machine) {
         let signed = |bytes: usize| bytes.try_into().unwrap_or(i64::MAX);
         self.ids.set(&[], signed(machine.ids.bytes()));
-        self.ids_full.set(&[], machine.ids.is_full().into());
+        let is_full = machine.ids.is_full() || machine.ids.has_too_many_sessions();
+        self.ids_full.set(&[], is_full.into());
         for state in &machine.states {
             let labels = [("state", &*state.name)];
             self.applied

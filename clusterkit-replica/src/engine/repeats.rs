@@ -97,6 +97,10 @@ impl Engine {
             let (position, bytes) = entries.find(|it| Operation::decode(it.1).id == Some(id))?;
             Some((position, fingerprint(bytes)))
         };
+        let is_full = match Operation::decode(&op.bytes).floor {
+            Some(_) => ids.has_too_many_sessions(),
+            None => ids.is_full(),
+        };
         let applied = ids.get(partition, id).map(|it| (it.at, it.op));
         match applied.or_else(in_flight) {
             Some((position, first))
@@ -110,7 +114,7 @@ impl Engine {
                 partition,
                 position,
             }),
-            None if ids.is_full() => {
+            None if is_full => {
                 let limit = ids.limits.max_bytes;
                 self.host.metrics.warn_of_full_ids(limit, self.host.now());
                 Err(Error::TooManyRequestIds { limit })

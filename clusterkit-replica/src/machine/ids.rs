@@ -23,7 +23,10 @@ pub(crate) use super::remembered::{IdHash, Remembered};
 use super::sessions::Sessions;
 use crate::store::{PAGE_BYTES, PerPartition, StoreError};
 
-/// How long, and in how many bytes, a node remembers request ids.
+/// How long a client of typed calls may wait for an answer: twice its longest deadline.
+const ANSWER_WINDOW: Duration = Duration::from_secs(60);
+
+/// How long, and in how many bytes, a node remembers request ids. The sessions of typed calls have as many bytes again.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct IdLimits {
     pub(crate) window: Duration,
@@ -131,6 +134,8 @@ pub(crate) struct Ids {
     tables: PerPartition<Table>,
     /// The size of the ids that were not inherited.
     bytes: AtomicUsize,
+    /// The size of the sessions.
+    session_bytes: AtomicUsize,
     /// The inherited pages, by their hash.
     shared: Mutex<BTreeMap<u128, Weak<SharedPage>>>,
     /// No write from this time on is forgotten, whatever the timestamps of later ones say. 0 while the WAL is replayed.
@@ -151,7 +156,8 @@ impl Ids {
     }
 
     pub(crate) fn bytes(&self) -> usize {
-        let mut bytes = self.bytes.load(Ordering::Relaxed);
+        let mut bytes =
+            self.bytes.load(Ordering::Relaxed) + self.session_bytes.load(Ordering::Relaxed);
         self.shared()
             .retain(|_, page| page.upgrade().inspect(|page| bytes += page.bytes).is_some());
         bytes
@@ -160,6 +166,11 @@ impl Ids {
     /// Returns whether new ids must be refused. Inherited ids are exempt: a node may have those of the whole backup.
     pub(crate) fn is_full(&self) -> bool {
         self.bytes.load(Ordering::Relaxed) >= self.limits.max_bytes
+    }
+
+    /// Returns whether the commands of typed calls must be refused. Large answers never cause that.
+    pub(crate) fn has_too_many_sessions(&self) -> bool {
+        self.session_bytes.load(Ordering::Relaxed) >= self.limits.max_bytes
     }
 
     pub(crate) fn get(&self, partition: PartitionId, id: IdHash) -> Option<Remembered> {
@@ -186,13 +197,11 @@ impl Ids {
     pub(super) fn insert(&self, partition: PartitionId, write: Remembered) {
         let (added, oldest) = (write.size(), self.oldest_at(write.time));
         self.tables.with(partition, |table| {
+            if write.is_sequenced {
+                return self.insert_command(&mut table.sessions, write);
+            }
             if self.bytes.fetch_add(added, Ordering::Relaxed) == 0 {
                 self.filled.notify_one();
-            }
-            if write.is_sequenced {
-                let (added, freed) = table.sessions.insert(write);
-                self.bytes.fetch_add(added, Ordering::Relaxed);
-                return self.release(freed);
             }
             let freed = match table.get_mut(write.id).filter(|it| it.at == write.at) {
                 Some(pending) => std::mem::replace(pending, write).size(),
@@ -219,6 +228,21 @@ impl Ids {
         });
     }
 
+    fn insert_command(&self, sessions: &mut Sessions, write: Remembered) {
+        let used = self.session_bytes.load(Ordering::Relaxed);
+        let room = (self.limits.max_bytes / 2).saturating_sub(used);
+        let (added, freed) = sessions.insert(write, room);
+        // Mostly, a command replaces one of the same size.
+        if added != freed
+            && self
+                .session_bytes
+                .fetch_add(added.wrapping_sub(freed), Ordering::Relaxed)
+                == 0
+        {
+            self.filled.notify_one();
+        }
+    }
+
     fn release(&self, bytes: usize) {
         let before = self.bytes.fetch_sub(bytes, Ordering::Relaxed);
         debug_assert!(bytes <= before, "more was freed than counted");
@@ -236,7 +260,11 @@ impl Ids {
 
     fn forget_before(&self, partition: PartitionId, time: UnixMillis) {
         self.tables.with_existing(partition, |table| {
-            self.release(table.forget_before(time) + table.sessions.forget_before(time));
+            self.release(table.forget_before(time));
+            let answered = time + self.limits.window.saturating_sub(ANSWER_WINDOW);
+            let freed =
+                table.sessions.forget_before(time) + table.sessions.forget_large_answers(answered);
+            self.session_bytes.fetch_sub(freed, Ordering::Relaxed);
         });
     }
 
@@ -414,6 +442,29 @@ mod tests {
             ids.expire(UnixMillis(11));
             assert_eq!((ids.floor(P, 7), ids.bytes()), (0, 0));
         }
+    }
+
+    #[test]
+    fn neither_large_answers_nor_request_ids_take_the_room_of_clients() {
+        let ids = Ids::new(IdLimits {
+            max_bytes: 100_000,
+            ..IdLimits::default()
+        });
+        let large = |id, is_sequenced| Remembered {
+            answer: Some(vec![0; 30_000].into()),
+            is_sequenced,
+            ..write(id, id, WINDOW)
+        };
+        let has_answer = |id| ids.get(P, [id, 0]).unwrap().answer.is_some();
+        (1..=8).for_each(|id| ids.insert(P, large(id, id <= 4)));
+        assert!(ids.is_full() && !ids.has_too_many_sessions());
+        assert_eq!([1, 2].map(has_answer), [true, false]);
+        ids.expire(UnixMillis(60_000));
+        assert!(has_answer(1));
+        ids.expire(UnixMillis(60_001));
+        assert_eq!([1, 5].map(has_answer), [false, true]);
+        ids.clear(P);
+        assert_eq!(ids.bytes(), 0);
     }
 
     #[test]

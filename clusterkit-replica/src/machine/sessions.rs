@@ -2,6 +2,8 @@
 //!
 //! The id of such a command is its client and a sequence number. It also carries a floor: the client waits for no command with a
 //! lower number. So these are forgotten at once, and refused from then on. What stays of an idle client is its last command.
+//!
+//! A large answer may be missing. A repetition of its command is then still not applied, but ends with an unknown outcome.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,6 +14,9 @@ use super::remembered::{IdHash, Remembered};
 
 /// What a client takes in memory besides its commands, in bytes.
 const SESSION_BYTES: usize = 400;
+
+/// An answer up to this size is always kept.
+const SMALL_ANSWER_BYTES: usize = 1 << 10;
 
 #[derive(Default)]
 pub(super) struct Sessions(BTreeMap<u64, Session>);
@@ -45,11 +50,13 @@ impl Sessions {
         self.0.get(&client).map_or(0, |session| session.floor)
     }
 
-    /// Adds `write`, or completes it. Returns how many bytes that has added besides `write`, and how many it has freed.
-    pub(super) fn insert(&mut self, write: Remembered) -> (usize, usize) {
-        let ([client, number], mut added, mut freed) = (write.id, 0, 0);
+    /// Adds `write`, or completes it. A large answer must fit into `room`. Returns how many bytes that has added and freed.
+    pub(super) fn insert(&mut self, mut write: Remembered, room: usize) -> (usize, usize) {
+        let room = room.max(SMALL_ANSWER_BYTES);
+        write.answer.take_if(|answer| answer.len() > room);
+        let ([client, number], mut added, mut freed) = (write.id, write.size(), 0);
         let session = self.0.entry(client).or_insert_with(|| {
-            added = SESSION_BYTES;
+            added += SESSION_BYTES;
             Session::default()
         });
         session.floor = session.floor.max(write.op);
@@ -78,6 +85,19 @@ impl Sessions {
             SESSION_BYTES + session.writes.iter().map(Remembered::size).sum::<usize>()
         };
         idle.map(|(_, session)| size(session)).sum()
+    }
+
+    /// Forgets the large answers of the clients whose last command was before `time`, and returns their size.
+    pub(super) fn forget_large_answers(&mut self, time: UnixMillis) -> usize {
+        let idle = self.0.values_mut().filter(|session| session.time < time);
+        idle.flat_map(|session| &mut session.writes)
+            .filter_map(|write| {
+                write
+                    .answer
+                    .take_if(|answer| answer.len() > SMALL_ANSWER_BYTES)
+            })
+            .map(|answer| answer.len())
+            .sum()
     }
 
     pub(super) fn writes(&self) -> impl Iterator<Item = &Remembered> {
