@@ -127,3 +127,26 @@ async fn no_job_is_lost_or_repeated_through_kills_and_a_join() {
         "[0,0,0,0,0,0,0,0]"
     );
 }
+
+#[cfg(unix)]
+#[tokio::test]
+async fn a_read_from_replicas_outlasts_a_frozen_primary() {
+    let fleet = Fleet::start(PROGRAM, |queue, _, _| {
+        queue.env("CLUSTERKIT_PARTITIONS", "32").env("EXPECT", "3");
+    });
+    assert_eq!(fleet.send(0, &HttpRequest::get("/v1/settled")).await.0, 200);
+    let client = Client::connect(fleet.addresses()).await.unwrap();
+    let stale = client.typed().max_age(Duration::ZERO).deadline(LIMIT);
+    fleet.process(1).unwrap().signal("STOP");
+    // Some of these reach a follower that then asks the frozen primary.
+    let read = |partition| stale.partition(partition).read(&Depth);
+    for depth in join_all(client.topology().partitions().map(read)).await {
+        assert_eq!(depth, Ok(0));
+    }
+    // A follower that waited for that primary would have given up, and the client would have tried again.
+    for node in [0, 2] {
+        let (_, metrics) = fleet.send(node, &HttpRequest::get("/metrics")).await;
+        assert!(metrics.contains("clusterkit_call_duration_seconds_count{call=\"depth\"}"));
+        assert!(!metrics.contains("status=\"503\""), "{metrics}");
+    }
+}

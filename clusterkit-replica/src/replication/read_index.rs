@@ -35,16 +35,26 @@ impl Replication {
             loop {
                 if let Some(primary) = self.host.primary(partition) {
                     let request = Request::Newest(partition);
-                    if let Ok(Response::Newest(position)) =
-                        self.peers.request(primary, &request, WAIT_TIMEOUT).await
-                    {
-                        return position;
+                    // A primary that is frozen never responds, but its successor does.
+                    let replaced = self.host.wait_until(|view| {
+                        view.partition(partition)
+                            .and_then(|record| record.primary())
+                            != Some(primary)
+                    });
+                    tokio::select! {
+                        biased;
+                        response = self.peers.request(primary, &request, WAIT_TIMEOUT) => {
+                            if let Ok(Response::Newest(position)) = response {
+                                return position;
+                            }
+                        }
+                        () = replaced => continue,
                     }
                 }
                 tokio::time::sleep(RETRY_BACKOFF).await;
             }
         };
-        let newest = tokio::time::timeout(WAIT_TIMEOUT, requesting).await;
+        let newest = Box::pin(tokio::time::timeout(WAIT_TIMEOUT, requesting)).await;
         let newest = newest.map_err(|_| Error::TooOld { partition })?;
         self.partitions.peek(partition, |local| {
             local.cached_read_index = Some((begun, newest));
