@@ -1,6 +1,6 @@
 //! [`TypedCall`]: the settings of a typed call, and its four forms. They encode and decode; `send.rs` does the rest.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -87,8 +87,8 @@ impl Client {
     }
 }
 
-/// The partition of a call, and its bytes in a request.
-type Prepared = Result<(PartitionId, Vec<u8>), CallRefusal>;
+/// The partition of a call, and its bytes in a request. A refusal has the partition too, if that is known.
+type Prepared = Result<(PartitionId, Vec<u8>), (Option<PartitionId>, CallRefusal)>;
 
 impl<'a> TypedCall<'a> {
     /// Sets how long the call may take, including retries. Default: the client's, 5 s. A command ends after 30 s at the latest.
@@ -136,7 +136,7 @@ impl<'a> TypedCall<'a> {
     }
 
     /// Applies each of `commands` once, and returns their results in the same order. The commands of one key are applied in
-    /// their order. The list is no transaction: if a node refuses a command, the later ones of its partition fail without effect,
+    /// their order. The list is no transaction: if a command is refused, the later ones of its partition fail without effect,
     /// and the others go on.
     ///
     /// # Cancel safety
@@ -209,8 +209,13 @@ impl<'a> TypedCall<'a> {
         key: Option<impl AsRef<[u8]>>,
         id: Option<&str>,
     ) -> Prepared {
-        let partition = self.route(key.as_ref().map(AsRef::as_ref))?;
-        Ok((partition, encode_call(record::encode(input), id)?))
+        let routed = self.route(key.as_ref().map(AsRef::as_ref));
+        let partition = routed.map_err(|refusal| (None, refusal))?;
+        let call = encode_call(record::encode(input), id);
+        Ok((
+            partition,
+            call.map_err(|refusal| (Some(partition), refusal))?,
+        ))
     }
 
     fn route(&self, key: Option<&[u8]>) -> Result<PartitionId, CallRefusal> {
@@ -276,7 +281,7 @@ impl<'a> TypedCall<'a> {
         prepared: Prepared,
     ) -> Result<Replied, TypedCallError> {
         let (partition, calls) =
-            prepared.map_err(|refusal| TypedCallError::new(name, refusal, false))?;
+            prepared.map_err(|(_, refusal)| TypedCallError::new(name, refusal, false))?;
         let request = self.request(name, kind, (partition, &calls), self.times(kind));
         let span = tracing::info_span!("call", call = name, partition = partition.value());
         request.send().instrument(span).await
@@ -290,10 +295,16 @@ impl<'a> TypedCall<'a> {
     ) -> Vec<(Vec<usize>, Result<Replied, TypedCallError>)> {
         let (mut ended, mut requests) =
             (Vec::new(), BTreeMap::<_, Vec<(Vec<usize>, Vec<u8>)>>::new());
+        let mut refused = BTreeSet::new();
         for (index, prepared) in prepared.into_iter().enumerate() {
+            let failed = |refusal| (vec![index], Err(TypedCallError::new(name, refusal, false)));
             match prepared {
-                Err(refusal) => {
-                    ended.push((vec![index], Err(TypedCallError::new(name, refusal, false))))
+                Err((partition, refusal)) => {
+                    refused.extend(partition);
+                    ended.push(failed(refusal));
+                }
+                Ok((partition, _)) if refused.contains(&partition) => {
+                    ended.push(failed(CallRefusal::after_failure()));
                 }
                 Ok((partition, call)) => {
                     let own = requests.entry(partition).or_default();
