@@ -22,7 +22,7 @@ pub trait CallService: Send + Sync + 'static {
     fn run(&self, requests: Vec<CallRequest>, replies: CallReplies) -> BoxFuture<'static, ()>;
 
     /// Sends `call` to the node that serves it, and returns the answer as JSON.
-    fn call_json(&self, call: JsonCall) -> BoxFuture<'static, Result<Vec<u8>, Problem>>;
+    fn call_json(&self, call: JsonCall) -> BoxFuture<'static, Result<Bytes, Problem>>;
 }
 
 /// A request to the JSON route of a call.

@@ -62,18 +62,33 @@ async fn join(mut answers: BoxStream<'_, (PartitionId, Json)>) -> Json {
     Ok([b"[", &all.join(&b',')[..], b"]"].concat())
 }
 
-/// An empty body stands for an input without fields.
+/// An empty body stands for an input without fields. An unknown field is refused, because its sender may be a later build.
 fn parse<T: DeserializeOwned>(input: &[u8]) -> Result<T, Problem> {
-    let parsed = match input.trim_ascii() {
-        b"" | b"{}" => serde_json::from_slice(b"null").or_else(|_| serde_json::from_slice(b"{}")),
-        input => serde_json::from_slice(input),
+    let mut unknown = None;
+    let mut read = |input: &[u8]| {
+        let mut reader = serde_json::Deserializer::from_slice(input);
+        let parsed = serde_ignored::deserialize(&mut reader, |path| {
+            unknown.get_or_insert_with(|| path.to_string());
+        })?;
+        reader.end().map(|()| parsed)
     };
-    parsed.map_err(|error| {
-        Problem::new(
-            ProblemCode::BadJson,
-            format_args!("the body is not the expected JSON document: {error}"),
-        )
-    })
+    let input = input.trim_ascii();
+    let parsed = match input {
+        b"" | b"{}" => read(b"null").or_else(|_| read(b"{}")),
+        input => read(input),
+    };
+    let message = match (parsed, unknown) {
+        (Ok(parsed), None) => return Ok(parsed),
+        (Ok(_), Some(field)) => format!(
+            "the build of this node does not know the field `{}`",
+            field.escape_debug()
+        ),
+        (Err(_), _) if input.is_empty() => {
+            String::from("the body is empty, must be the input of the call as JSON")
+        }
+        (Err(error), _) => format!("the body is not the expected JSON document: {error}"),
+    };
+    Err(Problem::new(ProblemCode::BadJson, message))
 }
 
 fn print<A: Serialize>(answer: Result<A, TypedCallError>, unprintable: ProblemCode) -> Json {

@@ -1,8 +1,11 @@
 //! [`Service`]: what the port of the node calls. It passes each batch to `commands` or `queries`.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
+use bytes::Bytes;
 use clusterkit::client::Client;
+use clusterkit::replica::Pool;
 use clusterkit::{Epoch, StartError};
 use clusterkit_http::api::{Problem, ProblemCode};
 use clusterkit_http::calls::{
@@ -19,6 +22,9 @@ use crate::engine::Engine;
 
 const NOT_RUNNING: &str = "the node is starting or has stopped";
 
+/// A JSON answer up to this size is sent even if the others take all their memory.
+const SMALL_JSON_BYTES: usize = 16 << 10;
+
 /// Clones share everything.
 #[derive(Clone)]
 pub(crate) struct Service(Arc<Inner>);
@@ -29,6 +35,23 @@ struct Inner {
     engine: OnceLock<Weak<Engine>>,
     /// The client for the JSON routes. It has a handle of the node, so a task of the engine keeps it alive.
     client: Mutex<Weak<Client>>,
+    /// The size of the JSON answers that their clients have not read yet.
+    unsent_bytes: Arc<AtomicUsize>,
+}
+
+/// A JSON answer, which is counted until it is sent.
+struct Unsent(Vec<u8>, Arc<AtomicUsize>);
+
+impl AsRef<[u8]> for Unsent {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl Drop for Unsent {
+    fn drop(&mut self) {
+        self.1.fetch_sub(self.0.len(), Ordering::Relaxed);
+    }
 }
 
 impl Service {
@@ -37,6 +60,7 @@ impl Service {
             server: Arc::new(Server::new(handlers)?),
             engine: OnceLock::new(),
             client: Mutex::default(),
+            unsent_bytes: Arc::default(),
         })))
     }
 
@@ -70,7 +94,7 @@ impl Service {
         Ok(client)
     }
 
-    async fn forward(self, engine: Arc<Engine>, json: JsonCall) -> Result<Vec<u8>, Problem> {
+    async fn forward(self, engine: Arc<Engine>, json: JsonCall) -> Result<Bytes, Problem> {
         let name = json.name.trim();
         let Some(handler) = self
             .0
@@ -84,6 +108,11 @@ impl Service {
             );
             return Err(Problem::new(ProblemCode::NotFound, message));
         };
+        let is_command = matches!(handler.kind, Kind::Command(_));
+        if is_command && json.max_age.is_some() {
+            let message = format!("`{name}` is a command, and only a query has `max_age_ms`");
+            return Err(Problem::new(ProblemCode::InvalidArgument, message));
+        }
         let client = self.client(&engine).await?;
         let mut call = client.typed();
         call = json
@@ -94,7 +123,25 @@ impl Service {
             .request_id
             .as_deref()
             .map_or(call, |id| call.request_id(id));
-        (handler.call_json)(call, &json.input, json.partition.is_some())?.await
+        let answer = (handler.call_json)(call, &json.input, json.partition.is_some())?.await?;
+        let limit = engine.machine().memory.share(Pool::Bodies);
+        self.count_until_sent(answer, limit).ok_or_else(|| {
+            let code = if is_command { ProblemCode::OutcomeUnknown } else { ProblemCode::NotReady };
+            let message = format!("the answer was dropped, because the answers that clients have not read take their limit of {limit} bytes");
+            Problem::new(code, message)
+        })
+    }
+
+    /// Returns `None` if `answer` does not fit into `limit`. One that is alone always fits.
+    fn count_until_sent(&self, mut answer: Vec<u8>, limit: usize) -> Option<Bytes> {
+        let bytes = answer.len();
+        if bytes <= SMALL_JSON_BYTES {
+            return Some(answer.into());
+        }
+        answer.shrink_to_fit();
+        let others = self.0.unsent_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let unsent = Unsent(answer, Arc::clone(&self.0.unsent_bytes));
+        (others == 0 || others + bytes <= limit).then(|| Bytes::from_owner(unsent))
     }
 }
 
@@ -145,7 +192,7 @@ impl CallService for Service {
         }
     }
 
-    fn call_json(&self, call: JsonCall) -> BoxFuture<'static, Result<Vec<u8>, Problem>> {
+    fn call_json(&self, call: JsonCall) -> BoxFuture<'static, Result<Bytes, Problem>> {
         let service = self.clone();
         Box::pin(async move {
             let engine = service

@@ -13,6 +13,8 @@ use clusterkit_replica::{Fresh, InMemory, OnDisk, Options, PartitionId, Replica,
 use futures_util::future::join_all;
 use futures_util::{FutureExt as _, StreamExt as _};
 use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
 
 use crate::faulty::{Gate, until};
 use crate::file_store::Files;
@@ -219,6 +221,12 @@ async fn a_list_keeps_its_order_and_ends_at_a_refusal_in_its_partition() {
     assert_eq!(refusal(results.remove(1)).0, 400);
     sums[0] += 1;
     assert_eq!(results, [Ok(sums[0])]);
+    let pads = [1, 9 << 20, 1].map(|bytes| Pad(vec![0; bytes].into()));
+    let results = client.typed().partition(P).write_all(&pads).await;
+    assert_eq!(
+        Vec::from_iter(results.iter().map(Result::is_ok)),
+        [true, false, false]
+    );
 
     let mut found = Vec::from_iter(client.read_all(&Sum(())).collect::<Vec<_>>().await);
     found.sort_by_key(|(partition, _)| *partition);
@@ -365,6 +373,18 @@ async fn a_request_id_is_shared_by_clients_the_json_route_and_write_once() {
                 400,
                 "missing field `cents`",
             ),
+            (
+                post("deposit", r#"{"account": "a", "cents": 1, "tip": 2}"#),
+                400,
+                "does not know the field `tip`",
+            ),
+            (post("deposit", ""), 400, "the body is empty"),
+            (post("add?partition=0", "1 2"), 400, "trailing characters"),
+            (
+                post("add?partition=0&max_age_ms=1", "1"),
+                400,
+                "only a query",
+            ),
             (post("add", "1"), 400, "needs a partition"),
             (post("add?partition=4", "1"), 400, "from 0 to 3"),
             (post("nothing", ""), 404, "no call `nothing`"),
@@ -430,6 +450,37 @@ async fn a_slow_partition_and_large_answers_delay_no_other_call() {
     );
     gate.set_closed(false);
     waiting.await.unwrap();
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn json_answers_that_nobody_reads_stay_within_their_memory() {
+    let cluster = cluster(1, |_, options: Options| {
+        let builder = Replica::builder(options.memory(256 << 20), InMemory::<Tally>::default());
+        builder.calls(register).start()
+    })
+    .await;
+    let address = cluster.running().next().unwrap().address().to_owned();
+    // As JSON, 10 million zeros take 20 of the 32 MiB.
+    let status_of = async |zeros: usize| {
+        let mut stream = TcpStream::connect(&address).await.unwrap();
+        let request = format!(
+            "POST /v1/calls/zeros?partition=0 HTTP/1.1\r\nhost: {address}\r\ncontent-length: 8\r\n\r\n{zeros:8}"
+        );
+        stream.write_all(request.as_bytes()).await.unwrap();
+        let mut line = [0; 12];
+        stream.read_exact(&mut line).await.unwrap();
+        (String::from_utf8_lossy(&line[9..]).into_owned(), stream)
+    };
+    let (status, unread) = status_of(10_000_000).await;
+    assert_eq!(status, "200");
+    assert_eq!(status_of(10_000_000).await.0, "503");
+    assert_eq!(status_of(10).await.0, "200");
+    drop(unread);
+    until("the memory is free", async || {
+        status_of(10_000_000).await.0 == "200"
+    })
+    .await;
     cluster.shutdown().await;
 }
 
