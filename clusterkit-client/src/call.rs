@@ -7,7 +7,6 @@
 pub(crate) mod scatter;
 
 use std::future::Future;
-use std::hash::{BuildHasher as _, RandomState};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,6 +20,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tracing::Instrument as _;
 
 use crate::client::{CallDefaults, Client, Route, route};
+use crate::request_id::{DEDUPLICATED_MAX, request_id};
 use crate::routing::RouteRequest;
 use crate::shared::Wanted;
 use crate::{
@@ -29,15 +29,6 @@ use crate::{
 
 /// An attempt that fails faster than this does not mark its node as unreachable.
 const SILENCE_MIN: Duration = Duration::from_millis(100);
-
-/// The longest deadline of a deduplicated call. Nodes remember a request id for at least twice as long.
-pub(crate) const DEDUPLICATED_MAX: Duration = Duration::from_secs(30);
-
-/// Returns a new id. It does not come from `fastrand`: two processes that seed it alike would lose writes.
-pub(crate) fn request_id() -> u128 {
-    let random = RandomState::new();
-    u128::from(random.hash_one(0)) << 64 | u128::from(random.hash_one(1))
-}
 
 /// A call for one key, to be sent to the node that serves it.
 ///

@@ -55,6 +55,7 @@ mod follow;
 mod foreign;
 mod http_source;
 pub mod lock;
+mod request_id;
 mod retry;
 mod routing;
 mod shared;

@@ -24,8 +24,8 @@ use clusterkit_http::query::escape;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout};
 
-use crate::call::request_id;
 use crate::clock::Stamp;
+use crate::request_id::request_id;
 use crate::{CallError, Client, clock, tasks};
 
 /// The limits of a node for the time to live.

@@ -164,6 +164,7 @@ impl<S: Store> ReplicaBuilder<S> {
     }
 
     /// Returns what starts the engine, and what makes the running engine a node.
+    #[allow(clippy::type_complexity, reason = "an alias cannot name the closure")]
     fn finish(
         self,
     ) -> Result<(Options, Machine, impl FnOnce(Arc<Engine>) -> Replica<S>), StartError> {

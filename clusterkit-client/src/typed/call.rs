@@ -21,7 +21,7 @@ use tracing::Instrument as _;
 
 use super::send::{Kind, Replied, Request, receive};
 use super::{TypedCallError, TypedCommand, TypedQuery, record};
-use crate::call::DEDUPLICATED_MAX;
+use crate::request_id::DEDUPLICATED_MAX;
 use crate::{Client, clock};
 
 /// The commands of a list share a request while it is smaller.
@@ -130,7 +130,7 @@ impl<'a> TypedCall<'a> {
         self,
         command: &C,
     ) -> impl Future<Output = Result<C::Answer, TypedCallError>> + Send + use<'a, C> {
-        let prepared = self.prepare(command, command.key(), self.request_id);
+        let prepared = self.prepare(command, command.key().as_ref(), self.request_id);
         let sending = self.send(C::NAME, Kind::Commands(1), prepared);
         sending.map(|replied| first_answer(C::NAME, true, replied))
     }
@@ -149,7 +149,7 @@ impl<'a> TypedCall<'a> {
             let id = self
                 .request_id
                 .map(|id| format!("{}#{index}", id.trim().trim_matches('"')));
-            self.prepare(command, command.key(), id.as_deref())
+            self.prepare(command, command.key().as_ref(), id.as_deref())
         };
         let prepared = commands.iter().enumerate().map(prepare).collect();
         self.send_list(C::NAME, prepared).map(|requests| {
@@ -180,7 +180,7 @@ impl<'a> TypedCall<'a> {
         self,
         query: &Q,
     ) -> impl Future<Output = Result<Q::Answer, TypedCallError>> + Send + use<'a, Q> {
-        let prepared = self.prepare(query, query.key(), None);
+        let prepared = self.prepare(query, query.key().as_ref(), None);
         let sending = self.send(Q::NAME, Kind::Query(self.max_age), prepared);
         sending.map(|replied| first_answer(Q::NAME, false, replied))
     }
@@ -206,10 +206,10 @@ impl<'a> TypedCall<'a> {
     fn prepare(
         &self,
         input: &impl Serialize,
-        key: Option<impl AsRef<[u8]>>,
+        key: Option<&impl AsRef<[u8]>>,
         id: Option<&str>,
     ) -> Prepared {
-        let routed = self.route(key.as_ref().map(AsRef::as_ref));
+        let routed = self.route(key.map(AsRef::as_ref));
         let partition = routed.map_err(|refusal| (None, refusal))?;
         let call = encode_call(record::encode(input), id);
         Ok((

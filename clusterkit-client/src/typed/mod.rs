@@ -39,13 +39,14 @@ mod error;
 mod lanes;
 mod record;
 mod send;
+mod sender;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 pub use self::call::TypedCall;
 pub use self::error::TypedCallError;
-pub(crate) use self::send::Sender;
+pub(crate) use self::sender::Sender;
 
 /// A change of the data, and the type of its answer.
 pub trait TypedCommand: Serialize + DeserializeOwned + Send + 'static {

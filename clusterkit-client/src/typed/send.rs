@@ -3,82 +3,19 @@
 //! The first attempt goes straight to the open connection of the primary. Only further ones follow the policies of a
 //! [`Call`](crate::Call), which cost more than the rest of a request.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use clusterkit_core::id::{PartitionId, RaftId};
-use clusterkit_core::node::Node;
+use clusterkit_core::id::PartitionId;
 use clusterkit_http::calls::{CallHead, CallMode, CallRefusal, CallReply};
-use clusterkit_http::client::HttpClient;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 use super::connection::{Connection, Outcome};
 use super::error::{Failure, TypedCallError};
-use super::lanes::{Lanes, Numbered};
-use crate::call::request_id;
-use crate::shared::Shared;
+use super::lanes::Numbered;
 use crate::{CallError, CallFailure as _, CallOutcome, Client, ReadFrom, Target, clock};
-
-/// What the typed calls of one client share.
-#[derive(Debug)]
-pub(crate) struct Sender {
-    pub(crate) http: HttpClient,
-    shared: Arc<Shared>,
-    attempt_timeout: Duration,
-    lanes: Lanes,
-    connections: Mutex<BTreeMap<RaftId, Arc<Connection>>>,
-}
-
-impl Sender {
-    pub(crate) fn new(http: HttpClient, shared: Arc<Shared>, attempt_timeout: Duration) -> Self {
-        #[allow(clippy::cast_possible_truncation, reason = "all bits are random")]
-        let client = request_id() as u64;
-        Self {
-            http,
-            lanes: Lanes::new(client, shared.topology().partition_count()),
-            shared,
-            attempt_timeout,
-            connections: Mutex::default(),
-        }
-    }
-
-    fn connections(&self) -> MutexGuard<'_, BTreeMap<RaftId, Arc<Connection>>> {
-        self.connections
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Returns the connection to `node`, which may not be open yet.
-    pub(super) fn connection(&self, node: &Arc<Node>) -> Arc<Connection> {
-        let mut connections = self.connections();
-        if let Some(known) = connections
-            .get(&node.raft_id)
-            .filter(|known| known.serves(node))
-        {
-            return Arc::clone(known);
-        }
-        connections.retain(|_, known| !known.is_closing());
-        let opening = Connection::open(
-            &self.http,
-            &self.shared,
-            Arc::clone(node),
-            self.attempt_timeout,
-        );
-        let opening = Arc::new(opening);
-        connections.insert(node.raft_id, Arc::clone(&opening));
-        opening
-    }
-
-    fn open_connection_to_primary(&self, partition: PartitionId) -> Option<Arc<Connection>> {
-        let topology = self.shared.current();
-        let primary = topology.primary(partition)?;
-        let connection = Arc::clone(self.connections().get(&primary.raft_id)?);
-        connection.is_open().then_some(connection)
-    }
-}
 
 /// What the calls of a request do.
 #[derive(Clone, Copy, Debug)]

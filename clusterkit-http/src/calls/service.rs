@@ -64,9 +64,11 @@ impl CallRequest {
         let mut fields = &message[..];
         let (mode, partitions) = take_route(&mut fields)?;
         let (mut calls, mut count) = (fields, 0);
-        take_field(&mut calls).and(take_field(&mut calls))?;
+        take_field(&mut calls)?;
+        take_field(&mut calls)?;
         while !calls.is_empty() {
-            take_field(&mut calls).and(take_field(&mut calls))?;
+            take_field(&mut calls)?;
+            take_field(&mut calls)?;
             count += 1;
         }
         let count_max = match mode {

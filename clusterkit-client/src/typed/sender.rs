@@ -1,0 +1,75 @@
+//! [`Sender`]: the connections and the lanes of one client. `send` uses them.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use clusterkit_core::id::{PartitionId, RaftId};
+use clusterkit_core::node::Node;
+use clusterkit_http::client::HttpClient;
+
+use super::connection::Connection;
+use super::lanes::Lanes;
+use crate::request_id::request_id;
+use crate::shared::Shared;
+
+/// What the typed calls of one client share.
+#[derive(Debug)]
+pub(crate) struct Sender {
+    pub(crate) http: HttpClient,
+    shared: Arc<Shared>,
+    attempt_timeout: Duration,
+    pub(super) lanes: Lanes,
+    connections: Mutex<BTreeMap<RaftId, Arc<Connection>>>,
+}
+
+impl Sender {
+    pub(crate) fn new(http: HttpClient, shared: Arc<Shared>, attempt_timeout: Duration) -> Self {
+        #[allow(clippy::cast_possible_truncation, reason = "all bits are random")]
+        let client = request_id() as u64;
+        Self {
+            http,
+            lanes: Lanes::new(client, shared.topology().partition_count()),
+            shared,
+            attempt_timeout,
+            connections: Mutex::default(),
+        }
+    }
+
+    fn connections(&self) -> MutexGuard<'_, BTreeMap<RaftId, Arc<Connection>>> {
+        self.connections
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the connection to `node`, which may not be open yet.
+    pub(super) fn connection(&self, node: &Arc<Node>) -> Arc<Connection> {
+        let mut connections = self.connections();
+        if let Some(known) = connections
+            .get(&node.raft_id)
+            .filter(|known| known.serves(node))
+        {
+            return Arc::clone(known);
+        }
+        connections.retain(|_, known| !known.is_closing());
+        let opening = Connection::open(
+            &self.http,
+            &self.shared,
+            Arc::clone(node),
+            self.attempt_timeout,
+        );
+        let opening = Arc::new(opening);
+        connections.insert(node.raft_id, Arc::clone(&opening));
+        opening
+    }
+
+    pub(super) fn open_connection_to_primary(
+        &self,
+        partition: PartitionId,
+    ) -> Option<Arc<Connection>> {
+        let topology = self.shared.current();
+        let primary = topology.primary(partition)?;
+        let connection = Arc::clone(self.connections().get(&primary.raft_id)?);
+        connection.is_open().then_some(connection)
+    }
+}
