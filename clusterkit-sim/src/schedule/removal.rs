@@ -109,7 +109,10 @@ impl FaultSchedule {
         let during = |scheduled: &ScheduledFault| {
             // These come at an unknown time, such as a later disk operation.
             let comes_later = matches!(scheduled.fault, Fault::Crash { operation, .. } if operation > 0)
-                || matches!(scheduled.fault, Fault::Reset { waits: true, .. });
+                || matches!(
+                    scheduled.fault,
+                    Fault::Reset { waits: true, .. } | Fault::TaskDies { .. }
+                );
             scheduled.at <= until && (comes_later || scheduled.ends_at() >= since)
         };
         !self.faults.iter().filter(hits).any(during)

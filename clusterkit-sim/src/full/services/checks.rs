@@ -7,7 +7,6 @@ use clusterkit_core::collections::{CollectTree as _, SharedSort as _};
 use clusterkit_core::id::PartitionId;
 use serde_json::Value;
 
-use super::commands::Round;
 use crate::coverage::{Cause, Checker};
 use crate::full::clock::BEGINNING;
 use crate::full::losses::Verdict;
@@ -28,6 +27,14 @@ pub(super) struct Seen {
     subscribers: [Vec<Subscription>; 2],
     pub(super) holds: Vec<Hold>,
     pub(super) rounds: Vec<Round>,
+}
+
+/// What one round of commands has shown.
+#[derive(Debug)]
+pub(super) struct Round {
+    pub(super) ended_at: Duration,
+    pub(super) key: String,
+    pub(super) verdict: Verdict,
 }
 
 #[derive(Debug)]

@@ -8,17 +8,10 @@ use clusterkit_examples::kv::calls::IncrementValue;
 use futures_util::future::join_all;
 use tokio::time::sleep;
 
+use super::checks::Round;
 use super::{Caller, REST};
 use crate::Rng;
 use crate::full::losses::Verdict;
-
-/// What one round of commands has shown.
-#[derive(Debug)]
-pub(super) struct Round {
-    pub(super) ended_at: Duration,
-    pub(super) key: String,
-    pub(super) verdict: Verdict,
-}
 
 type Results = Vec<Result<Option<i64>, TypedCallError>>;
 
