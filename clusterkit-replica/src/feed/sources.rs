@@ -174,9 +174,11 @@ impl Feeds {
                     });
             });
             let ends = ends.filter(|_| self.host.node().ownership(partition).is_ok());
+            // An owner keeps its token until it learns of its successor, whose log may already have the position.
+            let is_known = |after: Position| after.epoch <= self.host.node().topology().epoch();
             let verdict = match (after, ends) {
                 (None, Some((applied, _))) => Found::Changes(applied, Vec::new()),
-                (Some(after), Some((_, last))) if after > last => Found::Foreign,
+                (Some(after), Some((_, last))) if after > last && is_known(after) => Found::Foreign,
                 _ => Found::Behind,
             };
             found.insert(partition, verdict);

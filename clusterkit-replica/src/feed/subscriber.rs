@@ -294,6 +294,21 @@ impl Feeds {
         }
     }
 
+    /// Refuses a position from an epoch that the cluster has not reached. Every replica would take itself to be behind it.
+    async fn check_epochs(&self, cursor: &Cursor) -> Result<(), Error> {
+        let node = self.host.node();
+        let ahead = || {
+            let epoch = node.topology().epoch();
+            let mut positions = cursor.positions.iter();
+            positions.find_map(|(partition, at)| (at.epoch > epoch).then_some(*partition))
+        };
+        if let Some(partition) = ahead() {
+            let caught_up = Box::pin(node.read_barrier()).await;
+            caught_up.map_err(|_| Error::TooOld { partition })?;
+        }
+        ahead().map_or(Ok(()), |partition| Err(Error::CursorExpired { partition }))
+    }
+
     pub(crate) async fn subscribe<Op, Answer>(
         self: &Arc<Self>,
         state: usize,
@@ -310,6 +325,7 @@ impl Feeds {
                 return Err(Error::invalid("cursor", &cursor, limit));
             }
         }
+        self.check_epochs(&cursor).await?;
         let mut subscriber = Subscriber {
             feeds: Arc::clone(self),
             all: Arc::clone(&self.subscribers),
