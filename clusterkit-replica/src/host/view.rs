@@ -232,6 +232,7 @@ impl<'a> ClusterView<'a> {
         self.state().last_set_aside()
     }
 
+    #[cfg(feature = "axum")]
     pub(crate) fn last_possible_loss(&self, partition: PartitionId) -> Option<Loss> {
         self.state().last_possible_loss(partition)
     }
