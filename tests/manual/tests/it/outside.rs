@@ -16,6 +16,7 @@ const OURS: [(&str, &str); 4] = [
 const OTHERS: &str = r#"
 async-trait = "0.1"
 bytes = "1"
+futures-util = "0.3"
 axum = { version = "0.8", default-features = false, features = ["http1", "json", "tokio", "ws"] }
 clap = { version = "4", default-features = false, features = ["std", "derive"] }
 serde = { version = "1", features = ["derive"] }
