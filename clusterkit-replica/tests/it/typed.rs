@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::faulty::{Gate, until};
+use crate::faulty::{Gate, get, until};
 use crate::file_store::Files;
 use crate::tally::{
     Cluster, Op, P, Seen, Tally, TallyStore, ask, cluster, drain, metric, nodes, primary,
@@ -325,6 +325,9 @@ async fn a_bad_call_gets_its_reason_and_changes_nothing() {
             .await
     );
     call.write(&Pad(vec![0; 8 << 20].into())).await.unwrap();
+    let metrics = get(cluster.application(1), "/metrics").await;
+    let errors = r#"clusterkit_call_errors_total{call="add",status="400"} 3"#;
+    assert!(metrics.contains(errors), "{metrics}");
 
     let twice = |calls| register(register(calls));
     let builder = Replica::builder(

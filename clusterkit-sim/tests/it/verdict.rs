@@ -17,6 +17,7 @@ pub(crate) fn assert_lost_only_memory(report: &SeedReport) {
             Checker::Linearizable,
             Checker::Restores,
             Checker::RequestIds,
+            Checker::TypedCommands,
             Checker::FinalCounters,
             Checker::FeedOrder,
             Checker::FeedCatchesUp,

@@ -94,7 +94,9 @@ async fn the_documented_metrics_exist_and_a_failover_is_measured() {
     for (file, document) in TEXTS.iter().zip(&documents) {
         let mut used = names(document);
         // The tests of `clusterkit-replica` check these.
-        used.retain(|name| !name.starts_with("clusterkit_replica_"));
+        used.retain(|name| {
+            !name.starts_with("clusterkit_replica_") && !name.starts_with("clusterkit_call_")
+        });
         let unknown: Vec<_> = used.difference(&served).collect();
         assert!(
             unknown.is_empty(),
