@@ -1,6 +1,6 @@
 //! A node with typed calls, and the load for it and for Valkey, for `cargo xtask bench`. It is no example.
 //!
-//! Without arguments it is the node, which keeps no WAL with `STORE=memory`. With `ours|valkey set|get CALLERS MILLIS ADDRESS...` it
+//! With `--store memory|redb --profile lan`, as the harness starts it, it is the node. With `ours|valkey set|get CALLERS MILLIS ADDRESS...` it
 //! is one client with so many callers, and prints what they have done. Both systems get the same batching: the commands that have
 //! queued for a primary of Valkey are one pipeline, with one `WAIT 2 0` after writes.
 
@@ -67,8 +67,10 @@ impl State for Map {
 
 fn main() -> anyhow::Result<()> {
     let args = Vec::from_iter(std::env::args().skip(1));
-    if args.is_empty() {
-        return tokio::runtime::Runtime::new()?.block_on(serve());
+    if let ["--store", store, "--profile", "lan"] =
+        Vec::from_iter(args.iter().map(String::as_str))[..]
+    {
+        return tokio::runtime::Runtime::new()?.block_on(serve(store));
     }
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -76,14 +78,14 @@ fn main() -> anyhow::Result<()> {
     runtime.block_on(load(&args))
 }
 
-async fn serve() -> anyhow::Result<()> {
+async fn serve(store: &str) -> anyhow::Result<()> {
     let builder = Replica::builder(Options::from_env()?, InMemory::<Map>::default());
     let builder = builder.calls(|calls| {
         let calls = calls.command(|set: Set| set);
         calls.query(|map, Get(key)| map.0.get(&key).cloned())
     });
-    let node = match std::env::var("STORE").as_deref() {
-        Ok("memory") => builder.start_in_memory().await?,
+    let node = match store {
+        "memory" => builder.start_in_memory().await?,
         _ => builder.start().await?,
     };
     Ok(node.run_until_signal().await?)
