@@ -97,7 +97,8 @@ impl Engine {
             let (position, bytes) = entries.find(|it| Operation::decode(it.1).id == Some(id))?;
             Some((position, fingerprint(bytes)))
         };
-        let is_full = match Operation::decode(&op.bytes).floor {
+        // Below its feature level, the floor is not stored, and the command counts as a request id.
+        let is_full = || match op.floor.and_then(|_| Operation::decode(&op.bytes).floor) {
             Some(_) => ids.has_too_many_sessions(),
             None => ids.is_full(),
         };
@@ -114,7 +115,7 @@ impl Engine {
                 partition,
                 position,
             }),
-            None if is_full => {
+            None if is_full() => {
                 let limit = ids.limits.max_bytes;
                 self.host.metrics.warn_of_full_ids(limit, self.host.now());
                 Err(Error::TooManyRequestIds { limit })
