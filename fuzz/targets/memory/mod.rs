@@ -1,5 +1,7 @@
 //! [`Memory`]: a network in memory, on which a node takes connections and can open none.
 
+pub mod server;
+
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
