@@ -1,11 +1,8 @@
 //! Changes that an operator makes to a running cluster, and dry runs of them.
 //!
 //! An [`Adjustment`] names nodes by the operator's ids and is converted to a [`Command`]. [`what_if`]
-//! applies a command to a clone of the state; [`may_stop()`] checks whether nodes can be stopped safely.
+//! applies a command to a clone of the state; [`may_stop`] checks whether nodes can be stopped safely.
 //! [`ClusterState::apply`] decides whether a command is allowed.
-
-mod may_stop;
-mod risk;
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -14,17 +11,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::command::{Command, Rejected};
 use crate::config::{ConfigChange, WritePolicy};
-use crate::id::{Epoch, LogIndex, NodeId};
+use crate::id::{Epoch, LogIndex, NodeId, RaftId};
 use crate::intent::Intent;
 use crate::level::STOPS_RESERVED;
 use crate::pause::Work;
-use crate::state::ClusterState;
+use crate::state::{ClusterState, FullDisks, risks_of_stopping};
 use crate::time::UnixMillis;
 
-pub(crate) use may_stop::{FullDisks, copies_without, risks_of_stopping};
-pub use may_stop::{UnknownMember, may_stop};
-pub use risk::{MayStop, StopRisk};
-pub(crate) use risk::{Named, TooFew};
+pub use crate::model::stop_risk::{MayStop, StopRisk};
 
 /// A change to a running cluster that can change the placement of data or primaries.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -205,4 +199,41 @@ pub fn what_if(state: &ClusterState, command: &Command) -> Result<ClusterState, 
     let mut then = state.clone();
     then.apply(LogIndex(state.applied().0 + 1), command)?;
     Ok(then)
+}
+
+/// The error for a node that is not a member of the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[error("no member is called `{node}`")]
+#[non_exhaustive]
+pub struct UnknownMember {
+    /// The requested node.
+    pub node: NodeId,
+}
+
+/// Checks whether `nodes` can be stopped together in the current `state`. `voters` are the Raft voters;
+/// if the list is empty, the quorum is not checked.
+///
+/// The result contains only risks that stopping the nodes would cause or increase. A partition that is already
+/// under-replicated is not a risk if none of its live replicas is on `nodes`. Nodes that are shutting down,
+/// or whose restart is declared, count as stopped already.
+///
+/// # Errors
+/// [`UnknownMember`] naming the first of `nodes` that is not a member.
+pub fn may_stop(
+    state: &ClusterState,
+    nodes: &[NodeId],
+    voters: &[RaftId],
+) -> Result<MayStop, UnknownMember> {
+    let mut stopped: Vec<RaftId> = Vec::with_capacity(nodes.len());
+    for node in nodes {
+        let known = state.node_by_id(node.as_str());
+        let known = known.ok_or_else(|| UnknownMember { node: node.clone() })?;
+        stopped.push(known.raft_id);
+    }
+    Ok(risks_of_stopping(
+        state,
+        &stopped,
+        voters,
+        FullDisks::DoNotCount,
+    ))
 }

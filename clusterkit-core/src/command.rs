@@ -21,13 +21,13 @@ use crate::id::{
     ClusterId, Epoch, Incarnation, KeyId, LogIndex, PartitionId, PlanId, RaftId, StageId, TokenId,
 };
 use crate::intent::Intent;
-use crate::lease::LeaseTerms;
 use crate::level::OPERATORS_NAMED;
-use crate::load::{Balancing, LoadStep};
+use crate::model::balancing::{Balancing, LoadStep};
+use crate::model::credentials::{Authority, Succession, TokenRecord};
+use crate::model::lease_terms::LeaseTerms;
+use crate::model::slow_node::Resource;
 use crate::node::NodeSpec;
 use crate::pause::Work;
-use crate::security::{Authority, Succession, TokenRecord};
-use crate::slowness::Resource;
 use crate::time::UnixMillis;
 
 pub use rejected::Rejected;

@@ -3,8 +3,6 @@
 //! The settings are replicated through Raft. Per-process options (addresses, directories, timing) are in the
 //! `clusterkit` crate.
 
-mod error;
-mod limits;
 mod policy;
 
 use alloc::format;
@@ -16,9 +14,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::hash::HashConfig;
 
-pub use error::ConfigError;
-pub use limits::{
-    CLUSTER_NAME_MAX_BYTES, DATA_KEY_MAX_BYTES, DATA_KEYS_MAX, DATA_VALUE_MAX_BYTES,
+pub use crate::limits::{
+    CLUSTER_NAME_MAX_BYTES, ConfigError, DATA_KEY_MAX_BYTES, DATA_KEYS_MAX, DATA_VALUE_MAX_BYTES,
     DEADLINE_MIN_MS, EVENTS_KEPT_MAX, NODES_MAX, PARTITIONS_MAX, REPLICATION_FACTOR_MAX,
     SERVICES_MAX,
 };

@@ -13,6 +13,7 @@ mod decision;
 mod failover;
 mod fitness;
 mod full_disks;
+pub(crate) mod heartbeat;
 mod home_primaries;
 mod kept_primaries;
 mod members;

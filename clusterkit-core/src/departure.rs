@@ -285,3 +285,12 @@ impl Departure {
         );
     }
 }
+
+impl Node {
+    /// Tells whether plans may place data on the node: it is active, or down and expected back.
+    #[must_use]
+    pub fn takes_data(&self) -> bool {
+        // A topology has only this record, so no reason that is stored elsewhere may deny data.
+        Departure::new(self, None, None, None).takes_data() && self.would_take_data()
+    }
+}

@@ -16,8 +16,8 @@ use serde::{Deserialize, Serialize};
 use sha2::Sha256;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::config::{ConfigError, PARTITIONS_MAX};
 use crate::id::PartitionId;
+use crate::limits::{ConfigError, PARTITIONS_MAX};
 
 mod conformance;
 mod custom;

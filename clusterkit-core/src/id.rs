@@ -11,7 +11,7 @@ use core::str::FromStr;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::config::ConfigError;
+use crate::limits::ConfigError;
 
 /// The longest [`NodeId`], in bytes.
 pub const NODE_ID_MAX_BYTES: usize = 128;

@@ -86,9 +86,11 @@ pub mod id;
 pub mod intent;
 pub mod lease;
 pub mod level;
+mod limits;
 pub mod load;
 pub mod member;
 pub mod merge;
+mod model;
 pub mod node;
 /// Unstable: only for the crates of ClusterKit.
 #[doc(hidden)]

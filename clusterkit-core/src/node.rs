@@ -8,14 +8,12 @@ use core::ops::Deref;
 use serde::{Deserialize, Serialize};
 
 use crate::config::{ConfigError, SERVICES_MAX};
-use crate::departure::Departure;
 use crate::id::{DiskId, Incarnation, KeyId, NodeId, RaftId, TokenId};
 use crate::level::FEATURE_LEVEL;
 use crate::store::StoreSpec;
 use crate::time::UnixMillis;
 
-/// The longest address, zone, name or service name, in bytes.
-pub const NODE_TEXT_MAX_BYTES: usize = 256;
+pub use crate::limits::NODE_TEXT_MAX_BYTES;
 
 /// The description that a node gives of itself when it joins or starts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -249,13 +247,6 @@ impl Node {
             token: self.token,
             ..spec
         };
-    }
-
-    /// Tells whether plans may place data on the node: it is active, or down and expected back.
-    #[must_use]
-    pub fn takes_data(&self) -> bool {
-        // A topology has only this record, so no reason that is stored elsewhere may deny data.
-        Departure::new(self, None, None, None).takes_data() && self.would_take_data()
     }
 
     /// Tells the same as [`Self::takes_data`], but ignores a drain.

@@ -9,7 +9,7 @@ use core::fmt::Display;
 
 use serde::{Deserialize, Serialize};
 
-use crate::status::codes::CODES;
+use crate::model::codes::CODES;
 use crate::time::UnixMillis;
 
 /// An application's error can have any length, and goes into the log.

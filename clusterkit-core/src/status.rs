@@ -4,9 +4,6 @@
 //! the headline. `/v1/status`, the CLI, the dashboard, the metrics and the log all read this list, so they never disagree.
 
 mod absence;
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
-pub mod codes;
 mod facts;
 mod finding;
 mod machines;
@@ -28,6 +25,9 @@ use alloc::vec::Vec;
 use crate::alarm::Alarm;
 use crate::collections::CollectTree as _;
 use crate::copying::CopyBook;
+/// Unstable: only for the crates of ClusterKit.
+#[doc(hidden)]
+pub use crate::model::codes;
 use crate::operation::operations;
 use crate::state::ClusterState;
 use crate::text::counted;

@@ -6,11 +6,11 @@ use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
-use crate::adjust::{MayStop, Named, TooFew};
 use crate::config::ConfigError;
 use crate::id::{ClusterId, Epoch, Incarnation, LogIndex, NodeId, PartitionId, PlanId, RaftId};
+use crate::model::credentials::TokenFlaw;
+use crate::model::stop_risk::{MayStop, Named, TooFew};
 use crate::node::NodeStatus;
-use crate::security::TokenFlaw;
 use crate::time::UnixMillis;
 
 /// The reason why a command was rejected. The state is unchanged.

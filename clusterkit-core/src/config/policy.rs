@@ -9,7 +9,7 @@ use core::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use super::ConfigError;
-use crate::node::NODE_TEXT_MAX_BYTES;
+use crate::limits::NODE_TEXT_MAX_BYTES;
 use crate::text::clean;
 
 const ZONES_MAX: usize = 16;

@@ -1,11 +1,11 @@
 //! The leader's handling of a heartbeat message: health, liveness, sightings, transfers and lease, in this order.
 
 use super::Coordinator;
+use super::heartbeat::{CopiesSeen, CopyNews, Report, ReportReply};
 use crate::detector::Heard;
 use crate::health::{Health, HealthReport, UnhealthyReport};
 use crate::lease::{LeaseGrant, LeaseRequest};
-use crate::member::Time;
-use crate::member::message::{CopiesSeen, CopyNews, Report, ReportReply};
+use crate::model::clocks::Time;
 use crate::node::NodeStatus;
 use crate::state::ClusterState;
 use crate::time::Instant;

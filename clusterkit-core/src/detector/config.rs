@@ -3,7 +3,7 @@
 use core::time::Duration;
 
 use crate::config::ConfigError;
-use crate::lease::LeaseTiming;
+use crate::model::lease_terms::LeaseTiming;
 use crate::planted;
 
 /// The default `seen_by_others_limit`, as a multiple of the lease plus the drift margin.

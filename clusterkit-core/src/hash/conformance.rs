@@ -6,7 +6,7 @@ use core::num::NonZeroU32;
 
 use super::custom::{PROBE_COUNTS, PROBE_KEYS, padded_name};
 use super::{HashConfig, KeyHasher};
-use crate::config::ConfigError;
+use crate::limits::ConfigError;
 
 /// With this many keys for each partition, a uniform hash practically never fails the check of the spread.
 const KEYS_PER_PARTITION_MIN: usize = 32;

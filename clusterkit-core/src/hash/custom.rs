@@ -13,8 +13,8 @@ use core::panic::RefUnwindSafe;
 use serde::{Deserialize, Serialize};
 
 use super::{HashAlgorithm, KeyHasher, Reduction, fnv1a_32};
-use crate::config::ConfigError;
 use crate::id::PartitionId;
+use crate::limits::ConfigError;
 
 /// The start of the published name of every custom hash.
 pub(super) const PREFIX: &str = "custom:";

@@ -112,23 +112,21 @@
 mod book;
 mod death;
 mod holder;
-mod terms;
 #[cfg(test)]
 mod tests;
-mod timing;
 
 use serde::{Deserialize, Serialize};
 
 use crate::id::{Epoch, Incarnation, RaftId};
 use crate::time::Instant;
 
+/// Unstable: only for the crates of ClusterKit.
+#[doc(hidden)]
+pub use crate::model::lease_terms::LeaseTerms;
+pub use crate::model::lease_terms::LeaseTiming;
 pub use book::{LeaseBook, LeaseRefused};
 pub use death::{DeathNotice, LockId, ProcessRecord};
 pub use holder::{Lease, LeaseView, NoToken, Ownership, OwnershipToken};
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
-pub use terms::LeaseTerms;
-pub use timing::LeaseTiming;
 
 /// A request to the leader to renew the lease of a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -20,7 +20,7 @@ use crate::id::{ClusterId, Epoch, KeyId, PartitionId, RaftId};
 use crate::lease::{Farewell, LeadershipProof, LeaseTiming, LeaseView, Ownership};
 use crate::node::NodeSpec;
 use crate::state::ClusterState;
-use crate::time::{Instant, UnixMillis};
+use crate::time::Instant;
 
 /// The timeout of a [`PeerRequest::Identify`].
 pub const IDENTIFY_LIMIT: Duration = Duration::from_secs(1);
@@ -34,16 +34,6 @@ pub const GREET_EVERY: Duration = Duration::from_secs(5);
 
 /// How long a member may take to answer a report or a probe, in report intervals.
 pub(super) const ANSWER_INTERVALS: u32 = 3;
-
-/// The clocks of a process, read once for each input.
-#[derive(Clone, Copy, Debug)]
-#[allow(clippy::exhaustive_structs, reason = "two clocks")]
-pub struct Time {
-    /// The monotonic clock.
-    pub now: Instant,
-    /// The wall clock.
-    pub wall: UnixMillis,
-}
 
 /// The facts about a process that do not change while it runs.
 #[derive(Clone, Debug)]

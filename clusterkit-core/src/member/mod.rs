@@ -61,10 +61,11 @@ use message::{Probe, ProbeReply, Refusal, Report, ReportReply};
 use parts::{Admissions, Announcing, Leading, Probing, Purpose, Reporting};
 use stragglers::LAG_LEASES;
 
+pub use crate::model::clocks::Time;
 pub use addresses::Addresses;
 pub use io::{
     GREET_EVERY, IDENTIFY_LIMIT, Input, MemberSettings, MemberView, Note, Output, Participation,
-    PeerReply, PeerRequest, RETURN_LIMIT, Receiver, RequestId, Ticket, Time,
+    PeerReply, PeerRequest, RETURN_LIMIT, Receiver, RequestId, Ticket,
 };
 pub use join_client::{ANSWER_LIMIT, Admission, Ask, Asking, NoReply, ROUND_PAUSE};
 

@@ -12,12 +12,12 @@ use alloc::vec;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use crate::adjust::{FullDisks, StopRisk, risks_of_stopping};
+use crate::adjust::StopRisk;
 use crate::id::{NodeId, PartitionId, RaftId};
 use crate::intent::{RESTART_TTL_MAX, RESTART_TTL_MIN};
 use crate::node::Node;
 use crate::planted;
-use crate::state::ClusterState;
+use crate::state::{ClusterState, FullDisks, risks_of_stopping};
 use crate::text::counted;
 use crate::time::UnixMillis;
 

@@ -1,8 +1,8 @@
 //! Authentication: [`Trust::judge`] maps a verified key to a principal.
 
-use super::token::{Grant, Permission, TokenFlaw};
 use super::{Claim, KeyProof, Signer};
 use crate::id::{KeyId, RaftId, TokenId};
+use crate::model::credentials::{Grant, Permission, TokenFlaw};
 use crate::planted;
 use crate::state::ClusterState;
 use crate::time::UnixMillis;

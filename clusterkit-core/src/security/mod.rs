@@ -10,16 +10,14 @@
 //! accept entries from a leader that joined in the meantime.
 
 mod authenticate;
-mod token;
 
 use crate::id::{ClusterId, KeyId, LogIndex, RaftId, TokenId};
 use crate::state::ClusterState;
 
-pub use authenticate::{Standing, Stranger, Trust};
-pub use token::{
+pub use crate::model::credentials::{
     Authority, Grant, Permission, Security, Succession, TOKENS_MAX, TokenFlaw, TokenRecord,
 };
-pub(crate) use token::{DROPPED_MAX, SPENT_MAX};
+pub use authenticate::{Standing, Stranger, Trust};
 
 /// What the peer of a connection has proved about its identity.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -16,8 +16,8 @@ use crate::config::{
 };
 use crate::event::{EventKind, LeaderChanged, NodeJoined};
 use crate::id::{ClusterId, LogIndex, PartitionId, RaftId};
-use crate::lease::LeaseTerms;
 use crate::level::{ALARMS, LIVENESS};
+use crate::model::lease_terms::LeaseTerms;
 use crate::node::{Node, NodeSpec, NodeStatus};
 use crate::planted;
 use crate::time::UnixMillis;

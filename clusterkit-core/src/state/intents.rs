@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 
 use super::ClusterState;
 use super::change::Change;
-use crate::adjust::{FullDisks, copies_without, risks_of_stopping};
+use super::stop_risks::{FullDisks, copies_without, risks_of_stopping};
 use crate::command::Rejected;
 use crate::event::ChangeReason;
 use crate::id::{PartitionId, RaftId};

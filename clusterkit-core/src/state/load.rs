@@ -14,7 +14,7 @@ use crate::collections::SharedSort as _;
 use crate::command::{Command, Rejected};
 use crate::event::PlanTrigger;
 use crate::id::{Epoch, LogIndex, PartitionId, RaftId};
-use crate::load::{Balancing, LoadStep, StepCause, TakenStep};
+use crate::model::balancing::{Balancing, LoadStep, StepCause, TakenStep};
 use crate::partition::Stage;
 use crate::pause::Work;
 use crate::time::UnixMillis;

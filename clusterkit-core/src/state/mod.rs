@@ -34,6 +34,7 @@ mod retarget;
 mod security;
 mod shared;
 mod slow_nodes;
+mod stop_risks;
 mod stops;
 mod stores;
 mod synced;
@@ -54,13 +55,13 @@ use crate::event::{ClusterHealth, Event};
 use crate::health::UnhealthyReport;
 use crate::id::{ClusterId, Epoch, EventSeq, LogIndex, NodeId, PartitionId, PlanId, RaftId};
 use crate::intent::DeclaredIntent;
-use crate::lease::LeaseTerms;
+use crate::model::credentials::Security;
+use crate::model::lease_terms::LeaseTerms;
+use crate::model::slow_node::SlowNode;
 use crate::node::{Node, NodeStatus};
 use crate::partition::{Partition, Stage};
 use crate::pause::Pause;
 use crate::planted;
-use crate::security::Security;
-use crate::slowness::SlowNode;
 use crate::time::UnixMillis;
 use crate::topology::{RowSource, Topology, TopologyParts};
 
@@ -79,6 +80,7 @@ pub use recall::Dropped;
 pub use records::{
     ActivePlan, BrokenLink, CancelledMoves, DataEntry, DrainBegun, Handover, Outages,
 };
+pub(crate) use stop_risks::{FullDisks, risks_of_stopping};
 
 /// The key of custom data that exists while a restore is unfinished.
 ///

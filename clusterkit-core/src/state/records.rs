@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::event::{ChangeReason, PlanTrigger};
 use crate::health::ApplicationReport;
 use crate::id::{Epoch, Incarnation, LogIndex, PartitionId, PlanId, RaftId, StageId};
-use crate::load::{Balancing, TakenStep};
+use crate::model::balancing::{Balancing, TakenStep};
 use crate::time::UnixMillis;
 
 /// Time after which one outage of a node is forgotten, measured by the timestamps of commands.

@@ -9,12 +9,12 @@ use crate::command::Rejected;
 use crate::config::ConfigError;
 use crate::id::{KeyId, TokenId};
 use crate::level::AUTHORITY_CHANGES;
-use crate::node::{NODE_TEXT_MAX_BYTES, Node, NodeSpec};
-use crate::planted;
-use crate::security::{
+use crate::model::credentials::{
     Authority, DROPPED_MAX, Grant, SPENT_MAX, Security, Succession, TOKENS_MAX, TokenFlaw,
     TokenRecord,
 };
+use crate::node::{NODE_TEXT_MAX_BYTES, Node, NodeSpec};
+use crate::planted;
 use crate::time::UnixMillis;
 
 /// The maximum size of a certificate in the Raft log. A typical one has about 600 bytes.

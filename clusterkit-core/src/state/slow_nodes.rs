@@ -14,8 +14,8 @@ use super::{ClusterState, RESTORE_KEY};
 use crate::event::{ChangeReason, EventKind, NodeUnhealthy};
 use crate::id::{PartitionId, RaftId};
 use crate::level::LIVENESS;
+use crate::model::slow_node::{Resource, SlowNode};
 use crate::planted;
-use crate::slowness::{Resource, SlowNode};
 
 /// A node that turns slow again within this time has relapsed.
 const RELAPSE_WITHIN: Duration = Duration::from_hours(1);

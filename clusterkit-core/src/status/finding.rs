@@ -6,9 +6,9 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::cmp::Reverse;
 
-use super::codes::{CAUSES, CODES, SYMPTOMS, SYMPTOMS_OF_OUTAGES};
 use super::text::rounded;
 use crate::collections::SharedSort as _;
+use crate::model::codes::{CAUSES, CODES, SYMPTOMS, SYMPTOMS_OF_OUTAGES};
 use crate::node::Node;
 use crate::time::UnixMillis;
 

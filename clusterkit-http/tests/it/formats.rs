@@ -10,7 +10,7 @@ const PROBLEM: &str = include_str!("../../src/api/problem.rs");
 const REASON: &str = include_str!("../../../clusterkit-core/src/explain/reason.rs");
 const BLOCKER: &str = include_str!("../../../clusterkit-core/src/operation/blocker.rs");
 const OPERATION: &str = include_str!("../../../clusterkit-core/src/operation/mod.rs");
-const MAY_STOP: &str = include_str!("../../../clusterkit-core/src/adjust/risk.rs");
+const MAY_STOP: &str = include_str!("../../../clusterkit-core/src/model/stop_risk.rs");
 const PREVIEW: &str = include_str!("../../../clusterkit-core/src/explain/preview.rs");
 
 /// Returns the cells of each row of the table in the file `page` whose first column has the title `name`.

@@ -1,5 +1,4 @@
-//! The folders of `clusterkit` and of `clusterkit-replica` are layers: none imports from a higher one. `uses` finds
-//! the imports.
+//! The modules of core, the node and the replica are layers: none imports from a higher one. `uses` finds the imports.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +6,14 @@ use super::finding::Finding;
 use super::uses;
 
 /// Each crate with the modules at its root, lowest first, as in `docs/source.md`.
-const LAYERS: [(&str, &str); 2] = [
+const LAYERS: [(&str, &str); 3] = [
+    (
+        "clusterkit-core/src/",
+        "bytes collections planted level time row text limits id model alarm notice merge hash \
+         config pause intent health store placement node departure event topology partition \
+         command state security copying hooks adjust lease detector platform coordinator slowness \
+         operation load explain status control member schema lib",
+    ),
     (
         "clusterkit/src/",
         "error telemetry rt hooks config member security ownership discovery peers planning node \

@@ -1,4 +1,4 @@
-//! [`MayStop`]: the risks of stopping nodes, and their text. [`may_stop`](super::may_stop()) finds them.
+//! [`MayStop`]: the risks of stopping nodes, and their text. [`may_stop`](crate::adjust::may_stop()) finds them.
 
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -152,7 +152,7 @@ impl fmt::Display for TooFew<'_> {
 }
 
 /// Returns the risks of partitions that would have no replica, and of those that would have too few.
-pub(super) fn copy_risks(
+pub(crate) fn copy_risks(
     lost: Vec<PartitionId>,
     short: Vec<PartitionId>,
     min_in_sync: u32,

@@ -1,16 +1,14 @@
-//! [`may_stop`]: checks whether nodes can be stopped together safely, and lists the risks if they cannot.
+//! The risks of stopping nodes together. Commands are rejected for them, and `adjust::may_stop` shows them to operators.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use serde::{Deserialize, Serialize};
-
-use super::risk::{MayStop, StopRisk, copy_risks};
-use crate::id::{NodeId, PartitionId, RaftId};
+use super::ClusterState;
+use crate::id::{PartitionId, RaftId};
 use crate::level::FINDINGS;
+use crate::model::stop_risk::{MayStop, StopRisk, copy_risks};
 use crate::node::Node;
 use crate::planted;
-use crate::state::ClusterState;
 
 /// Whether a replica on a full disk counts as one that can acknowledge writes. It does in `apply`, below feature level 11.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -68,44 +66,7 @@ pub(crate) fn copies_without(
     (lost, short)
 }
 
-/// The error for a node that is not a member of the cluster.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-#[error("no member is called `{node}`")]
-#[non_exhaustive]
-pub struct UnknownMember {
-    /// The requested node.
-    pub node: NodeId,
-}
-
-/// Checks whether `nodes` can be stopped together in the current `state`. `voters` are the Raft voters;
-/// if the list is empty, the quorum is not checked.
-///
-/// The result contains only risks that stopping the nodes would cause or increase. A partition that is already
-/// under-replicated is not a risk if none of its live replicas is on `nodes`. Nodes that are shutting down,
-/// or whose restart is declared, count as stopped already.
-///
-/// # Errors
-/// [`UnknownMember`] naming the first of `nodes` that is not a member.
-pub fn may_stop(
-    state: &ClusterState,
-    nodes: &[NodeId],
-    voters: &[RaftId],
-) -> Result<MayStop, UnknownMember> {
-    let mut stopped: Vec<RaftId> = Vec::with_capacity(nodes.len());
-    for node in nodes {
-        let known = state.node_by_id(node.as_str());
-        let known = known.ok_or_else(|| UnknownMember { node: node.clone() })?;
-        stopped.push(known.raft_id);
-    }
-    Ok(risks_of_stopping(
-        state,
-        &stopped,
-        voters,
-        FullDisks::DoNotCount,
-    ))
-}
-
-/// Does what [`may_stop`] does, for members.
+/// Does what [`may_stop`](crate::adjust::may_stop) does, for members.
 pub(crate) fn risks_of_stopping(
     state: &ClusterState,
     stopped: &[RaftId],

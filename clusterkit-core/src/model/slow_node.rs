@@ -1,0 +1,69 @@
+//! [`SlowNode`]: the record of a node that is much slower than its peers. `slowness` finds such nodes.
+
+use core::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::id::RaftId;
+use crate::time::UnixMillis;
+
+/// For how long a node measures in one round.
+pub const ROUND: Duration = Duration::from_secs(1);
+
+/// For so many rounds, a node must be fast before it returns for the first time.
+const QUIET_ROUNDS: u32 = 5;
+
+/// Each relapse doubles that time, up to about ten minutes.
+const DOUBLINGS_MAX: u32 = 7;
+
+/// What makes a node slow.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Resource {
+    Disk,
+    Network,
+    PacketLoss,
+    Cpu,
+}
+
+impl Resource {
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Disk => "disk",
+            Self::Network => "network",
+            Self::PacketLoss => "packet_loss",
+            Self::Cpu => "cpu",
+        }
+    }
+
+    pub(crate) const fn symptom(self) -> &'static str {
+        match self {
+            Self::Disk => "its disk takes much longer for an fsync than those of its peers",
+            Self::Network => "its network delays packets",
+            Self::PacketLoss => "its network has packet loss",
+            Self::Cpu => "it gets too little CPU",
+        }
+    }
+}
+
+/// The record of a node that is slow, or was so recently.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct SlowNode {
+    pub node: RaftId,
+    pub resource: Resource,
+    pub(crate) since: UnixMillis,
+    /// `None` while the node is slow.
+    pub(crate) until: Option<UnixMillis>,
+    /// How often the same resource of this node has turned slow again.
+    pub(crate) relapses: u32,
+}
+
+impl SlowNode {
+    /// Returns for how long the node must be fast before it returns.
+    pub(crate) fn quiet_time(&self) -> Duration {
+        ROUND * (QUIET_ROUNDS << self.relapses.min(DOUBLINGS_MAX))
+    }
+}
