@@ -1,4 +1,4 @@
-//! [`Alarm`]: a danger to the data, which the status shows. `state/alarms.rs` has the rules for raising and clearing it.
+//! [`Alarm`]: a danger to the data, which the status shows. `state/replicas/alarms.rs` has the rules for raising and clearing it.
 
 use alloc::sync::Arc;
 

@@ -1,6 +1,6 @@
 //! [`Health`]: the status that an application reports about its own node.
 //!
-//! A node sends it to the leader with its heartbeats. `state/fitness.rs` and [`crate::coordinator`] act on it.
+//! A node sends it to the leader with its heartbeats. `state/primaries/fitness.rs` and [`crate::coordinator`] act on it.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
@@ -123,7 +123,7 @@ impl UnhealthyReport {
 #[doc(hidden)]
 pub const RETIRED: u32 = u32::MAX;
 
-/// What a process reports about its application: see `state/application.rs`.
+/// What a process reports about its application: see `state/replicas/application.rs`.
 ///
 /// Unstable: only for the crates of ClusterKit.
 #[doc(hidden)]
@@ -142,15 +142,15 @@ pub struct ApplicationReport {
     /// If the process was asked to stop, until when that is valid: see `platform/prestop.rs`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stop_request: Option<UnixMillis>,
-    /// Whether primaries must wait for a missing replica without a limit, if this node says so: see `state/awaited.rs`.
+    /// Whether primaries must wait for a missing replica without a limit, if this node says so: see `state/replicas/awaited.rs`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub awaits_replicas: Option<bool>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub notices: Vec<Notice>,
-    /// The machine on which the process runs: see `state/machines.rs`.
+    /// The machine on which the process runs: see `state/membership/machines.rs`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub machine: Option<Arc<str>>,
-    /// Whether the application's hooks move its data, so that `Releasing` may be its final copy: see `state/handovers.rs`.
+    /// Whether the application's hooks move its data, so that `Releasing` may be its final copy: see `state/primaries/handovers.rs`.
     #[serde(skip_serializing_if = "core::ops::Not::not")]
     pub moves_data: bool,
 }

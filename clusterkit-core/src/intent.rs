@@ -1,6 +1,6 @@
 //! [`Intent`]: what an operator plans to do with a node, declared so that the cluster can prepare.
 //!
-//! `state/intents.rs` applies an intent; [`crate::coordinator`] decides what the leader does about it.
+//! `state/membership/intents.rs` applies an intent; [`crate::coordinator`] decides what the leader does about it.
 
 use core::fmt;
 use core::time::Duration;

@@ -1,6 +1,6 @@
 //! Kinds of [`Work`] that an operator can pause, and the record of a [`Pause`].
 //!
-//! Pauses are part of the replicated state. `state/pauses.rs` decides which moves they prevent.
+//! Pauses are part of the replicated state. `state/placing/pauses.rs` decides which moves they prevent.
 //! Failovers, first placements and moves that have started always continue.
 
 use alloc::string::String;

@@ -1,6 +1,6 @@
 //! [`WritePolicy`]: the settings of a cluster that decide where a write goes, and what it waits for.
 //!
-//! They are not part of [`ClusterConfig`](super::ClusterConfig), whose fields are fixed. `state/policy.rs` applies them.
+//! They are not part of [`ClusterConfig`](super::ClusterConfig), whose fields are fixed. `state/primaries/policy.rs` applies them.
 
 use alloc::string::String;
 use alloc::vec::Vec;

@@ -4,7 +4,7 @@
 //! balancing is on, the balancer owns the primaries: plans leave them where they are.
 //!
 //! Nodes count their work (`report`, `sketch`). The leader keeps the last samples (`book`), shows them (`summary`), and
-//! decides on steps (`round`, `swap`). Only steps enter the Raft log, never samples. `state/load.rs` applies them.
+//! decides on steps (`round`, `swap`). Only steps enter the Raft log, never samples. `state/placing/load.rs` applies them.
 
 mod book;
 mod manual;

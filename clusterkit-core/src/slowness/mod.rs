@@ -4,7 +4,7 @@
 //! main suspect and two ordinary ones. In each round, the three ping each other, and time their own timers and fsyncs.
 //! The reports only choose the group, so a slow node cannot blame others, and a cluster without delays sends nothing.
 //!
-//! `rule` compares the samples, and `outliers` decides over several rounds. `state/slow_nodes.rs` bypasses the node.
+//! `rule` compares the samples, and `outliers` decides over several rounds. `state/primaries/slow_nodes.rs` bypasses the node.
 
 mod outliers;
 mod rule;

@@ -1,6 +1,6 @@
 //! Applies commands: dispatch, bootstrap, configuration and custom data.
 //!
-//! Membership commands are in `members.rs`, partition moves in `moves.rs`.
+//! Membership commands are in `membership/`, partition moves in `placing/`.
 
 use alloc::string::String;
 use alloc::sync::Arc;

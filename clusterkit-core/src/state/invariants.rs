@@ -7,7 +7,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use super::ClusterState;
-use super::recall::count;
+use super::history::recall::count;
 use crate::collections::CollectTree as _;
 use crate::id::{PartitionId, RaftId};
 use crate::node::Drain;

@@ -4,41 +4,16 @@
 //! give the same state, events and results on every node. A rejected command changes nothing. This module
 //! computes no placements; plans arrive as commands.
 
-mod alarms;
-mod application;
 mod apply;
-mod awaited;
-mod cancelled_moves;
 mod change;
-mod data;
-mod eligible;
-mod fitness;
-mod generation;
-mod handovers;
-mod home;
-mod intents;
+mod containers;
+mod history;
 mod invariants;
-mod links;
-mod load;
-mod machines;
-mod members;
-mod moves;
-mod partitions;
-mod pauses;
-mod plan;
-mod policy;
-mod recall;
+mod membership;
+mod placing;
+mod primaries;
 mod records;
-mod removals;
-mod retarget;
-mod security;
-mod shared;
-mod slow_nodes;
-mod stop_risks;
-mod stops;
-mod stores;
-mod synced;
-mod timeline;
+mod replicas;
 
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::format;
@@ -65,22 +40,22 @@ use crate::planted;
 use crate::time::UnixMillis;
 use crate::topology::{RowSource, Topology, TopologyParts};
 
-use alarms::Alarms;
-use data::Data;
-use home::Home;
+use containers::data::Data;
+use containers::home::Home;
+use containers::shared::{SharedMap, SharedQueue};
 use records::{Absence, Application, LoadState, Timeline};
-use shared::{SharedMap, SharedQueue};
+use replicas::alarms::Alarms;
 
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
-pub use alarms::Loss;
-pub use partitions::{Iter, Partitions};
-pub(crate) use plan::Plan;
-pub use recall::Dropped;
+pub use containers::partitions::{Iter, Partitions};
+pub(crate) use containers::plan::Plan;
+pub use history::recall::Dropped;
+pub(crate) use membership::stop_risks::{FullDisks, risks_of_stopping};
 pub use records::{
     ActivePlan, BrokenLink, CancelledMoves, DataEntry, DrainBegun, Handover, Outages,
 };
-pub(crate) use stop_risks::{FullDisks, risks_of_stopping};
+/// Unstable: only for the crates of ClusterKit.
+#[doc(hidden)]
+pub use replicas::alarms::Loss;
 
 /// The key of custom data that exists while a restore is unfinished.
 ///

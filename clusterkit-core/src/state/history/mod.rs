@@ -1,0 +1,5 @@
+//! The cluster's past: its recent events, its leaderships and its generations.
+
+mod generation;
+pub(super) mod recall;
+mod timeline;

@@ -1,0 +1,42 @@
+//! The machines on which the nodes run, and the failure domains that follow from them and the zones.
+
+use alloc::sync::Arc;
+
+use crate::id::RaftId;
+use crate::node::Node;
+use crate::state::ClusterState;
+
+impl ClusterState {
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn machine_of(&self, node: RaftId) -> Option<&Arc<str>> {
+        self.application.machines.get(&node)
+    }
+
+    /// Returns a function that gives the domain of a node, over which replicas and voters are spread. That is its zone, or its
+    /// machine if all nodes are in one zone. A node that names no machine is then taken to have one of its own.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    pub fn failure_domains(&self) -> impl Fn(&Node) -> Arc<str> {
+        let are_machines = !self.application.machines.is_empty()
+            && self
+                .nodes()
+                .zip(self.nodes().skip(1))
+                .all(|(node, next)| node.zone == next.zone);
+        move |node| {
+            if !are_machines {
+                return Arc::clone(&node.zone);
+            }
+            self.machine_of(node.raft_id)
+                .map_or_else(|| node.id.as_str().into(), Arc::clone)
+        }
+    }
+
+    pub(in crate::state) fn set_machine(&mut self, node: RaftId, machine: Option<Arc<str>>) {
+        let machines = &mut Arc::make_mut(&mut self.application).machines;
+        machines.retain(|known, _| *known != node && self.nodes.contains_key(known));
+        machines.extend(machine.map(|machine| (node, machine)));
+    }
+}

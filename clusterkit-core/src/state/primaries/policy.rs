@@ -1,0 +1,98 @@
+//! The [`WritePolicy`] in force. `coordinator/primary_zones.rs` applies its zones to plans.
+
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use crate::command::Rejected;
+use crate::config::{AckMode, ConfigChange, WritePolicy};
+use crate::event::EventKind;
+use crate::id::RaftId;
+use crate::placement::RELUCTANCE_MAX;
+use crate::planted;
+use crate::state::ClusterState;
+use crate::state::change::Change;
+use crate::text::clean;
+use crate::time::UnixMillis;
+
+impl ClusterState {
+    /// Returns what a write waits for by default.
+    #[must_use]
+    pub fn ack_mode(&self) -> AckMode {
+        self.policy.ack.unwrap_or_default()
+    }
+
+    /// Returns the zones that should have the primaries, the best one first.
+    #[must_use]
+    pub fn primary_zones(&self) -> &[String] {
+        self.policy.primary_zones.as_deref().unwrap_or_default()
+    }
+
+    /// Returns whether the cluster looks for a slow node, and bypasses it.
+    #[must_use]
+    pub fn bypasses_slow_nodes(&self) -> bool {
+        self.policy.bypass_slow_nodes.unwrap_or(true)
+    }
+
+    /// Returns how fast each node may fetch snapshots, or 0 if there is no limit.
+    #[must_use]
+    pub fn move_bytes_per_second(&self) -> u64 {
+        self.policy.move_bytes_per_second.unwrap_or(0)
+    }
+
+    /// Returns the position of the zone of `node` in [`Self::primary_zones`]. All other nodes share the last rank. So
+    /// does a node in a crash loop, which would otherwise get all primaries back at each start.
+    pub(crate) fn zone_rank(&self, node: RaftId, at: UnixMillis) -> usize {
+        planted!(IgnorePrimaryZones => return 0);
+        let zones = self.primary_zones();
+        let listed = zones.iter().position(|zone| {
+            self.node(node)
+                .is_some_and(|node| clean(&node.zone) == zone)
+        });
+        listed
+            .filter(|_| self.primary_share_halvings(node, at) < RELUCTANCE_MAX)
+            .unwrap_or(zones.len())
+    }
+
+    /// Returns the best rank among the nodes that can take primaries.
+    pub(crate) fn best_zone_rank(&self, at: UnixMillis) -> usize {
+        let able = self
+            .nodes()
+            .filter(|node| node.takes_data() && self.may_be_primary(node.raft_id));
+        able.map(|node| self.zone_rank(node.raft_id, at))
+            .min()
+            .unwrap_or(usize::MAX)
+    }
+
+    /// Applies both changes, or neither.
+    pub(in crate::state) fn update_policy(
+        &mut self,
+        policy: &WritePolicy,
+        settings: ConfigChange,
+        change: &mut Change,
+    ) -> Result<(), Rejected> {
+        policy.validate().map_err(Rejected::Invalid)?;
+        let has_no_event = settings.differing_from(&self.config) == ConfigChange::default();
+        self.update_config(settings, change)?;
+        let before = self.policy.clone();
+        self.policy.ack = policy.ack.or(before.ack);
+        self.policy.bypass_slow_nodes = policy.bypass_slow_nodes.or(before.bypass_slow_nodes);
+        self.policy.move_bytes_per_second = policy
+            .move_bytes_per_second
+            .or(before.move_bytes_per_second);
+        if !self.bypasses_slow_nodes() {
+            self.end_slowness(change);
+        }
+        if let Some(zones) = &policy.primary_zones {
+            self.policy.primary_zones =
+                Some(Vec::from_iter(zones.iter().map(|zone| clean(zone).into())));
+        }
+        if self.policy.primary_zones != before.primary_zones {
+            self.eligibility_changed(change);
+        }
+        // A new kind of event would be an error in the clients of earlier releases.
+        if has_no_event && self.policy != before {
+            change.tell(self, EventKind::ConfigChanged(ConfigChange::default()));
+        }
+        Ok(())
+    }
+}
