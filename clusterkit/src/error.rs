@@ -5,13 +5,19 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clusterkit_core::config::ConfigError;
-use clusterkit_core::control::ProposeError;
 use clusterkit_core::explain::PreviewId;
 use clusterkit_core::id::{Epoch, NodeId};
 use clusterkit_core::lease::NoToken;
 use clusterkit_core::text::describe;
-use clusterkit_core::topology::LookupError;
+
+pub use clusterkit_core::config::ConfigError;
+pub use clusterkit_core::control::ProposeError;
+pub use clusterkit_core::topology::LookupError;
+#[cfg(feature = "tower")]
+pub use clusterkit_http::tower::BodyError;
+pub use clusterkit_tls::TokenError;
+
+pub use crate::peers::messenger::AskError;
 
 /// An error that prevented a node from starting. The node holds no port and no file, and is not a
 /// member. Only after [`JoinError::Timeout`] may it be a member, because a response may have been

@@ -6,7 +6,7 @@
 //! - **Raft** replicates the cluster's metadata: the members, and the placement of partitions. The Raft leader detects
 //!   failed nodes from their heartbeats, and plans failovers and rebalances.
 //! - **Partitions.** A key hashes to one of a fixed number of partitions, each with a primary and replicas. Every node
-//!   has the whole [`Topology`], so [`locate`](ClusterKit::locate) is a local lookup.
+//!   has the whole [`Topology`](cluster::Topology), so [`locate`](ClusterKit::locate) is a local lookup.
 //! - **Leases** ensure that at most one process acts as the primary of a partition. [`guard`](ClusterKit::guard) runs a
 //!   write under the lease, and supplies a fencing token for shared storage.
 //! - **Hooks** ([`Hooks`]) tell the application when the cluster changes, and when to copy or delete a partition.
@@ -26,7 +26,7 @@
 //! ```
 //!
 //! This crate does not store or replicate the application's data: the application does, or `clusterkit-replica`.
-//! Routing is optional. [`client`](ClusterKit::client) sends each call to the node that serves its key, `OwnerLayer`
+//! Routing is optional. [`client`](ClusterKit::client) sends each call to the node that serves its key, `routing::OwnerLayer`
 //! (feature `tower`) forwards HTTP and gRPC requests to that node, and [`ask`](ClusterKit::ask) sends a request to
 //! another member over the cluster's connections.
 //!
@@ -35,32 +35,43 @@
 //!
 //! The manual, which these pages cite, is in the repository.
 //!
+//! # Where to look
+//!
+//! | to | see |
+//! | --- | --- |
+//! | start and stop a node | [`Options`], [`ClusterKit`], [`options`], [`error`] |
+//! | find a key, and send requests to its owner | [`cluster`], [`id`], [`client`], `routing` |
+//! | act as the owner, and move data | [`ownership`], [`hooks`], [`event`], [`merge`], [`delegation`] |
+//! | watch a cluster | [`status`], [`alarm`], [`metrics`], [`log`] |
+//! | change a cluster | [`admin`], [`explain`], [`load`], [`policy`] |
+//! | replace a part | [`placement`], [`transport`], [`net`], [`storage`], [`disk`], [`engine`] |
+//!
 //! # Cargo features
 //!
 //! | feature | effect |
 //! | --- | --- |
 //! | `dashboard` (default) | Every node serves a dashboard at `/ui/` |
-//! | `tower` | Adds `OwnerLayer` and `ClusterKit::serve`, for applications on axum, tonic or tower |
+//! | `tower` | Adds the module `routing` and `ClusterKit::serve`, for applications on axum, tonic or tower |
 //! | `axum` | Lets axum handlers take `OwnedKey`, and `OwnerLayer` work under `nest`. Enables `tower` |
 //! | `grpc` | Adds `Options::grpc`, and gRPC between nodes. Enables `tower` |
 //! | `etcd` | Adds `etcd::Etcd`, to use an existing etcd in place of embedded Raft |
-//! | `clap` | Adds `NodeArgs`: the options of a node as command-line flags |
+//! | `clap` | Adds `options::NodeArgs`: the options of a node as command-line flags |
 //! | `opentelemetry` | Continues the trace of the sender in the span of each request |
 //! | `testing` | Adds `testing::TestCluster`: a cluster in one process, for the tests of an application |
 //! | `planted` | Deprecated: has no effect |
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-mod admin;
+pub mod admin;
 mod config;
 mod deprecated;
 mod discovery;
 mod driver;
-mod error;
-mod hooks;
+pub mod error;
+pub mod hooks;
 mod lifecycle;
 mod member;
 mod node;
-mod ownership;
+pub mod ownership;
 mod peers;
 mod planning;
 mod rt;
@@ -70,6 +81,25 @@ mod telemetry;
 #[cfg(feature = "testing")]
 pub mod testing;
 
+pub mod cluster {
+    //! What a node knows of its cluster: the members, the location of each partition, and the custom data.
+    //!
+    //! [`topology`](crate::ClusterKit::topology) returns the current [`Topology`], an immutable snapshot that answers
+    //! lookups. [`status`](crate::status) says whether the cluster is healthy.
+
+    pub use clusterkit_core::config::ClusterConfig;
+    pub use clusterkit_core::control::View;
+    pub use clusterkit_core::level::FEATURE_LEVEL;
+    pub use clusterkit_core::node::{Drain, Node, NodeSpec, NodeStatus};
+    pub use clusterkit_core::state::ClusterState;
+    pub use clusterkit_core::time::{Instant, UnixMillis};
+    pub use clusterkit_core::topology::{Location, Topology};
+
+    pub use crate::admin::custom_data::{Cas, DataValue, DataWatch};
+    pub use crate::lifecycle::shutdown::StopCause;
+    pub use crate::node::{ClusterInfo, Located};
+}
+
 pub mod delegation {
     //! Lets another process act as the owner of a partition, as `clusterkit-agent` does for its application.
     //!
@@ -77,6 +107,15 @@ pub mod delegation {
     //! told to, or at a time that it was given in advance. A [`Delegation`] keeps other nodes waiting for that.
 
     pub use crate::node::delegation::Delegation;
+}
+
+pub mod id {
+    //! The identifiers of nodes, partitions and plans, and the counters that order the changes of a cluster.
+
+    pub use clusterkit_core::id::{
+        ClusterId, Epoch, EventSeq, Incarnation, LogIndex, NodeId, PartitionId, PlanId, RaftId,
+        StageId,
+    };
 }
 
 pub mod input {
@@ -106,10 +145,37 @@ pub mod log {
     pub use crate::rt::log_output::{LogOutput, exit_code};
 }
 
+pub mod options {
+    //! The values and traits that the methods of [`Options`](crate::Options) take, and the [`Settings`] that result.
+
+    pub use clusterkit_core::hash::{
+        CustomHash, HashAlgorithm, KeyHasher, Reduction, check_hasher,
+    };
+    pub use clusterkit_raft::Execution;
+
+    pub use crate::config::environment::{Entropy, Environment};
+    pub use crate::config::handlers::Answerer;
+    #[cfg(feature = "clap")]
+    pub use crate::config::options::NodeArgs;
+    pub use crate::config::options::Settings;
+    pub use crate::config::profile::{Profile, STOP_LIMIT};
+    pub use crate::config::program_store::{ProgramStore, Volatile};
+    pub use crate::rt::clock::{Clock, SystemClock};
+}
+
 pub mod policy {
     //! Where the primaries are, and what their writes wait for.
 
     pub use clusterkit_core::config::{AckMode, WritePolicy};
+}
+
+#[cfg(feature = "tower")]
+pub mod routing {
+    //! Serves each HTTP or gRPC request on the node that owns its key. Put an [`OwnerLayer`] around the application's routes.
+
+    pub use clusterkit_http::tower::{Body, Endpoints, StreamedBody};
+
+    pub use crate::service::tower::{ByOwner, OwnedKey, OwnerLayer};
 }
 
 pub mod status {
@@ -131,6 +197,7 @@ pub mod status {
     //! # }
     //! ```
 
+    pub use clusterkit_core::health::{Health, HealthReport, UnhealthyReport};
     pub use clusterkit_core::status::{Finding, Severity, Status, Verdict, Votes};
 }
 
@@ -140,8 +207,11 @@ pub mod metrics {
     //! Names get the prefix `clusterkit_`. Begin them with `app_`, as no metric of ClusterKit ever does, and use only ASCII
     //! letters, digits and `_`.
 
+    pub use clusterkit_core::control::ControlStats;
     pub use clusterkit_http::Durations;
     pub use clusterkit_http::metrics::{Counters, Gauges, Metric};
+
+    pub use crate::node::NodeMetrics;
 }
 
 /// Unstable: only for the crates of ClusterKit.
@@ -170,72 +240,120 @@ pub mod replica {
     pub use clusterkit_http::api::v1::StatusDocument;
 }
 
-pub use admin::Admin;
-pub use admin::custom_data::{Cas, DataValue, DataWatch};
 pub use clusterkit_client as client;
-pub use clusterkit_core::adjust::{Adjustment, MayStop, StopRisk};
 pub use clusterkit_core::alarm;
-pub use clusterkit_core::config::{ClusterConfig, ConfigChange, ConfigError};
-pub use clusterkit_core::control::{ControlStats, ProposeError, View};
-pub use clusterkit_core::copying::CopyProgress;
 pub use clusterkit_core::event;
+pub use clusterkit_core::explain;
+pub use clusterkit_core::merge;
+pub use clusterkit_core::placement;
+#[cfg(feature = "etcd")]
+pub use clusterkit_etcd as etcd;
+pub use clusterkit_http::net;
+pub use clusterkit_http::transport;
+pub use clusterkit_raft::{disk, engine, storage};
+pub use config::options::Options;
+#[doc(inline)]
+pub use hooks::Hooks;
+pub use node::ClusterKit;
+#[doc(inline)]
+pub use ownership::Owned;
+
+// Released paths of items that the modules above document. They stay valid, and are not deprecated.
+#[doc(hidden)]
+pub use admin::Admin;
+#[doc(hidden)]
+pub use admin::custom_data::{Cas, DataValue, DataWatch};
+#[doc(hidden)]
+pub use clusterkit_core::adjust::{Adjustment, MayStop, StopRisk};
+#[doc(hidden)]
+pub use clusterkit_core::config::{ClusterConfig, ConfigChange, ConfigError};
+#[doc(hidden)]
+pub use clusterkit_core::control::{ControlStats, ProposeError, View};
+#[doc(hidden)]
+pub use clusterkit_core::copying::CopyProgress;
+#[doc(hidden)]
 pub use clusterkit_core::event::{
     ChangeReason, ChangeStage, ClusterHealth, CopyState, CopyVerdict, DrainCancelled, DrainStarted,
     Event, EventKind, HealthStatus, LeaderChanged, LeaveReason, NodeChanged, NodeJoined, NodeLeft,
     NodeRejoined, PartitionChanged, PartitionLost, PartitionsChanged, PlanTrigger,
     RebalanceCompleted, RebalanceStarted, Role, WorkPaused, WorkResumed,
 };
-pub use clusterkit_core::explain;
+#[doc(hidden)]
 pub use clusterkit_core::hash::{CustomHash, HashAlgorithm, KeyHasher, Reduction, check_hasher};
+#[doc(hidden)]
 pub use clusterkit_core::health::{Health, HealthReport, UnhealthyReport};
+#[doc(hidden)]
 pub use clusterkit_core::hooks::{EventsMissed, HookKind};
+#[doc(hidden)]
 pub use clusterkit_core::id::{
     ClusterId, Epoch, EventSeq, Incarnation, LogIndex, NodeId, PartitionId, PlanId, RaftId, StageId,
 };
+#[doc(hidden)]
 pub use clusterkit_core::intent::{DeclaredIntent, Intent};
+#[doc(hidden)]
 pub use clusterkit_core::lease::{NoToken, OwnershipToken};
+#[doc(hidden)]
 pub use clusterkit_core::level::FEATURE_LEVEL;
-pub use clusterkit_core::merge;
+#[doc(hidden)]
 pub use clusterkit_core::node::{Drain, Node, NodeSpec, NodeStatus};
+#[doc(hidden)]
 pub use clusterkit_core::operation::{Blocker, Operation, OperationKind, OperationState, Progress};
+#[doc(hidden)]
 pub use clusterkit_core::pause::{Pause, Work};
-pub use clusterkit_core::placement;
+#[doc(hidden)]
 pub use clusterkit_core::security::{Grant, Permission};
+#[doc(hidden)]
 pub use clusterkit_core::state::ClusterState;
 #[doc(hidden)]
 pub use clusterkit_core::text::describe;
+#[doc(hidden)]
 pub use clusterkit_core::time::{Instant, UnixMillis};
+#[doc(hidden)]
 pub use clusterkit_core::topology::{Location, LookupError, Topology};
-#[cfg(feature = "etcd")]
-pub use clusterkit_etcd as etcd;
 #[doc(hidden)]
 pub use clusterkit_http::metrics::Metric;
-pub use clusterkit_http::net;
 #[cfg(feature = "tower")]
+#[doc(hidden)]
 pub use clusterkit_http::tower::{Body, BodyError, Endpoints, StreamedBody};
-pub use clusterkit_http::transport;
-pub use clusterkit_raft::{Execution, disk, engine, storage};
+#[doc(hidden)]
+pub use clusterkit_raft::Execution;
+#[doc(hidden)]
 pub use clusterkit_tls::{Token, TokenError};
+#[doc(hidden)]
 pub use config::environment::{Entropy, Environment};
+#[doc(hidden)]
 pub use config::handlers::Answerer;
 #[cfg(feature = "clap")]
+#[doc(hidden)]
 pub use config::options::NodeArgs;
-pub use config::options::{Options, Settings};
+#[doc(hidden)]
+pub use config::options::Settings;
+#[doc(hidden)]
 pub use config::profile::{Profile, STOP_LIMIT};
+#[doc(hidden)]
 pub use config::program_store::{ProgramStore, Volatile};
 #[allow(deprecated, reason = "released names stay")]
+#[doc(hidden)]
 pub use deprecated::{Intended, Verdict, Veto};
+#[doc(hidden)]
 pub use error::{GuardError, JoinError, NodeError, StartError};
+#[doc(hidden)]
 pub use hooks::{
     ClusterEvent, CopyError, Copying, EventStream, HealthChange, HookError, HookFigures,
-    HookResult, Hooks, PartitionChange, Subscriber,
+    HookResult, PartitionChange, Subscriber,
 };
+#[doc(hidden)]
 pub use lifecycle::shutdown::StopCause;
-pub use node::{ClusterInfo, ClusterKit, Located, NodeMetrics};
-pub use ownership::work::Owned;
+#[doc(hidden)]
+pub use node::{ClusterInfo, Located, NodeMetrics};
+#[doc(hidden)]
 pub use peers::messenger::AskError;
+#[doc(hidden)]
 pub use planning::planner::{Explained, RebalanceReport};
+#[doc(hidden)]
 pub use rt::clock::{Clock, SystemClock};
+#[doc(hidden)]
 pub use security::ca::Overlap;
 #[cfg(feature = "tower")]
+#[doc(hidden)]
 pub use service::tower::{ByOwner, OwnedKey, OwnerLayer};

@@ -1,23 +1,34 @@
-//! [`Admin`]: the operator commands of a node. The other files implement them.
+//! The commands of an operator, such as a drain or a rebalance, with their arguments and results.
+//!
+//! [`ClusterKit::admin`](crate::ClusterKit::admin) returns an [`Admin`], which has the commands.
 
 pub(crate) mod custom_data;
 pub(crate) mod load;
 pub(crate) mod operations;
 pub(crate) mod settings;
 
-use crate::error::NodeError;
-use crate::node::ClusterKit;
-use crate::planning::planner::{Explained, RebalanceReport};
-use crate::security::ca::Overlap;
-use clusterkit_core::adjust::{Adjustment, MayStop};
-use clusterkit_core::config::{ConfigChange, WritePolicy};
+use std::sync::Arc;
+
+use clusterkit_core::config::WritePolicy;
 use clusterkit_core::explain::{PlanRecord, PreviewId};
 use clusterkit_core::id::{NodeId, PartitionId};
 use clusterkit_core::platform::DesiredSize;
-use clusterkit_core::security::Grant;
 use clusterkit_core::time::UnixMillis;
-use clusterkit_tls::Token;
-use std::sync::Arc;
+
+use crate::error::NodeError;
+use crate::node::ClusterKit;
+
+pub use clusterkit_core::adjust::{Adjustment, MayStop, StopRisk};
+pub use clusterkit_core::config::ConfigChange;
+pub use clusterkit_core::copying::CopyProgress;
+pub use clusterkit_core::intent::{DeclaredIntent, Intent};
+pub use clusterkit_core::operation::{Blocker, Operation, OperationKind, OperationState, Progress};
+pub use clusterkit_core::pause::{Pause, Work};
+pub use clusterkit_core::security::{Grant, Permission};
+pub use clusterkit_tls::Token;
+
+pub use crate::planning::planner::{Explained, RebalanceReport};
+pub use crate::security::ca::Overlap;
 
 /// Operator commands for a running cluster, returned by [`ClusterKit::admin`].
 ///

@@ -3,9 +3,9 @@
 //!
 //! [`Hooks`] collects closures. [`Subscriber`] is the trait behind them, which an application can
 //! implement instead. [`EventStream`] yields the same events without acknowledgements.
-//!
-//! `clusterkit_core::hooks` decides which hook is called when. `dispatch` makes the calls (`call`), and
-//! `driver/hooks.rs` proposes their acknowledgements to the Raft log.
+
+// `clusterkit_core::hooks` decides which hook is called when. `dispatch` makes the calls (`call`), and
+// `driver/hooks.rs` proposes their acknowledgements to the Raft log.
 
 mod call;
 mod copying;
@@ -28,9 +28,9 @@ use async_trait::async_trait;
 use clusterkit_core::event::{
     Event, NodeJoined, NodeLeft, NodeRejoined, PartitionLost, RebalanceCompleted, RebalanceStarted,
 };
-use clusterkit_core::hooks::HookKind;
 use futures_util::future::BoxFuture;
 
+pub use clusterkit_core::hooks::{EventsMissed, HookKind};
 pub(crate) use copying::Copies;
 pub use copying::{CopyError, Copying};
 pub use host::HookFigures;
