@@ -8,7 +8,34 @@ use clusterkit_raft::engine::ControlEngine;
 use super::etcd::EtcdVariables;
 use super::{Options, RAFT};
 
+/// # The control plane
 impl Options {
+    /// Sets the maximum number of Raft voters: 1, 3, 5 or 7. Default 5. The leader's setting applies.
+    pub fn max_voters(mut self, count: u32) -> Self {
+        self.max_voters = count;
+        self
+    }
+
+    /// Sets the number of standbys (Raft learners that replace failed voters): 1 or 2. Default 2. Use the same
+    /// value on all nodes. Every further node is an *observer*: it adds no load to the leader, and
+    /// otherwise works like any other node.
+    pub fn standbys(mut self, count: u32) -> Self {
+        self.standbys = count;
+        self
+    }
+
+    /// Sets the feature level that this node announces, at most the level of this build. Default
+    /// [`FEATURE_LEVEL`](crate::cluster::FEATURE_LEVEL).
+    ///
+    /// The cluster uses only features that all its members announce, and its level never decreases.
+    /// A lower value keeps an upgrade reversible: the nodes run the new build, but features that
+    /// older builds do not know stay off. A node that announces a lower level than the cluster uses
+    /// does not start.
+    pub fn feature_level(mut self, level: u32) -> Self {
+        self.feature_level = level;
+        self
+    }
+
     /// Keeps the cluster's log in `engine` instead of embedded Raft, for example in `etcd::Etcd` (feature `etcd`). It takes
     /// precedence over `CLUSTERKIT_ETCD`. All nodes of a cluster need the same control plane, and a cluster cannot change it.
     ///

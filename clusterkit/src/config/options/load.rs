@@ -10,6 +10,7 @@ use super::Options;
 pub(super) const LOAD_INTERVALS: (Duration, Duration) =
     (Duration::from_millis(20), Duration::from_secs(3_600));
 
+/// # Balancing by load
 impl Options {
     /// Sets how the cluster balances by load: a [`BalanceMode`](crate::load::BalanceMode), or all settings. Default: off.
     ///

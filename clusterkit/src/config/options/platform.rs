@@ -8,6 +8,7 @@ use clusterkit_core::text::clean;
 
 use super::Options;
 
+/// # Platforms
 impl Options {
     /// Declares that this node will not return after its process has ended, as a pod of a Deployment. Default false.
     ///

@@ -5,6 +5,7 @@ use clusterkit_core::text::clean;
 
 use super::Options;
 
+/// # Write policy
 impl Options {
     /// Sets what the writes of `clusterkit-replica` wait for in a new cluster. Default [`AckMode::All`].
     /// [`Admin::set_write_policy`](crate::Admin::set_write_policy) changes a running one.

@@ -47,6 +47,7 @@ fn origin(url: &str) -> Option<String> {
     (!site.is_empty() && site.chars().all(is_allowed)).then(|| format!("{scheme}://{site}"))
 }
 
+/// # Security and endpoints
 impl Options {
     /// Secures the cluster that this node bootstraps: members and clients authenticate, and all traffic uses TLS.
     /// Other nodes need a token to join: see [`ClusterKit::join_token`](crate::ClusterKit::join_token) and

@@ -27,6 +27,7 @@ const HOOKS_AT_ONCE_MAX: usize = 10_000;
 /// Whoever gives a smaller number means megabytes.
 const MEMORY_MIN: usize = 4_096;
 
+/// # Validation
 impl Options {
     /// Checks every option. Removes white space and quotes around the id, the names, the zone and the addresses.
     ///

@@ -287,6 +287,7 @@ variables! {
         };
 }
 
+/// # From the environment
 impl Options {
     /// Reads the options from the environment. `HTTP_ADDR` (or `HTTP_PORT`) is required, and `NODE_ID` unless the node is
     /// [ephemeral](Self::ephemeral). The manual's page "Options" lists

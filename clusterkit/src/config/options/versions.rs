@@ -4,6 +4,7 @@ use clusterkit_core::id::{Epoch, PartitionId};
 
 use super::Options;
 
+/// # Versions of the application
 impl Options {
     /// Sets the version of an application with its own replication, for
     /// [`ClusterKit::application_version`](crate::ClusterKit::application_version). Default 0. The node does not start if the

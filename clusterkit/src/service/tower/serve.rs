@@ -27,6 +27,7 @@ use crate::rt::runtime::Runtimes;
 use crate::rt::tasks::{Ended, Task};
 use crate::service::backend::NodeBackend;
 
+/// # The application's routes
 impl Options {
     /// Lets `service` handle all requests to the port of the cluster whose paths are not the cluster's, even while the
     /// node is still looking for its cluster. [`ClusterKit::serve`] has the details. Use that function for a service

@@ -1,0 +1,98 @@
+//! The application's hooks and handlers.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::Options;
+use crate::config::handlers::Answerer;
+use crate::config::program_store::ProgramStore;
+use crate::hooks::Subscriber;
+
+/// # Hooks and handlers
+impl Options {
+    /// Sets the hooks that the node calls when the cluster changes: [`Hooks`](crate::Hooks), or your own
+    /// [`Subscriber`]. Default: no hooks.
+    pub fn hooks(mut self, hooks: impl Subscriber) -> Self {
+        self.hooks = Arc::new(hooks);
+        self
+    }
+
+    /// Wraps the hooks that are set, for a library that handles some events itself. `wrap` gets the current
+    /// hooks, which the new ones should call.
+    pub fn wrap_hooks<H: Subscriber>(
+        mut self,
+        wrap: impl FnOnce(Arc<dyn Subscriber>) -> H,
+    ) -> Self {
+        self.hooks = Arc::new(wrap(Arc::clone(&self.hooks)));
+        self
+    }
+
+    /// Sets how many hooks run at once. Default 50; 1 to 10,000. Each partition that is copied
+    /// inside a hook occupies a slot. While no slot is free, further hooks wait.
+    pub fn hooks_at_once(mut self, limit: usize) -> Self {
+        self.hook_settings.at_once = limit;
+        self
+    }
+
+    /// Sets how many events the cluster keeps for slow hooks and watchers, and how many changes of
+    /// partitions in all these events together. Default 8,192; 1 to 65,536. For older events, hooks
+    /// receive the current state of the partitions, and [`EventStream`](crate::EventStream) reports
+    /// a gap. Every node keeps all these events in memory. Applies when the cluster is formed.
+    pub fn events_kept(mut self, events: u32) -> Self {
+        self.config.events_kept = events;
+        self.requested.events_kept = Some(events);
+        self
+    }
+
+    /// Sets the application's own store. The cluster then detects if the store is missing, belongs to
+    /// another node, or is stale: see [`ProgramStore`]. Default none: the cluster assumes
+    /// that a node has its data whenever it has its data directory.
+    pub fn store(mut self, store: impl ProgramStore) -> Self {
+        self.store = Some(Arc::new(store));
+        self
+    }
+
+    /// Registers `answerer` as the handler of the requests that the application on other members sends with
+    /// [`ClusterKit::ask`](crate::ClusterKit::ask) under the name `protocol`.
+    pub fn answer(mut self, protocol: &str, answerer: impl Answerer) -> Self {
+        self.answerers.set(protocol, Arc::new(answerer));
+        self
+    }
+
+    /// Gives backups access to the replicated partitions. `clusterkit-replica` calls it.
+    #[doc(hidden)]
+    pub fn snapshots(mut self, snapshots: impl clusterkit_http::backend::Snapshots) -> Self {
+        self.answerers.snapshots = Some(Arc::new(snapshots));
+        self
+    }
+
+    /// Serves the typed calls of the application.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    pub fn call_service(mut self, calls: impl clusterkit_http::calls::CallService) -> Self {
+        self.answerers.calls = Some(Arc::new(calls));
+        self
+    }
+
+    /// Allows [`delegate`](crate::ClusterKit::delegate). The death of this process then does not prove that the work
+    /// under its lease has ended, so every failover after a crash waits for the lease.
+    pub fn delegates_ownership(mut self) -> Self {
+        self.delegates_ownership = true;
+        self
+    }
+
+    /// Sets for how long `clusterkit-replica` grants no lock in a partition that has lost data. Default 60 s. It protects the
+    /// holders of locks with at most this time to live. The longest setting among the nodes applies.
+    pub const fn lock_grace(mut self, time: Duration) -> Self {
+        self.lock_grace = time;
+        self
+    }
+
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    pub const fn request_id_window(mut self, window: Duration) -> Self {
+        self.request_id_window = window;
+        self
+    }
+}
