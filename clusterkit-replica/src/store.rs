@@ -106,6 +106,19 @@ pub trait State: Clone + Default + Serialize + DeserializeOwned + Send + 'static
 /// Calls may block: see [`Self::is_blocking`]. Calls for different partitions may overlap. Test an implementation with
 /// [`check_store`](crate::check_store). A method that cannot return its database's error reports it through [`Self::failure`].
 /// The crate `clusterkit-sqlite` has a complete store.
+///
+/// Five methods are required: [`apply`](Self::apply), [`view`](Self::view), [`snapshot`](Self::snapshot),
+/// [`restore`](Self::restore) and [`clear`](Self::clear). The others have defaults:
+///
+/// | subject | optional methods |
+/// | --- | --- |
+/// | applying operations | [`apply_batch`](Self::apply_batch), [`is_blocking`](Self::is_blocking), [`is_delete`](Self::is_delete) |
+/// | durability | [`kept`](Self::kept), [`may_keep`](Self::may_keep), [`sync`](Self::sync), [`keeps_snapshots`](Self::keeps_snapshots), [`keep_snapshot`](Self::keep_snapshot), [`write_buffer`](Self::write_buffer) |
+/// | faults | [`failure`](Self::failure), [`damaged`](Self::damaged), [`canonical_snapshot`](Self::canonical_snapshot), [`drop_cache`](Self::drop_cache), [`reclaim_space`](Self::reclaim_space) |
+/// | timers | [`next_timer`](Self::next_timer), [`due_timers`](Self::due_timers) |
+/// | versions | [`VERSION`](Self::VERSION), [`needs_version`](Self::needs_version), [`upgrade`](Self::upgrade) |
+/// | backups | [`import`](Self::import), [`check_page`](Self::check_page), [`retain_keys`](Self::retain_keys), [`is_partition_empty`](Self::is_partition_empty) |
+/// | balancing | [`partition_size`](Self::partition_size) |
 pub trait Store: Send + Sync + 'static {
     /// An operation that changes the data. Use `bytes::Bytes` for binary data: see
     /// [`Error::TooLarge`](crate::Error::TooLarge).
@@ -115,58 +128,33 @@ pub trait Store: Send + Sync + 'static {
     /// What a read sees of one partition.
     type View: ?Sized;
 
-    /// See [`State::VERSION`].
-    const VERSION: u32 = 0;
-
-    /// See [`State::needs_version`].
-    fn needs_version(_op: &Self::Op) -> u32 {
-        0
-    }
-
-    /// Converts the data of `partition`: see [`State::upgrade`]. A durable store writes `position` with the change, as for an
-    /// operation. The default does nothing.
-    ///
-    /// # Errors
-    /// As [`Self::apply_batch`].
-    fn upgrade(
-        &self,
-        _partition: PartitionId,
-        _position: Position,
-        _from: u32,
-        _to: u32,
-    ) -> Result<(), StoreError> {
-        Ok(())
-    }
-
-    /// Calls [`Self::upgrade`] for the entry `write`, whose operation is the new version. A store that needs its time replaces this.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
-    fn apply_upgrade(&self, partition: PartitionId, write: Write<u32>) -> Result<(), StoreError> {
-        self.upgrade(partition, write.position, write.version, write.op)
-    }
-
-    /// Returns whether the entry of an upgrade must have the current time. Otherwise it has that of the entry before it.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
-    fn dates_upgrades(&self) -> bool {
-        false
-    }
-
-    /// Returns whether the timers delete request ids, so that a forward step of the clock must not fire them.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
-    fn timers_forget_ids(&self) -> bool {
-        false
-    }
+    // Required.
 
     /// Applies the next operation of `partition`. Must be deterministic: see [`State`].
     ///
     /// A store whose database can fail implements [`Self::apply_batch`], or reports a
     /// [failure](Self::failure). A panic that other replicas do not have halts this one until a restart.
     fn apply(&self, partition: PartitionId, write: Write<Self::Op>) -> Self::Answer;
+
+    /// Calls `read` with the current data of `partition`.
+    fn view<T>(&self, partition: PartitionId, read: impl FnOnce(&Self::View) -> T) -> T;
+
+    /// Returns a snapshot of `partition`, to be read while operations continue. Called between two operations.
+    fn snapshot(&self, partition: PartitionId) -> Box<dyn Snapshot>;
+
+    /// Adds one page of a snapshot to `partition`, which [`Self::clear`] has emptied before the first page.
+    ///
+    /// # Errors
+    /// Any error of the store. The snapshot transfer starts over.
+    fn restore(&self, partition: PartitionId, page: Bytes) -> Result<(), StoreError>;
+
+    /// Deletes the data of `partition`, if there is any.
+    ///
+    /// # Errors
+    /// Any error of the store. The call is retried; during startup, the start fails.
+    fn clear(&self, partition: PartitionId) -> Result<(), StoreError>;
+
+    // Applying operations.
 
     /// Applies the next operations of `partition`, for example in one transaction. Returns one result for each: `None`
     /// if it panicked. The effect must not depend on how operations are grouped. The default calls [`Self::apply`].
@@ -189,12 +177,6 @@ pub trait Store: Send + Sync + 'static {
         Ok(writes.into_iter().map(apply).collect())
     }
 
-    /// Returns the buffer in which a [blocking](Self::is_blocking), durable store collects changes before it writes them.
-    /// The result must never change. The default is `None`.
-    fn write_buffer(&self) -> Option<&dyn WriteBuffer> {
-        None
-    }
-
     /// Returns whether calls may block, for example on a disk. The default is true: operations are then applied in
     /// batches on a dedicated thread, and no call occupies a thread that runs async tasks, except for the closure of
     /// [`Replica::read`](crate::Replica::read). Otherwise [`Self::apply`] runs on whichever thread commits the
@@ -209,25 +191,7 @@ pub trait Store: Send + Sync + 'static {
         false
     }
 
-    /// Returns the next timer of `partition`: see [`State::next_timer`]. Called between two operations. The default is
-    /// `None`.
-    fn next_timer(&self, _partition: PartitionId) -> Option<(UnixMillis, Self::Op)> {
-        None
-    }
-
-    /// Returns a batch of the timers of `partition`: see [`State::due_timers`]. Called between two operations. The default
-    /// returns none.
-    fn due_timers(
-        &self,
-        _partition: PartitionId,
-        _now: UnixMillis,
-        _limit: usize,
-    ) -> Vec<Self::Op> {
-        Vec::new()
-    }
-
-    /// Calls `read` with the current data of `partition`.
-    fn view<T>(&self, partition: PartitionId, read: impl FnOnce(&Self::View) -> T) -> T;
+    // Durability.
 
     /// Returns the [position](Write::position) of the last operation of `partition` that would survive a power failure
     /// now. The WAL then needs no snapshot of the data, and after a restart only later operations are replayed. The
@@ -277,14 +241,20 @@ pub trait Store: Send + Sync + 'static {
         Err("the store does not implement keep_snapshot".into())
     }
 
-    /// Returns a snapshot of `partition`, to be read while operations continue. Called between two operations.
-    fn snapshot(&self, partition: PartitionId) -> Box<dyn Snapshot>;
+    /// Returns the buffer in which a [blocking](Self::is_blocking), durable store collects changes before it writes them.
+    /// The result must never change. The default is `None`.
+    fn write_buffer(&self) -> Option<&dyn WriteBuffer> {
+        None
+    }
 
-    /// Returns a snapshot whose pages, joined, are the same bytes on all replicas with the same data, so that
-    /// `clusterkit verify` can compare them. It is only hashed, never restored. Called between two operations. The default
-    /// is `None`.
-    #[doc(alias = "verify")]
-    fn canonical_snapshot(&self, _partition: PartitionId) -> Option<Box<dyn Snapshot>> {
+    // Faults.
+
+    /// Returns the error after which the store is of no use until it is opened again. Called often, and must not block.
+    /// The default is `None`.
+    ///
+    /// Any method can fail in this way: it records the error, and returns an arbitrary value. The node does not use that
+    /// value, and deletes nothing. It stops, or does not start, with this error.
+    fn failure(&self) -> Option<String> {
         None
     }
 
@@ -295,13 +265,21 @@ pub trait Store: Send + Sync + 'static {
         BTreeSet::new()
     }
 
-    /// Returns the error after which the store is of no use until it is opened again. Called often, and must not block.
-    /// The default is `None`.
-    ///
-    /// Any method can fail in this way: it records the error, and returns an arbitrary value. The node does not use that
-    /// value, and deletes nothing. It stops, or does not start, with this error.
-    fn failure(&self) -> Option<String> {
+    /// Returns a snapshot whose pages, joined, are the same bytes on all replicas with the same data, so that
+    /// `clusterkit verify` can compare them. It is only hashed, never restored. Called between two operations. The default
+    /// is `None`.
+    #[doc(alias = "verify")]
+    fn canonical_snapshot(&self, _partition: PartitionId) -> Option<Box<dyn Snapshot>> {
         None
+    }
+
+    /// Makes the next reads come from the file, so that the scrub finds damage under cached pages. Called once in
+    /// each pass. The default does nothing.
+    ///
+    /// # Errors
+    /// Any error of the store. The scrub continues.
+    fn drop_cache(&self) -> Result<(), StoreError> {
+        Ok(())
     }
 
     /// Returns the space of deleted data to the file system. Called repeatedly while the disk is full, so it should do
@@ -314,14 +292,116 @@ pub trait Store: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Makes the next reads come from the file, so that the scrub finds damage under cached pages. Called once in
-    /// each pass. The default does nothing.
+    /// Called at the start if the store has kept nothing of `partition`, but should have. Returns true if only this partition is
+    /// lost, which is then [damaged](Self::damaged). Otherwise the node does not start.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    fn mark_lost(&self, _partition: PartitionId) -> bool {
+        false
+    }
+
+    /// Returns a warning for the status, and what ends it. Called often, and must not block.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    fn warning(&self) -> Option<(String, &'static str)> {
+        None
+    }
+
+    /// Returns the threads on which the store has made progress since the last call, so that their calls do not count as hung.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    fn take_busy_threads(&self) -> Vec<ThreadId> {
+        Vec::new()
+    }
+
+    // Timers.
+
+    /// Returns the next timer of `partition`: see [`State::next_timer`]. Called between two operations. The default is
+    /// `None`.
+    fn next_timer(&self, _partition: PartitionId) -> Option<(UnixMillis, Self::Op)> {
+        None
+    }
+
+    /// Returns a batch of the timers of `partition`: see [`State::due_timers`]. Called between two operations. The default
+    /// returns none.
+    fn due_timers(
+        &self,
+        _partition: PartitionId,
+        _now: UnixMillis,
+        _limit: usize,
+    ) -> Vec<Self::Op> {
+        Vec::new()
+    }
+
+    /// Returns whether the timers delete request ids, so that a forward step of the clock must not fire them.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    fn timers_forget_ids(&self) -> bool {
+        false
+    }
+
+    // Versions.
+
+    /// See [`State::VERSION`].
+    const VERSION: u32 = 0;
+
+    /// See [`State::needs_version`].
+    fn needs_version(_op: &Self::Op) -> u32 {
+        0
+    }
+
+    /// Converts the data of `partition`: see [`State::upgrade`]. A durable store writes `position` with the change, as for an
+    /// operation. The default does nothing.
     ///
     /// # Errors
-    /// Any error of the store. The scrub continues.
-    fn drop_cache(&self) -> Result<(), StoreError> {
+    /// As [`Self::apply_batch`].
+    fn upgrade(
+        &self,
+        _partition: PartitionId,
+        _position: Position,
+        _from: u32,
+        _to: u32,
+    ) -> Result<(), StoreError> {
         Ok(())
     }
+
+    /// Calls [`Self::upgrade`] for the entry `write`, whose operation is the new version. A store that needs its time replaces this.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    fn apply_upgrade(&self, partition: PartitionId, write: Write<u32>) -> Result<(), StoreError> {
+        self.upgrade(partition, write.position, write.version, write.op)
+    }
+
+    /// Returns whether the entry of an upgrade must have the current time. Otherwise it has that of the entry before it.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    fn dates_upgrades(&self) -> bool {
+        false
+    }
+
+    /// Returns a field of `page`, the whole snapshot, that [`Self::restore`] would drop. Fails if it would change a value.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    fn ignored_field(&self, _page: &[u8]) -> Result<Option<String>, StoreError> {
+        Ok(None)
+    }
+
+    /// Returns whether another build has written `page`, the whole snapshot, so that its canonical snapshot may differ too.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    fn is_from_other_build(&self, _page: &[u8]) -> bool {
+        false
+    }
+
+    // Backups.
 
     /// Returns the pages that take the place of this page of a backup, and changes nothing. That lets a restore convert
     /// the data of another kind of store: see [`InMemory::decode`]. The default returns the page itself.
@@ -355,12 +435,6 @@ pub trait Store: Send + Sync + 'static {
         Err("the application does not implement `Store::retain_keys`".into())
     }
 
-    /// Returns about how many bytes `partition` takes. Called once in each load interval, if the partition has changed,
-    /// so it should not read all of the data. The default is `None`: its size in the WAL counts.
-    fn partition_size(&self, _partition: PartitionId) -> Option<u64> {
-        None
-    }
-
     /// Returns whether `partition` has no data. A restore from a backup does not replace other partitions unless the
     /// operator says so. The default is whether its snapshot has no page.
     ///
@@ -370,58 +444,13 @@ pub trait Store: Send + Sync + 'static {
         Ok(self.snapshot(partition).next_page(PAGE_BYTES)?.is_none())
     }
 
-    /// Adds one page of a snapshot to `partition`, which [`Self::clear`] has emptied before the first page.
-    ///
-    /// # Errors
-    /// Any error of the store. The snapshot transfer starts over.
-    fn restore(&self, partition: PartitionId, page: Bytes) -> Result<(), StoreError>;
+    // Balancing.
 
-    /// Returns a field of `page`, the whole snapshot, that [`Self::restore`] would drop. Fails if it would change a value.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
-    fn ignored_field(&self, _page: &[u8]) -> Result<Option<String>, StoreError> {
-        Ok(None)
-    }
-
-    /// Returns whether another build has written `page`, the whole snapshot, so that its canonical snapshot may differ too.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
-    fn is_from_other_build(&self, _page: &[u8]) -> bool {
-        false
-    }
-
-    /// Called at the start if the store has kept nothing of `partition`, but should have. Returns true if only this partition is
-    /// lost, which is then [damaged](Self::damaged). Otherwise the node does not start.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
-    fn mark_lost(&self, _partition: PartitionId) -> bool {
-        false
-    }
-
-    /// Returns a warning for the status, and what ends it. Called often, and must not block.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
-    fn warning(&self) -> Option<(String, &'static str)> {
+    /// Returns about how many bytes `partition` takes. Called once in each load interval, if the partition has changed,
+    /// so it should not read all of the data. The default is `None`: its size in the WAL counts.
+    fn partition_size(&self, _partition: PartitionId) -> Option<u64> {
         None
     }
-
-    /// Returns the threads on which the store has made progress since the last call, so that their calls do not count as hung.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
-    fn take_busy_threads(&self) -> Vec<ThreadId> {
-        Vec::new()
-    }
-
-    /// Deletes the data of `partition`, if there is any.
-    ///
-    /// # Errors
-    /// Any error of the store. The call is retried; during startup, the start fails.
-    fn clear(&self, partition: PartitionId) -> Result<(), StoreError>;
 }
 
 /// The data of one partition at one moment.
