@@ -33,11 +33,11 @@ impl Backups {
     pub(crate) async fn scrub(self: Arc<Self>, monitor: Arc<Monitor>, disk: Option<Arc<Disk>>) {
         let node = self.host.node();
         let (interval, count) = (
-            self.host.scrub_interval(),
+            self.host.handle().scrub_interval(),
             node.topology().partition_count(),
         );
         if interval.is_zero() {
-            return self.host.warn_in_status(IS_OFF);
+            return self.host.handle().warn_in_status(IS_OFF);
         }
         self.check_comparable().await;
         // From a random place, so that frequent restarts leave nothing out. The step after the last partition is the WAL.
@@ -58,7 +58,7 @@ impl Backups {
                         .as_ref()
                         .is_err_and(|problem| problem.code == ProblemCode::Rejected);
                     if !can_compare {
-                        self.host.warn_in_status(CANNOT_COMPARE);
+                        self.host.handle().warn_in_status(CANNOT_COMPARE);
                     }
                     compared.map_err(|problem| problem.message.into())
                 }
@@ -98,7 +98,7 @@ impl Backups {
         probing
             .await
             .ok()??
-            .then(|| self.host.warn_in_status(CANNOT_COMPARE))
+            .then(|| self.host.handle().warn_in_status(CANNOT_COMPARE))
     }
 
     async fn scrub_replicas(&self, partition: PartitionId, transfer: u64) -> Result<(), Problem> {
@@ -113,7 +113,9 @@ impl Backups {
                 "the replicas of partition {partition} differ on {}",
                 nodes.join(", ")
             );
-            self.host.raise_alarm(AlarmKind::Divergence, &text, 1);
+            self.host
+                .handle()
+                .raise_alarm(AlarmKind::Divergence, &text, 1);
         }
         Ok(())
     }

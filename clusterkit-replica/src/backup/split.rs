@@ -40,7 +40,10 @@ impl Backups {
         Split(before): Split,
         page: Bytes,
     ) -> Result<Option<Bytes>, Problem> {
-        let (wall, window) = (self.host.checked_wall(), self.host.request_id_window());
+        let (wall, window) = (
+            self.host.handle().checked_wall(),
+            self.host.handle().request_id_window(),
+        );
         let topology = self.host.node().topology();
         let reduction = self.host.view().reduction();
         let splitting = self.machine.call_store(move |machine| {

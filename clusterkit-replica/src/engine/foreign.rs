@@ -63,10 +63,15 @@ impl Engine {
                 "{} had the data of another cluster: {ADVICE}",
                 node.node_id()
             );
-            self.host.raise_alarm(AlarmKind::DataLoss, &text, 0);
+            self.host
+                .handle()
+                .raise_alarm(AlarmKind::DataLoss, &text, 0);
         }
         // After the deletion, no restart would raise the alarm again.
-        self.host.alarm_committed(AlarmKind::DataLoss).await;
+        self.host
+            .handle()
+            .alarm_committed(AlarmKind::DataLoss)
+            .await;
         Ok(())
     }
 

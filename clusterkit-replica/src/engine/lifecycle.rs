@@ -55,7 +55,7 @@ impl Engine {
         let engine = Arc::new(Self::new(machine, Some(Arc::clone(&disk)), execution));
         engine.start_node(options).await?;
         if let Err(error) = engine.set_other_cluster_aside(&disk, &mut replicas).await {
-            engine.host.stop_without_leaving().await;
+            engine.host.handle().stop_without_leaving().await;
             disk.close();
             return Err(storage_error(error).into());
         }
@@ -109,7 +109,7 @@ impl Engine {
             self.host
                 .spawn("write_wal", Arc::clone(&self).write_wal(Arc::clone(disk)));
             if let Err(source) = self.set_lost_history_aside(disk).await {
-                self.host.stop_without_leaving().await;
+                self.host.handle().stop_without_leaving().await;
                 self.shutdown().await;
                 let path = disk.directory().path();
                 return Err(StartError::Storage { path, source }.into());
@@ -207,7 +207,7 @@ impl Engine {
         disk.write_changes(host, calls, on_durable).await;
         // Fail the writes that wait for an fsync which will never complete.
         self.partitions.update_all();
-        self.host.stop_without_leaving().await;
+        self.host.handle().stop_without_leaving().await;
     }
 
     async fn stop_when_failed(self: Arc<Self>) {
@@ -216,7 +216,7 @@ impl Engine {
         tracing::error!(error, "the store has failed; stopping this node");
         // Fail the writes that would never be applied.
         self.partitions.update_all();
-        self.host.stop_without_leaving().await;
+        self.host.handle().stop_without_leaving().await;
     }
 
     /// Returns the failure of the store or the WAL that has stopped the node, if there is one.

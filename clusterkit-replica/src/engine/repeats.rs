@@ -181,7 +181,11 @@ impl Engine {
         loop {
             self.machine.ids.filled().await;
             if let Some((wall, lead)) = self.host.wall_and_lead() {
-                let age = self.host.request_id_window().saturating_add(lead.by);
+                let age = self
+                    .host
+                    .handle()
+                    .request_id_window()
+                    .saturating_add(lead.by);
                 let age = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
                 self.machine
                     .ids

@@ -1,26 +1,20 @@
 //! [`Host`]: the node on which the replicas run, with its view of the cluster, its clock, its tasks and its metrics.
 //!
-//! Only this folder holds the node's unstable `ReplicaHandle`, and only `view` reads the cluster state. The other parts call
-//! the methods of [`Host::node`].
+//! The other parts reach the node through [`Host::node`] and [`Host::handle`]. Only `view` reads the cluster state.
 //!
 //! The node needs the handlers of the other parts to start, so they exist first, and `engine` attaches it later.
 
 mod steps;
 pub(crate) mod view;
 
-use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
-use bytes::Bytes;
-use clusterkit::alarm::AlarmKind;
 use clusterkit::replica::{Attempt, ReplicaHandle};
-use clusterkit::{AskError, ClusterKit, Epoch, Execution, PartitionId, RaftId, UnixMillis};
+use clusterkit::{ClusterKit, Execution, PartitionId, RaftId, UnixMillis};
 use clusterkit_core::detector::LocalHealth;
 use clusterkit_core::level::REPLICA_STATES;
-use clusterkit_core::notice::Notice;
 use clusterkit_core::time::Instant;
-use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 
 pub(crate) use self::steps::Lead;
@@ -82,7 +76,8 @@ impl Host {
         self.handle().node()
     }
 
-    fn handle(&self) -> &ReplicaHandle {
+    /// Returns the unstable methods of the node, once it has started.
+    pub(crate) fn handle(&self) -> &ReplicaHandle {
         self.handle.get().expect("invariant: the node has started")
     }
 
@@ -92,7 +87,8 @@ impl Host {
         name: &'static str,
         task: impl Future<Output = ()> + Send + 'static,
     ) {
-        self.tasks.spawn(self.supervise(name, Box::pin(task)));
+        self.tasks
+            .spawn(self.handle().supervise(name, Box::pin(task)));
     }
 
     pub(crate) fn view(&self) -> ClusterView<'_> {
@@ -171,41 +167,6 @@ impl Host {
         let restored = Box::pin(tokio::time::timeout(WAIT_TIMEOUT, self.restored()));
         restored.await.map_err(|_| Error::RestoreInProgress)
     }
-}
-
-/// The methods of [`ReplicaHandle`], which documents them.
-impl Host {
-    pub(crate) fn raise_alarm(&self, kind: AlarmKind, text: &str, partitions: usize) {
-        self.handle().raise_alarm(kind, text, partitions);
-    }
-
-    pub(crate) fn supervise(
-        &self,
-        name: &'static str,
-        task: BoxFuture<'static, ()>,
-    ) -> BoxFuture<'static, ()> {
-        self.handle().supervise(name, task)
-    }
-
-    pub(crate) fn clear_alarm(&self, kind: AlarmKind) {
-        self.handle().clear_alarm(kind);
-    }
-
-    pub(crate) async fn alarm_committed(&self, kind: AlarmKind) {
-        self.handle().alarm_committed(kind).await;
-    }
-
-    pub(crate) fn warn_in_status(&self, text: &'static str) {
-        self.handle().warn_in_status(text);
-    }
-
-    pub(crate) fn record_failure(&self, notice: Notice, backoff: Duration) {
-        self.handle().record_failure(notice, backoff);
-    }
-
-    pub(crate) fn set_notices(&self, source: &'static str, notices: Vec<Notice>) {
-        self.handle().set_notices(source, notices);
-    }
 
     pub(crate) fn attempt(&self, begun: Instant) -> Attempt<'_> {
         let mut attempt = self.handle().attempt(begun);
@@ -228,74 +189,13 @@ impl Host {
         }
     }
 
-    pub(crate) fn on_route<F>(
-        &self,
-        to: RaftId,
-        send: impl FnOnce(Option<RaftId>) -> F,
-    ) -> impl Future<Output = F::Output>
-    where
-        F: Future<Output = Result<Bytes, AskError>>,
-    {
-        self.handle().on_route(to, send)
-    }
-
-    pub(crate) fn record_append(&self, peer: RaftId, took: Duration) {
-        self.handle().record_append(peer, took);
-    }
-
-    pub(crate) async fn time_fsync<F: Future>(&self, write: F) -> F::Output {
-        self.handle().time_fsync(write).await
-    }
-
-    pub(crate) fn needs_fsync(&self) -> bool {
-        self.handle().needs_fsync()
-    }
-
-    pub(crate) fn replica_wait_limit(&self) -> Option<Duration> {
-        self.handle().replica_wait_limit()
-    }
-
-    pub(crate) async fn lose_quorum_writes(&self, partitions: Vec<(PartitionId, Epoch)>) {
-        self.handle().lose_quorum_writes(partitions).await;
-    }
-
-    pub(crate) async fn give_up_replicas(&self, partitions: Vec<(PartitionId, Epoch)>) {
-        self.handle().give_up_replicas(partitions).await;
-    }
-
-    pub(crate) fn report_halted(&self, partitions: BTreeSet<PartitionId>) {
-        self.handle().report_halted(partitions);
-    }
-
-    pub(crate) fn checked_wall(&self) -> Option<UnixMillis> {
-        self.handle().checked_wall()
-    }
-
     /// Returns the time of the cluster with its recent steps, once the node has checked its clock.
     pub(crate) fn wall_and_lead(&self) -> Option<(UnixMillis, Lead)> {
         let mut steps = self.steps.lock().unwrap_or_else(PoisonError::into_inner);
-        let wall = self.checked_wall()?;
-        Some((wall, steps.lead(wall, self.now(), self.request_id_window())))
-    }
-
-    pub(crate) async fn time_advanced(&self) {
-        self.handle().time_advanced().await;
-    }
-
-    pub(crate) fn scrub_interval(&self) -> Duration {
-        self.handle().scrub_interval()
-    }
-
-    #[cfg(feature = "axum")]
-    pub(crate) fn lock_grace(&self) -> Duration {
-        self.handle().lock_grace()
-    }
-
-    pub(crate) fn request_id_window(&self) -> Duration {
-        self.handle().request_id_window()
-    }
-
-    pub(crate) async fn stop_without_leaving(&self) {
-        self.handle().stop_without_leaving().await;
+        let wall = self.handle().checked_wall()?;
+        Some((
+            wall,
+            steps.lead(wall, self.now(), self.handle().request_id_window()),
+        ))
     }
 }

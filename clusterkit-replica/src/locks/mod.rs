@@ -245,8 +245,8 @@ async fn write(
     let until = match action {
         Action::Acquire { ttl_ms, .. } | Action::Renew { ttl_ms, .. } => {
             let ttl = Duration::from_millis(ttl_ms);
-            if ttl > host.lock_grace() {
-                host.warn_in_status(OUTLIVES_GRACE);
+            if ttl > host.handle().lock_grace() {
+                host.handle().warn_in_status(OUTLIVES_GRACE);
             }
             Some(now + ttl)
         }

@@ -78,6 +78,7 @@ impl Monitor {
             .with_next("wait: a node migrates one partition after the other")
         }));
         self.host
+            .handle()
             .set_notices("conditions", notices.chain(warnings).collect());
     }
 }

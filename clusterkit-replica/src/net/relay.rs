@@ -26,7 +26,7 @@ pub(super) async fn send(
     timeout: Duration,
 ) -> Result<Response, String> {
     let request = encode(request)?;
-    let sending = host.on_route(to, |relay| async move {
+    let sending = host.handle().on_route(to, |relay| async move {
         let (next, request) = match relay {
             Some(relay) => (
                 relay,

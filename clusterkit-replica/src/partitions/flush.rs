@@ -126,7 +126,9 @@ impl Partitions {
             )
             .with_next("free some space, or enlarge the disk")
         });
-        self.host.set_notices("ballast", Vec::from_iter(notice));
+        self.host
+            .handle()
+            .set_notices("ballast", Vec::from_iter(notice));
         is_spent
     }
 

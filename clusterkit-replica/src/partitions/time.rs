@@ -42,14 +42,16 @@ impl Partitions {
                 }
             }
             if count == 0 {
-                self.host.clear_alarm(AlarmKind::TimeAhead);
+                self.host.handle().clear_alarm(AlarmKind::TimeAhead);
             } else {
                 let text = format!(
                     "timers fire late in {} on {}, whose timestamps are in the future",
                     counted(count, "partition"),
                     node.node_id()
                 );
-                self.host.raise_alarm(AlarmKind::TimeAhead, &text, count);
+                self.host
+                    .handle()
+                    .raise_alarm(AlarmKind::TimeAhead, &text, count);
             }
             let ordered = async {
                 while view.time_reset_at() == reset_at {

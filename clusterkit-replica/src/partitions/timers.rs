@@ -124,7 +124,7 @@ impl Partitions {
                     tokio::select! {
                         biased;
                         () = self.alarms.has_earlier.notified() => {}
-                        () = self.host.time_advanced() => {}
+                        () = self.host.handle().time_advanced() => {}
                         () = tokio::time::sleep(sleep) => {}
                     }
                 }

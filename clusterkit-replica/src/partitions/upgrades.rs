@@ -22,7 +22,7 @@ impl Partitions {
     /// Appends the upgrades that have waited for the check of this node's clock.
     pub(super) async fn upgrade_once_clock_is_checked(&self) {
         if self.dates_upgrades() {
-            while self.host.checked_wall().is_none() {
+            while self.host.handle().checked_wall().is_none() {
                 tokio::time::sleep(CLOCK_POLL_INTERVAL).await;
             }
             self.update_all();
@@ -55,7 +55,7 @@ impl Partitions {
         }
         let time = if self.dates_upgrades() {
             // No write comes first, because those need a checked clock too.
-            let Some(wall) = self.host.checked_wall() else {
+            let Some(wall) = self.host.handle().checked_wall() else {
                 return;
             };
             wall

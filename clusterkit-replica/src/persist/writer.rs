@@ -452,10 +452,11 @@ impl Disk {
         let compacted = compacted.transpose()?;
         changes.extend(answers);
         // A record without changes measures an idle disk.
-        if !changes.is_empty() || (host.needs_fsync() && !self.space().is_full()) {
+        if !changes.is_empty() || (host.handle().needs_fsync() && !self.space().is_full()) {
             let mut begun = host.now();
             let mut has_waited = false;
             while !host
+                .handle()
                 .time_fsync(self.on_file(calls, || self.write(&changes)))
                 .await?
             {

@@ -99,7 +99,7 @@ impl Replication {
                 )
                 .with_error(&reason)
                 .with_next("it is retried until it succeeds");
-                self.host.record_failure(notice, backoff);
+                self.host.handle().record_failure(notice, backoff);
             }
             tokio::time::sleep(backoff).await;
         };

@@ -163,8 +163,13 @@ impl Replication {
             "{} had writes that the cluster may have lost: {outcome}",
             node.node_id()
         );
-        self.host.raise_alarm(AlarmKind::DataLoss, &text, 0);
-        self.host.alarm_committed(AlarmKind::DataLoss).await;
+        self.host
+            .handle()
+            .raise_alarm(AlarmKind::DataLoss, &text, 0);
+        self.host
+            .handle()
+            .alarm_committed(AlarmKind::DataLoss)
+            .await;
         if saved.is_err() {
             tokio::time::sleep(RETRY_BACKOFF).await;
         }

@@ -160,7 +160,7 @@ impl Replication {
         self.machine.halts.is_full.store(is_full, Ordering::Relaxed);
         let lasting = Vec::from_iter(halted.iter().filter(|(_, halt)| halt.cause.is_lasting()));
         let (node, view) = (self.host.node(), self.host.view());
-        self.host.report_halted(
+        self.host.handle().report_halted(
             lasting
                 .iter()
                 .filter(|(partition, halt)| !volunteers.hides(&view, *partition, halt))
@@ -177,7 +177,7 @@ impl Replication {
             },
         )) = lasting.first()
         else {
-            return self.host.clear_alarm(AlarmKind::ReplicaHalted);
+            return self.host.handle().clear_alarm(AlarmKind::ReplicaHalted);
         };
         let mut text = format!(
             "{} has halted {}, first partition {partition} at {position}: {reason}",
@@ -188,6 +188,7 @@ impl Replication {
             text = format!("{text}; {}", cure(*partition, *position));
         }
         self.host
+            .handle()
             .raise_alarm(AlarmKind::ReplicaHalted, &text, lasting.len());
     }
 
@@ -201,7 +202,9 @@ impl Replication {
             "{} has replayed its WAL with other results than the first time, first partition {partition} up to {position}: `apply` has changed without a version",
             node.node_id()
         );
-        self.host.raise_alarm(AlarmKind::Divergence, &text, 1);
+        self.host
+            .handle()
+            .raise_alarm(AlarmKind::Divergence, &text, 1);
         true
     }
 
@@ -305,7 +308,7 @@ impl Replication {
                 self.partitions
                     .set_aside(partition)
                     .await
-                    .inspect_err(|_| self.host.warn_in_status(CANNOT_SET_ASIDE))?;
+                    .inspect_err(|_| self.host.handle().warn_in_status(CANNOT_SET_ASIDE))?;
             }
             self.resume(partition, halt);
         }
@@ -374,7 +377,7 @@ impl Replication {
                 position, reason, ..
             } = halt;
             tracing::warn!(%partition, %position, reason, "dropping unknown fields");
-            self.host.warn_in_status(HAS_DROPPED);
+            self.host.handle().warn_in_status(HAS_DROPPED);
             halts.resume(partition, local.replica.last().seq);
         });
     }

@@ -205,6 +205,7 @@ impl Replication {
             // Nodes that start together need a moment, whatever the repair delay is.
             let limit = self
                 .host
+                .handle()
                 .replica_wait_limit()
                 .map(|limit| limit.max(STARTUP_GRACE));
             // The limit counts from when it applies: a member that restarts needs a moment to report its setting again.
@@ -225,7 +226,7 @@ impl Replication {
             };
             if awaited.is_empty() {
                 alarm_at = None;
-                self.host.clear_alarm(AlarmKind::AwaitsReplica);
+                self.host.handle().clear_alarm(AlarmKind::AwaitsReplica);
             } else if now >= *alarm_at.get_or_insert(now + ALARM_DELAY) {
                 let names = Vec::from_iter(awaited.iter().map(|node| view.name_of(*node)));
                 let limits = alone_since
@@ -243,8 +244,11 @@ impl Replication {
                     counted(without_quorum.len(), "partition"),
                     names.join(" or ")
                 );
-                self.host
-                    .raise_alarm(AlarmKind::AwaitsReplica, &text, without_quorum.len());
+                self.host.handle().raise_alarm(
+                    AlarmKind::AwaitsReplica,
+                    &text,
+                    without_quorum.len(),
+                );
             }
             let overdue = alone_since.iter().filter(|((partition, _), since)| {
                 limit_of(*partition).is_some_and(|limit| now >= **since + limit)
@@ -255,10 +259,10 @@ impl Replication {
                     partitions = overdue.len(),
                     "continuing without the replicas that are down"
                 );
-                self.host.give_up_replicas(overdue).await;
+                self.host.handle().give_up_replicas(overdue).await;
             }
             if !lost.is_empty() {
-                self.host.lose_quorum_writes(lost).await;
+                self.host.handle().lose_quorum_writes(lost).await;
             }
             pending.extend(without_quorum);
             if !pending.is_empty() {

@@ -32,7 +32,7 @@ impl Replication {
         let sending = Box::pin(Arc::clone(self).send_to(node, outbox));
         self.host
             .tasks
-            .spawn_grouped(self.host.supervise("send_to", sending));
+            .spawn_grouped(self.host.handle().supervise("send_to", sending));
     }
 
     async fn send_to(self: Arc<Self>, node: RaftId, outbox: Arc<Outbox>) {
@@ -122,7 +122,9 @@ impl Replication {
             .due
             .remove(sent.iter().map(|(partition, _)| *partition));
         let now = self.host.now();
-        self.host.record_append(node, now.saturating_since(sent_at));
+        self.host
+            .handle()
+            .record_append(node, now.saturating_since(sent_at));
         let (mut need_snapshot, mut outcome) = (Vec::new(), Outcome::Accepted);
         for ((partition, sent), reply) in sent.into_iter().zip(replies) {
             if matches!(reply, Reply::Later | Reply::Refused) {
