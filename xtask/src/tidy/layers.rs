@@ -117,12 +117,13 @@ const LAYERS: &[(&str, &[&str])] = &[
 ];
 
 /// Unpublished packages above all layers, which may use every crate.
-const LEAVES: [&str; 5] = [
+const LEAVES: [&str; 6] = [
     "benches",
     "compat",
     "manual",
     "sim-disk",
     "workspace-features",
+    "xtask-tools",
 ];
 
 /// Foreign crates that only these crates of ours may use.

@@ -1,4 +1,4 @@
-//! A node with typed calls, and the load for it and for Valkey, for `cargo xtask bench`. It is no example.
+//! A node with typed calls, and the load for it and for Valkey, for `cargo xtask bench`.
 //!
 //! With `--store memory|redb --profile lan`, as the harness starts it, it is the node. With `ours|valkey set|get CALLERS MILLIS ADDRESS...` it
 //! is one client with so many callers, and prints what they have done. Both systems get the same batching: the commands that have

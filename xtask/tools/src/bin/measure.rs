@@ -1,4 +1,4 @@
-//! A node that times calls of the library in its own process, for `cargo xtask bench`. It is no example.
+//! A node that times calls of the library in its own process, for `cargo xtask bench`.
 //!
 //! It reads the variables of [`Options::from_env`], and keeps no WAL with `STORE=memory`. Each `POST /measure/...` on
 //! the port of the cluster runs one measurement. xtask cannot make these calls itself: it is not optimised.
