@@ -299,7 +299,7 @@ impl Connection {
             _ => WAIT_MAX,
         };
         Ok(Reply::count(
-            self.store.wait(&self.writes, count, timeout).await,
+            self.store.wait(&mut self.writes, count, timeout).await,
         ))
     }
 

@@ -113,8 +113,9 @@ impl Store {
         Err(Reply::Error(format!("CLUSTERDOWN {reason}")))
     }
 
-    /// Waits until `count` followers have all of `writes`, and returns how many have them.
-    pub(super) async fn wait(&self, writes: &Writes, count: usize, timeout: Duration) -> usize {
+    /// Waits until `count` followers have all of `writes`, and returns how many have them. Removes the writes that every
+    /// follower has, so that the next `WAIT` of the connection looks only at later ones.
+    pub(super) async fn wait(&self, writes: &mut Writes, count: usize, timeout: Duration) -> usize {
         let each = |count| {
             let counting = writes.iter().map(move |(partition, position)| {
                 self.node
@@ -122,13 +123,22 @@ impl Store {
             });
             join_all(counting)
         };
-        each(count).await;
-        // Further followers may have got a write while another partition was awaited.
-        each(0).await.into_iter().min().unwrap_or_else(|| {
-            let topology = self.cluster().topology();
+        let mut holders = each(count).await;
+        if writes.len() > 1 {
+            // Further followers may have got a write while another partition was awaited.
+            holders = each(0).await;
+        }
+        let topology = self.cluster().topology();
+        let fewest = holders.iter().copied().min().unwrap_or_else(|| {
             let followers = |partition| topology.in_sync(partition).skip(1).count();
             topology.partitions().map(followers).min().unwrap_or(0)
-        })
+        });
+        let mut holders = holders.into_iter();
+        writes.retain(|partition, _| {
+            let followers = topology.replicas(*partition).count();
+            holders.next().is_some_and(|holders| holders < followers)
+        });
+        fewest
     }
 
     /// Returns one reply for each of `commands`.
