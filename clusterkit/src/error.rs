@@ -188,7 +188,9 @@ pub enum JoinError {
         reason: String,
     },
     /// The cluster rejects the node's join token. Create another one on any member.
-    #[error("{reason}: create a new token on any member, with `create_token` or `POST /v1/tokens`")]
+    #[error(
+        "{reason}: create a new token with `clusterkit token create --role join`, `create_token` or `POST /v1/tokens`"
+    )]
     Token {
         /// The response of the cluster.
         reason: String,
