@@ -32,7 +32,7 @@ include!(concat!(env!("OUT_DIR"), "/printed.rs"));
 
 const README: &str = include_str!("../../../../README.md");
 const START: &str = include_str!("../../../../docs/tutorials/start.md");
-const REPLICATE: &str = include_str!("../../../../docs/guides/replica/replicate.md");
+const CALLS: &str = include_str!("../../../../docs/guides/replica/typed-calls.md");
 /// What the README's `cargo xtask dev` runs after its build. The step `examples` of `cargo xtask test` runs that command itself.
 const DEV: &str = "target/debug/clusterkit dev -- target/debug/kv";
 /// The address of the node of a service.
@@ -167,10 +167,10 @@ fn run_first_program() {
     assert_eq!(count, 2);
 }
 
-/// Starts the nodes of `docs/guides/replica/replicate.md`, each in a shell of its own, and sends the requests that follow there.
+/// Starts the nodes of `docs/guides/replica/typed-calls.md`, each in a shell of its own, and sends the requests that follow there.
 fn run_notes() {
     let dir = with_programs(&["examples/notes"]);
-    let blocks = shell_blocks(REPLICATE);
+    let blocks = shell_blocks(CALLS);
     let (shared, nodes) = blocks[0].split_first().unwrap();
     let mut running = Vec::new();
     for node in nodes {
