@@ -47,7 +47,7 @@ async fn the_documented_metrics_count_writes_refusals_and_lag() {
     }
     let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE "));
     let served = types.filter_map(|line| line.split(' ').next()?.strip_prefix(PREFIX));
-    let page = std::fs::read_to_string("../docs/reference/metrics.md").unwrap();
+    let page = std::fs::read_to_string("../docs/guides/operations/monitoring.md").unwrap();
     let words = page.split(['`', '{']);
     let documented = words.filter_map(|word| word.strip_prefix(PREFIX));
     assert_eq!(served.collect::<BTreeSet<_>>(), documented.collect());

@@ -11,7 +11,7 @@ use tokio::time::{interval, timeout};
 use crate::support::{LIMIT, steady_cluster};
 
 const TEXTS: [&str; 3] = [
-    "../docs/reference/metrics.md",
+    "../docs/guides/operations/monitoring.md",
     "../deploy/prometheus/clusterkit.rules.yml",
     "../deploy/grafana/clusterkit.json",
 ];
@@ -109,7 +109,7 @@ async fn the_documented_metrics_exist_and_a_failover_is_measured() {
         let is_documented = documented.iter().any(|name| name.starts_with(family));
         assert!(
             is_documented,
-            "docs/reference/metrics.md does not name {family}"
+            "docs/guides/operations/monitoring.md does not name {family}"
         );
     }
     assert_eq!(total(&text, "clusterkit_failovers_total"), 1.0, "{text}");

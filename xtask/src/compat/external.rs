@@ -44,7 +44,7 @@ pub(super) fn items(root: &Path) -> anyhow::Result<BTreeSet<String>> {
     for name in first_column(&page("reference/options.md")?).flat_map(code_spans) {
         items.insert(format!("variable {name}"));
     }
-    for name in first_column(&page("reference/metrics.md")?).flat_map(code_spans) {
+    for name in first_column(&page("guides/operations/monitoring.md")?).flat_map(code_spans) {
         if name.starts_with("clusterkit_") {
             items.insert(format!("metric {name}"));
         }
