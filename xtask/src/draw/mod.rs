@@ -1,4 +1,4 @@
-//! `cargo xtask draw`: draws the pictures of `docs/concepts/placement.md` from real plans of the solver.
+//! `cargo xtask draw`: draws the pictures of `docs/reference/hashing.md` from real plans of the solver.
 //!
 //! Every number in a picture comes from a plan that is computed here and checked by
 //! `placement::verify`. `--check` writes nothing and fails if a picture is out of date. `svg` turns
@@ -72,7 +72,7 @@ mod tests {
 
     #[test]
     fn the_document_shows_every_picture() {
-        let document = root().unwrap().join("docs/concepts/placement.md");
+        let document = root().unwrap().join("docs/reference/hashing.md");
         let document = std::fs::read_to_string(document).unwrap();
         for (name, _) in scenes::all().unwrap() {
             assert!(document.contains(&format!("(../img/{name})")), "{name}");
