@@ -1,4 +1,4 @@
-//! A replicated service that stores notes by name: the example of the manual's page "Your own HTTP routes".
+//! A replicated service that stores notes by name: the example of "Your own HTTP routes" in the manual.
 
 use std::collections::BTreeMap;
 

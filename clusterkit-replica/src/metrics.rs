@@ -1,4 +1,4 @@
-//! [`Metrics`]: what this crate adds to `GET /metrics` of its node. The manual's page "Metrics and alerts" lists it.
+//! [`Metrics`]: what this crate adds to `GET /metrics` of its node. The manual's page "Monitoring" lists it.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;

@@ -31,7 +31,7 @@ impl ClusterKit {
     /// until the node is ready.
     ///
     /// The node runs on threads of its own. Hooks run on the async runtime that calls this
-    /// function; the node stops when that runtime ends. See the manual's page "Threads and runtimes".
+    /// function; the node stops when that runtime ends. See "Threads and runtimes" in the manual.
     ///
     /// # Errors
     /// [`StartError`]; the node then holds neither port nor files. It is also not a member, except
