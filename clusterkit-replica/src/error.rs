@@ -36,7 +36,7 @@ pub enum Error {
         partition: PartitionId,
         /// The size of the ISR.
         have: u32,
-        /// The size that the write needs: see [`min_in_sync`](clusterkit::ClusterConfig::min_in_sync) and
+        /// The size that the write needs: see [`min_in_sync`](clusterkit::cluster::ClusterConfig::min_in_sync) and
         /// [`Ack`](crate::Ack).
         need: u32,
     },
@@ -69,7 +69,7 @@ pub enum Error {
     },
     /// The outcome of the write at `position` is unknown: this node lost the partition, the ISR became too small, or
     /// the write timed out. A later read tells, unless the partition is below
-    /// [`min_in_sync`](clusterkit::ClusterConfig::min_in_sync): the operation may then be committed when replicas
+    /// [`min_in_sync`](clusterkit::cluster::ClusterConfig::min_in_sync): the operation may then be committed when replicas
     /// return.
     #[error("partition {partition}: it is not known whether operation {position} was written")]
     Unknown {

@@ -217,7 +217,7 @@ impl<S: Store> Replica<S> {
     /// unless [`Store::kept`] reports it.
     ///
     /// This function sets [`Options::store`] itself. The hooks in `options` are still called, but this crate moves the
-    /// data: a hook must not call [`PartitionChange::later`](clusterkit::PartitionChange::later).
+    /// data: a hook must not call [`PartitionChange::later`](clusterkit::hooks::PartitionChange::later).
     ///
     /// The WAL is the file `replica.log` in the data directory of the node. After a restart, `store` is restored from
     /// it before this returns.

@@ -13,7 +13,7 @@ use axum::extract::ws::{CloseFrame, Message, WebSocket, WebSocketUpgrade, close_
 use axum::extract::{self, Path, Query};
 use axum::response::{Html, Response};
 use axum::routing::get;
-use clusterkit::PartitionId;
+use clusterkit::id::PartitionId;
 use clusterkit_replica::{Fresh, InMemory, Options, OwnedKey, OwnerLayer, Replica, State, Write};
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;

@@ -17,11 +17,13 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
 use axum::{Json, Router};
 use clusterkit::client::http::{HttpClient, HttpRequest};
+use clusterkit::cluster::Node;
+use clusterkit::event::{ChangeStage, Role};
+use clusterkit::hooks::{HookResult, PartitionChange};
+use clusterkit::id::{Epoch, PartitionId};
 use clusterkit::merge::{Merged, Version, last_write};
-use clusterkit::{
-    ChangeStage, ClusterKit, Epoch, HookResult, Hooks, Node, Options, PartitionChange, PartitionId,
-    Role, Volatile,
-};
+use clusterkit::options::Volatile;
+use clusterkit::{ClusterKit, Hooks, Options};
 use clusterkit_http::headers::{EPOCH, NO_EFFECT};
 use clusterkit_http::query::escape;
 use serde::Deserialize;

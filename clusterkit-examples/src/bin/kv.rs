@@ -4,7 +4,9 @@
 use std::ffi::OsStr;
 
 use clap::{Arg, Parser, ValueEnum};
-use clusterkit::{Hooks, NodeArgs, PartitionChange};
+use clusterkit::Hooks;
+use clusterkit::hooks::PartitionChange;
+use clusterkit::options::NodeArgs;
 use clusterkit_examples::kv::{KvLimits, KvNode, Medium, VALUE_MAX_BYTES};
 use clusterkit_http::input;
 use tracing_subscriber::EnvFilter;
@@ -151,7 +153,7 @@ async fn run_node() -> anyhow::Result<()> {
 }
 
 /// `cargo xtask bench failover` reads this line.
-async fn log_partition_change(change: PartitionChange) -> clusterkit::HookResult {
+async fn log_partition_change(change: PartitionChange) -> clusterkit::hooks::HookResult {
     if change.local {
         tracing::debug!(
             partition = %change.partition,

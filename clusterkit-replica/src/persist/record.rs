@@ -120,7 +120,7 @@ impl Change {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Owner {
     pub(crate) cluster: Option<String>,
-    /// The label by which the node recognises its store: see [`clusterkit::ProgramStore`].
+    /// The label by which the node recognises its store: see [`clusterkit::options::ProgramStore`].
     pub(crate) label: Option<String>,
 }
 

@@ -12,7 +12,7 @@
 //!    truncates conflicting entries, which were never committed.
 //! 3. **No-op entry.** A new primary appends an entry of its own epoch, and commits nothing before that one. So every
 //!    required replica has the new primary's log before anything is acknowledged.
-//! 4. **Joining the ISR.** A replica outside the ISR catches up under its [`StageId`](clusterkit::StageId). Once it has
+//! 4. **Joining the ISR.** A replica outside the ISR catches up under its [`StageId`](clusterkit::id::StageId). Once it has
 //!    every committed entry, the primary *admits* it: from then on it is required. Only then does it tell the control
 //!    plane that it is in sync. The replica on a slow node is not admitted while the partition can spare it.
 //! 5. **Durability.** A replica with a WAL *has* an entry only after the fsync.

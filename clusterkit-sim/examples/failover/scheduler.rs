@@ -6,7 +6,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use clusterkit::{ClusterKit, Epoch, Hooks, NodeId, PartitionChange, PartitionId};
+use clusterkit::hooks::PartitionChange;
+use clusterkit::id::{Epoch, NodeId, PartitionId};
+use clusterkit::{ClusterKit, Hooks};
 use clusterkit_sim::{Process, Program, ProgramError, SimClient, Violation};
 
 /// Number of jobs.

@@ -1,7 +1,7 @@
 //! The full level: the complete product on simulated machines, from one seed.
 //!
 //! Every node is the example key-value service with its embedded node: `clusterkit`, the Raft layer on redb, HTTP and
-//! the hooks. Clients use `clusterkit-client`. Only their interfaces to the machine ([`clusterkit::Environment`],
+//! the hooks. Clients use `clusterkit-client`. Only their interfaces to the machine ([`clusterkit::options::Environment`],
 //! [`clusterkit::disk`]) are replaced:
 //!
 //! - time: each machine has a single-threaded tokio runtime (`machine`), whose time the world

@@ -66,7 +66,8 @@ impl<'a> Admin<'a> {
     /// # Examples
     /// ```
     /// # use std::time::Duration;
-    /// # use clusterkit::{ClusterKit, Options, Work};
+    /// # use clusterkit::admin::Work;
+    /// # use clusterkit::{ClusterKit, Options};
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let dir = tempfile::tempdir()?;

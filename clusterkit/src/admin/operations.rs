@@ -109,7 +109,7 @@ impl Admin<'_> {
     /// # Examples
     /// ```no_run
     /// # use std::time::Duration;
-    /// # async fn restart(node: clusterkit::ClusterKit) -> Result<(), clusterkit::NodeError> {
+    /// # async fn restart(node: clusterkit::ClusterKit) -> Result<(), clusterkit::error::NodeError> {
     /// node.admin().reserve_stop(node.node_id(), Duration::from_secs(120)).await?;
     /// node.shutdown().await;
     /// # Ok(())
@@ -202,7 +202,8 @@ impl Admin<'_> {
     /// # Examples
     /// ```
     /// use std::time::Duration;
-    /// use clusterkit::{ClusterKit, Options, Work};
+    /// use clusterkit::admin::Work;
+    /// use clusterkit::{ClusterKit, Options};
     ///
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -298,7 +299,8 @@ impl ClusterKit {
     /// # Examples
     /// ```
     /// use std::time::Duration;
-    /// use clusterkit::{ClusterKit, Health, Options};
+    /// use clusterkit::status::Health;
+    /// use clusterkit::{ClusterKit, Options};
     ///
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {

@@ -27,7 +27,8 @@ use std::io;
 /// use std::io;
 ///
 /// use clusterkit::disk::{Directory, OsDirectory};
-/// use clusterkit::{ClusterKit, Options, ProgramStore};
+/// use clusterkit::options::ProgramStore;
+/// use clusterkit::{ClusterKit, Options};
 ///
 /// struct Records(OsDirectory);
 ///

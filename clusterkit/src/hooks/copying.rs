@@ -175,8 +175,10 @@ impl PartitionChange {
     /// the stage has ended.
     ///
     /// ```
-    /// # async fn pull(_: &clusterkit::Copying) -> std::io::Result<()> { Ok(()) }
-    /// use clusterkit::{ChangeStage, Hooks, PartitionChange};
+    /// # async fn pull(_: &clusterkit::hooks::Copying) -> std::io::Result<()> { Ok(()) }
+    /// use clusterkit::Hooks;
+    /// use clusterkit::event::ChangeStage;
+    /// use clusterkit::hooks::PartitionChange;
     ///
     /// let hooks = Hooks::new().on_partition_change(|change: PartitionChange| async move {
     ///     if change.local && change.stage == ChangeStage::Syncing {

@@ -87,8 +87,10 @@ type Hook<P> = Option<Arc<dyn Fn(P) -> BoxFuture<'static, HookResult> + Send + S
 /// least once: after a crash, the last calls may be repeated.
 ///
 /// ```
-/// # async fn pull(_: clusterkit::PartitionChange) -> std::io::Result<()> { Ok(()) }
-/// use clusterkit::{ChangeStage, Hooks, PartitionChange};
+/// # async fn pull(_: clusterkit::hooks::PartitionChange) -> std::io::Result<()> { Ok(()) }
+/// use clusterkit::Hooks;
+/// use clusterkit::event::ChangeStage;
+/// use clusterkit::hooks::PartitionChange;
 ///
 /// let hooks = Hooks::new()
 ///     .on_partition_change(|change: PartitionChange| async move {

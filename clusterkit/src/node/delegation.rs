@@ -38,7 +38,7 @@ impl ClusterKit {
     ///
     /// # Examples
     /// ```no_run
-    /// # async fn start_worker(_: clusterkit::Epoch, _: clusterkit::Instant) {}
+    /// # async fn start_worker(_: clusterkit::id::Epoch, _: clusterkit::cluster::Instant) {}
     /// # async fn stop_worker() {}
     /// # async fn run(node: clusterkit::ClusterKit) {
     /// while let Some(delegation) = node.delegate(node.partition(b"report")).await {

@@ -309,7 +309,7 @@ impl ClusterKit {
     ///
     /// # Examples
     /// ```no_run
-    /// # async fn scrub(node: clusterkit::ClusterKit, key: &[u8]) -> Result<(), clusterkit::NodeError> {
+    /// # async fn scrub(node: clusterkit::ClusterKit, key: &[u8]) -> Result<(), clusterkit::error::NodeError> {
     /// // A checksum did not match.
     /// node.report_lost(&[node.partition(key)]).await?;
     /// # Ok(())

@@ -84,7 +84,8 @@ type KeyOf = dyn Fn(&Parts) -> Option<Vec<u8>> + Send + Sync;
 ///
 /// use axum::extract::{Extension, Path, State};
 /// use axum::routing::post;
-/// use clusterkit::{ClusterKit, Options, OwnedKey, OwnerLayer};
+/// use clusterkit::routing::{OwnedKey, OwnerLayer};
+/// use clusterkit::{ClusterKit, Options};
 ///
 /// type Counters = Arc<Mutex<HashMap<String, u64>>>;
 ///

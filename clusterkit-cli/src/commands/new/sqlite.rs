@@ -94,8 +94,9 @@ async fn run_node() -> Result<(), StoreError> {
 #[cfg(test)]
 #[tokio::test(flavor = "multi_thread")]
 async fn an_item_survives_the_loss_of_its_primary() -> Result<(), StoreError> {
-    let start =
-        |_, options: Options| start(options.partitions(4).profile(clusterkit::Profile::Lan));
+    use clusterkit::options::Profile;
+
+    let start = |_, options: Options| start(options.partitions(4).profile(Profile::Lan));
     let mut cluster = clusterkit::testing::TestCluster::start_application(3, start).await?;
     let client = clusterkit::client::Client::builder(cluster.running().map(|node| node.address()));
     let client = client.call_deadline(std::time::Duration::from_secs(30));

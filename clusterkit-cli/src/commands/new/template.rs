@@ -124,8 +124,9 @@ async fn run_node() -> Result<(), Box<dyn std::error::Error>> {
 mod tests {
     use std::time::Duration;
 
+    use clusterkit::Options;
     use clusterkit::client::Client;
-    use clusterkit::{Options, Profile};
+    use clusterkit::options::Profile;
     use clusterkit_replica::testing::TestCluster;
     use clusterkit_replica::{InMemory, StoreDefect, check_store};
 

@@ -1,10 +1,11 @@
 //! All hooks. The first one moves and deletes data; the others only inform, and show what they receive.
 
 use async_trait::async_trait;
-use clusterkit::{
-    ChangeStage, Event, EventsMissed, HealthChange, HookResult, NodeJoined, NodeLeft, NodeRejoined,
-    PartitionChange, PartitionLost, RebalanceCompleted, RebalanceStarted, Subscriber,
+use clusterkit::event::{
+    ChangeStage, Event, NodeJoined, NodeLeft, NodeRejoined, PartitionLost, RebalanceCompleted,
+    RebalanceStarted,
 };
+use clusterkit::hooks::{EventsMissed, HealthChange, HookResult, PartitionChange, Subscriber};
 use tracing::{error, info, warn};
 
 use crate::replication::Service;

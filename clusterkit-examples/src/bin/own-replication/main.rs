@@ -19,7 +19,8 @@ use axum::Router;
 use axum::extract::{DefaultBodyLimit, Path, State};
 use axum::http::StatusCode;
 use axum::routing::get;
-use clusterkit::{ClusterKit, Options, OwnedKey, OwnerLayer};
+use clusterkit::routing::{OwnedKey, OwnerLayer};
+use clusterkit::{ClusterKit, Options};
 
 use replication::{PROTOCOL, Service, check_min_in_sync};
 use storage::Storage;

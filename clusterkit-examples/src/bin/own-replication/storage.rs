@@ -11,7 +11,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use clusterkit::disk::{Directory as _, OsDirectory};
-use clusterkit::{Epoch, Incarnation, PartitionId, ProgramStore};
+use clusterkit::id::{Epoch, Incarnation, PartitionId};
+use clusterkit::options::ProgramStore;
 use serde::{Deserialize, Serialize};
 
 /// A page ends with the record that reaches this size.

@@ -7,11 +7,12 @@ use std::time::Duration;
 use async_trait::async_trait;
 use clusterkit::client::Client;
 use clusterkit::client::http::{HttpClient, HttpRequest, Method};
+use clusterkit::event::{ChangeStage, Event, NodeRejoined};
+use clusterkit::hooks::{HookResult, PartitionChange, Subscriber};
+use clusterkit::id::{Epoch, Incarnation, PartitionId};
+use clusterkit::options::Profile;
 use clusterkit::testing::{Application, ApplicationCluster, HookDefect, TestCluster, check_hooks};
-use clusterkit::{
-    ChangeStage, ClusterKit, Epoch, Event, HookResult, Incarnation, NodeRejoined, Options,
-    PartitionChange, PartitionId, Profile, Subscriber,
-};
+use clusterkit::{ClusterKit, Options};
 
 use crate::replication::Service;
 use crate::storage::{Record, Storage};

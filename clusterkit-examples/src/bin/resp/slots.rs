@@ -4,8 +4,11 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit::ClusterKit;
+use clusterkit::cluster::{Node, Topology};
+use clusterkit::id::PartitionId;
 use clusterkit::net::{Destination, Expect, Network};
-use clusterkit::{ClusterKit, KeyHasher, Node, PartitionId, Reduction, Topology};
+use clusterkit::options::{KeyHasher, Reduction};
 use resp_rs::cluster::hash_slot;
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};

@@ -14,7 +14,7 @@ use super::variables::{SWITCH, VARIABLES};
 /// # Examples
 /// ```
 /// use clap::Parser;
-/// use clusterkit::NodeArgs;
+/// use clusterkit::options::NodeArgs;
 ///
 /// #[derive(Parser)]
 /// struct Args {
@@ -27,7 +27,7 @@ use super::variables::{SWITCH, VARIABLES};
 ///
 /// let args = Args::parse_from(["my-service", "--node-id", "node-1", "--http-addr", "127.0.0.1:8080", "--zone", "a"]);
 /// let options = args.node.options()?; // add hooks and stores here
-/// # Ok::<(), clusterkit::ConfigError>(())
+/// # Ok::<(), clusterkit::error::ConfigError>(())
 /// ```
 #[derive(Clone, Debug, Default)]
 pub struct NodeArgs {
