@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use clap::Args;
+use futures_util::future::try_join_all;
 use serde_json::json;
 use tokio::time::sleep;
 
-use super::writes::fill;
 use crate::bench::command::CommandArgs;
 use crate::bench::figures::{millis, print_table};
 use crate::bench::nodes::{Nodes, wait_healthy};
@@ -23,6 +23,8 @@ use crate::harness::Cluster;
 use crate::kv::Records;
 use crate::{runtime, ui};
 
+/// Timeout for a write of [`fill`], which may wait for the compaction of gigabytes.
+const FILL_TIMEOUT: Duration = Duration::from_secs(600);
 const NODES: [&str; 3] = ["node-1", "node-2", "node-3"];
 const JOINING: &str = "node-4";
 const MEGABYTE: f64 = 1e6;
@@ -198,4 +200,22 @@ impl Bench<'_> {
             phase.memory = phase.memory.max(anonymous_memory(*pid).unwrap_or(0));
         }
     }
+}
+
+/// Writes `count` records, whose keys are `prefix` and a number.
+async fn fill(
+    records: &Records,
+    prefix: &str,
+    count: u32,
+    value: &[u8],
+    writers: u32,
+) -> anyhow::Result<()> {
+    let writing = (0..writers).map(|writer| async move {
+        for number in (writer..count).step_by(writers as usize) {
+            let key = format!("{prefix}{number}");
+            records.put(&key, value, FILL_TIMEOUT).await?;
+        }
+        anyhow::Ok(())
+    });
+    try_join_all(writing).await.map(drop)
 }

@@ -2,14 +2,16 @@
 
 use std::slice::Chunks;
 
-use super::writes::{VALUE, go_client_writes};
-use crate::bench::generator::{Load, Sample};
+use serde_json::json;
+
+use super::writes::VALUE;
+use crate::bench::generator::{Load, Operation, Sample};
 use crate::bench::nodes::{self, FIRST, Nodes};
 use crate::bench::programs::{Program, Programs};
 use crate::bench::protocol::{Protocol, etcd_put, http};
 use crate::bench::row::{Outcome, Row};
 use crate::bench::turns::{Turns, Workload, generated, on_nodes, rate};
-use crate::harness::{Etcd, NodeArgs, Store, Valkey, resp};
+use crate::harness::{Etcd, Member, NodeArgs, Store, Valkey, resp};
 use crate::kv::Records;
 
 /// Number of different keys of a load on `kv`.
@@ -192,12 +194,27 @@ pub(super) fn resp_load(
     Load::on(address, protocol, requests, KV_CLIENTS, pids)
 }
 
+/// The clients of the Go releases write to every node, on new connections.
 pub(crate) async fn go_clients(programs: &Programs, turns: &mut Turns) -> Vec<Row> {
     let start = |program| Nodes::three(programs.path(program), NodeArgs::default());
     let (ours, released) = (start(Program::Kv).await, start(Program::FirstKv).await);
     let writes = |nodes: &Outcome<Nodes>| -> Outcome<Workload<'static>> {
         let cluster = &nodes.as_ref()?.cluster;
-        generated(go_client_writes(cluster, keys().take(KEYS), GO_CLIENTS))
+        let operation = |key| Operation {
+            servers: 0..cluster.members().count(),
+            request: http(
+                "POST /kv/set",
+                &json!({"key": key, "value": VALUE}).to_string(),
+            ),
+        };
+        generated(Load {
+            protocol: Protocol::Http,
+            servers: cluster.members().map(Member::kv_address).collect(),
+            operations: keys().take(KEYS).map(operation).collect(),
+            clients: GO_CLIENTS,
+            keeps_connections: false,
+            pids: cluster.pids(),
+        })
     };
     let workloads = [
         ("`kv`", writes(&ours)),

@@ -1,5 +1,4 @@
-//! `cargo xtask bench writes`: counts the writes that a cluster of three nodes acknowledges in a second, and measures
-//! the memory that records take.
+//! `cargo xtask bench writes`: counts the writes that a cluster of three nodes acknowledges in a second.
 //!
 //! With `--against`, a second binary runs in turn with the measured one; with `--secured`, the same binary in a secured
 //! cluster. Only the ratios say something about the binaries: the rest depends on the machine. The rows "no write" show
@@ -10,7 +9,6 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use clap::Args;
-use clusterkit_http::Method;
 use futures_util::future::try_join_all;
 use serde_json::{Value, json};
 use tokio::task::block_in_place;
@@ -21,7 +19,6 @@ use crate::bench::generator::{self, Operation};
 use crate::bench::nodes::Nodes;
 use crate::bench::protocol::{Protocol, http};
 use crate::bench::turns::rotate;
-use crate::bench::usage::anonymous_memory;
 use crate::clock::Stopwatch;
 use crate::harness::{Cluster, Member};
 use crate::kv::Records;
@@ -35,14 +32,8 @@ pub(super) const VALUE: &str = match str::from_utf8(&[b'v'; 100]) {
     Ok(text) => text,
     Err(_) => unreachable!(),
 };
-/// Number of records in the measurement of memory.
-const RECORDS: u32 = 20_000;
-/// Number of writers that make these records.
-const MAKERS: u32 = 64;
 /// Timeout for a write.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for a write of [`fill`], which may wait for the compaction of gigabytes.
-const FILL_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Options of `cargo xtask bench writes`.
 #[derive(Args)]
@@ -79,10 +70,6 @@ enum What {
     Records,
     /// Records whose keys are all in one partition.
     OnePartition,
-    /// Custom data: each write is an entry of the Raft log.
-    Log,
-    /// Records, as the clients of the Go releases write them: to every node, on new connections.
-    Earlier,
     /// Nothing: the requests ask for `/health`.
     Nothing,
 }
@@ -100,23 +87,19 @@ pub(crate) fn run(args: &WritesArgs) -> anyhow::Result<()> {
 }
 
 async fn measure(binary: &Path, args: &WritesArgs) -> anyhow::Result<Value> {
-    let mut programs = vec![("this program", binary, false)];
-    let other = args.against.as_deref();
-    programs.extend(other.map(|path| ("other program", path, false)));
-    programs.extend(args.secured.then_some(("secured", binary, true)));
+    let mut programs = vec![(binary, false)];
+    programs.extend(args.against.as_deref().map(|path| (path, false)));
+    programs.extend(args.secured.then_some((binary, true)));
     let mut clusters = Vec::new();
-    let mut grown = Vec::new();
-    for (name, path, is_secured) in programs {
+    for (path, is_secured) in programs {
         let cluster = Nodes::prepare(path, args.command.node_args, NODES)?;
-        let (cluster, records) = Nodes::with_client(cluster, is_secured).await?;
-        grown.push(growth(name, &cluster, &records).await?);
-        clusters.push((cluster, records));
+        clusters.push(Nodes::with_client(cluster, is_secured).await?);
     }
     let mut rows = Vec::new();
     for load in loads(args) {
         let write = async |(cluster, records): &(Cluster, Records)| {
-            if args.secured || load.what == What::Log {
-                return rate(cluster, records, load, args.seconds).await;
+            if args.secured {
+                return rate(records, load, args.seconds).await;
             }
             let requests = prepared(cluster, records, load)?;
             Ok(block_in_place(|| requests.run(args.seconds))?.per_second)
@@ -129,7 +112,7 @@ async fn measure(binary: &Path, args: &WritesArgs) -> anyhow::Result<Value> {
     }
     println!();
     print_table("load writes_per_s ratios", &rows);
-    Ok(json!({"loads": rows, "grown_bytes": grown}))
+    Ok(json!({"loads": rows}))
 }
 
 fn loads(args: &WritesArgs) -> Vec<Load> {
@@ -139,12 +122,12 @@ fn loads(args: &WritesArgs) -> Vec<Load> {
         writers.map(move |&writers| Load { writers, what })
     };
     let mut loads: Vec<Load> = each(What::Records).collect();
-    loads.extend([What::OnePartition, What::Log].map(|what| Load {
+    loads.push(Load {
         writers: most,
-        what,
-    }));
+        what: What::OnePartition,
+    });
     if !args.secured {
-        loads.extend(each(What::Earlier).take(1).chain(each(What::Nothing)));
+        loads.extend(each(What::Nothing));
     }
     loads
 }
@@ -154,53 +137,16 @@ fn row(load: Load, rates: &[Vec<f64>]) -> Value {
     let what = match load.what {
         What::Records => "",
         What::OnePartition => ", one partition",
-        What::Log => ", Raft log entries",
-        What::Earlier => ", clients of the Go releases",
         What::Nothing => ", no write",
     };
     json!({
         "load": format!("{} writers{what}", load.writers),
         "writers": load.writers,
         "one_partition": load.what == What::OnePartition,
-        "log": load.what == What::Log,
-        "earlier_clients": load.what == What::Earlier,
         "no_write": load.what == What::Nothing,
         "writes_per_s": Vec::from_iter(rates.iter().map(|rounds| median(rounds).round())),
         "ratios": Vec::from_iter(rates[1..].iter().map(|other| median(&ratios(&rates[0], other)))),
     })
-}
-
-/// Returns the bytes of memory that the first records add to the node that grows most.
-async fn growth(name: &str, cluster: &Cluster, records: &Records) -> anyhow::Result<u64> {
-    let before = memory(cluster)?;
-    fill(records, "record/", RECORDS, VALUE.as_bytes(), MAKERS).await?;
-    let nodes = before.iter().zip(memory(cluster)?);
-    let grown = nodes.map(|(before, after)| after.saturating_sub(*before));
-    let grown = grown.max().unwrap_or_default();
-    let begun = before.into_iter().max().unwrap_or_default();
-    let [used, more] = [begun, grown].map(|bytes| bytes.div_ceil(1 << 20));
-    println!(
-        "  {name}: a node uses {used} MiB, and {more} MiB more with {RECORDS} records of 100 bytes"
-    );
-    Ok(grown)
-}
-
-/// Writes `count` records, whose keys are `prefix` and a number.
-pub(super) async fn fill(
-    records: &Records,
-    prefix: &str,
-    count: u32,
-    value: &[u8],
-    writers: u32,
-) -> anyhow::Result<()> {
-    let writing = (0..writers).map(|writer| async move {
-        for number in (writer..count).step_by(writers as usize) {
-            let key = format!("{prefix}{number}");
-            records.put(&key, value, FILL_TIMEOUT).await?;
-        }
-        anyhow::Ok(())
-    });
-    try_join_all(writing).await.map(drop)
 }
 
 /// Returns the keys of a measurement.
@@ -213,28 +159,16 @@ fn keys(records: &Records, is_hot: bool) -> Vec<String> {
 }
 
 /// Writes for about `lasts`, and returns the number of acknowledged writes per second.
-async fn rate(
-    cluster: &Cluster,
-    records: &Records,
-    load: Load,
-    lasts: Duration,
-) -> anyhow::Result<f64> {
+async fn rate(records: &Records, load: Load, lasts: Duration) -> anyhow::Result<f64> {
     let keys = &keys(records, load.what == What::OnePartition);
-    let leader = &cluster.leader().await?;
     let watch = Stopwatch::start();
     let writing = (0..load.writers).map(|writer| async move {
         let mut done = 0_u32;
         let all = keys.iter().cycle().skip(writer.into());
         let mut keys = all.step_by(load.writers.into());
         while watch.elapsed() < lasts {
-            if load.what == What::Log {
-                let path = format!("/v1/data/writer-{writer}");
-                let value = Some(json!(done));
-                cluster.send(Method::Put, leader, &path, value).await?;
-            } else {
-                let key = keys.next().context("there are keys")?;
-                records.put(key, VALUE.as_bytes(), WRITE_TIMEOUT).await?;
-            }
+            let key = keys.next().context("there are keys")?;
+            records.put(key, VALUE.as_bytes(), WRITE_TIMEOUT).await?;
             done += 1;
         }
         anyhow::Ok(done)
@@ -254,31 +188,9 @@ pub(super) fn record_writes(
     prepared(cluster, records, Load { writers, what })
 }
 
-/// Returns a load that writes as the clients of the Go releases do: to every node, on new connections.
-pub(super) fn go_client_writes(
-    cluster: &Cluster,
-    keys: impl Iterator<Item = String>,
-    writers: u16,
-) -> generator::Load {
-    let operation = |key| {
-        let record = json!({"key": key, "value": VALUE}).to_string();
-        Operation {
-            servers: 0..cluster.members().count(),
-            request: http("POST /kv/set", &record),
-        }
-    };
-    generator::Load {
-        keeps_connections: false,
-        ..on_all_nodes(cluster, keys.map(operation).collect(), writers)
-    }
-}
-
 /// Prepares the requests of `load` for the generator.
 fn prepared(cluster: &Cluster, records: &Records, load: Load) -> anyhow::Result<generator::Load> {
     let keys = keys(records, load.what == What::OnePartition).into_iter();
-    if load.what == What::Earlier {
-        return Ok(go_client_writes(cluster, keys, load.writers));
-    }
     let operation = |key: String| {
         let (_, primary) = records.locate(&key);
         let is_primary = |member: &Member| primary.as_ref() == Some(&member.id);
@@ -292,21 +204,12 @@ fn prepared(cluster: &Cluster, records: &Records, load: Load) -> anyhow::Result<
         Ok(Operation { servers, request })
     };
     let operations: anyhow::Result<_> = keys.map(operation).collect();
-    Ok(on_all_nodes(cluster, operations?, load.writers))
-}
-
-fn on_all_nodes(cluster: &Cluster, operations: Vec<Operation>, clients: u16) -> generator::Load {
-    generator::Load {
+    Ok(generator::Load {
         protocol: Protocol::Http,
         servers: cluster.members().map(Member::kv_address).collect(),
-        operations,
-        clients,
+        operations: operations?,
+        clients: load.writers,
         keeps_connections: true,
         pids: cluster.pids(),
-    }
-}
-
-/// Returns the memory that each node uses, in bytes.
-fn memory(cluster: &Cluster) -> anyhow::Result<Vec<u64>> {
-    cluster.pids().into_iter().map(anonymous_memory).collect()
+    })
 }
