@@ -361,11 +361,12 @@ fn commands_look_at_a_cluster_and_change_it() {
     let plan: Value = serde_json::from_str(&plan).unwrap();
     let id = plan["id"].as_str().unwrap();
     let applied = dev.ask(0, &["apply", id, "--wait"]);
-    check_sample("$ clusterkit apply", &applied);
+    assert_eq!(applied.trim_end(), "Nothing had to move.");
 
     dev.ask(0, &["set", "node-3", "--weight", "2"]);
     let refused = dev.ask(4, &["apply", id]);
     assert!(refused.contains("the topology has changed"), "{refused}");
+    check_sample("$ clusterkit apply", &refused);
     dev.ask(0, &["pause", "balance", "--reason", "peak hours"]);
     let held = dev.ask(0, &["plan"]);
     assert!(held.contains("clusterkit resume balance"), "{held}");
