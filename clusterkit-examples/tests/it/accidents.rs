@@ -520,6 +520,34 @@ async fn the_scrub_writes_a_damaged_wal_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_status_warns_while_a_corrupted_wal_lies_aside() {
+    let mut site = Site::form(3, Medium::Disk, |options| options).await;
+    for key in ["a", "b"] {
+        assert_eq!(site.post(&format!("/kv/set?key={key}")).await, 200);
+    }
+    site.stop(&[2]).await;
+    let wal = site.file(2, "replica.log");
+    let mut file = fs::File::options().write(true).open(&wal).unwrap();
+    file.seek(SeekFrom::Start(places_of_value(&wal)[0] as u64))
+        .unwrap();
+    file.write_all(b"?").unwrap();
+    site.start(&[2]).await;
+    let warns = |status: &StatusDocument| {
+        let mut findings = status.findings.iter();
+        findings.any(|finding| finding.cause.contains("replica.log.damaged"))
+    };
+    site.status(warns).await;
+    site.healthy().await;
+    assert!(site.has("a").await);
+
+    fs::remove_file(site.file(2, "replica.log.damaged")).unwrap();
+    site.stop(&[2]).await;
+    site.start(&[2]).await;
+    site.status(|status| !warns(status)).await;
+    site.stop(&[0, 1, 2]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_of_three_seeds_does_not_bootstrap_a_cluster_alone() {
     let (ports, directory) = (
         [(); 3].map(|()| ReservedPort::any()),

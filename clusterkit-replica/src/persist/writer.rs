@@ -48,6 +48,8 @@ pub(crate) struct Disk {
     space_needed: Notify,
     spools: Arc<Spools>,
     pub(crate) ballast: BufferBallast,
+    /// Whether this start or an earlier one has set a corrupted WAL aside, and the file is still there.
+    pub(crate) has_damaged_wal: bool,
     directory: Arc<dyn Directory>,
 }
 
@@ -138,9 +140,9 @@ impl Disk {
         execution: Execution,
         check: CheckOperation<'_>,
     ) -> Result<(Self, BTreeMap<PartitionId, Indexed>), StorageError> {
+        let damaged = format!("{FILE}.damaged");
         let opened = match File::open(directory, check) {
             Err(StorageError::Corrupted { path, detail }) => {
-                let damaged = format!("{FILE}.damaged");
                 tracing::error!(
                     path = %path.display(), detail, renamed = damaged,
                     "the WAL is corrupted: setting it aside"
@@ -166,6 +168,7 @@ impl Disk {
             space_needed: Notify::new(),
             spools: Spools::new(Arc::clone(directory)),
             ballast,
+            has_damaged_wal: matches!(directory.open(&damaged), Ok(Some(_))),
             directory: Arc::clone(directory),
             file: Arc::new(file),
             execution,
