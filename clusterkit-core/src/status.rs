@@ -180,6 +180,15 @@ impl Status {
         let warnings = others.filter(|finding| finding.is_blocker());
         let partitions = state.partitions().len();
         let (may_fail, is_limited_by_voters) = facts.fault_tolerance();
+        let healthy_text = || {
+            let partitions = counted(partitions, "partition");
+            let factor = state.config().replication_factor as usize;
+            if facts.wanted < factor {
+                format!("{partitions} have {} of {factor} copies", facts.wanted)
+            } else {
+                format!("{partitions} have all copies")
+            }
+        };
         Self {
             verdict: worst.map_or(Verdict::Healthy, |worst| match worst.severity {
                 Severity::Info | Severity::Warning => Verdict::Healthy,
@@ -188,10 +197,7 @@ impl Status {
                 Severity::Unavailable => Verdict::Unavailable,
             }),
             since: worst.and_then(|worst| worst.since),
-            text: worst.map_or_else(
-                || format!("{} have all copies", counted(partitions, "partition")),
-                |worst| worst.cause.clone(),
-            ),
+            text: worst.map_or_else(healthy_text, |worst| worst.cause.clone()),
             next: worst.map_or_else(|| notes(&findings), |worst| worst.advice.clone()),
             warnings: warnings.map(|finding| finding.line(now)).collect(),
             partitions,

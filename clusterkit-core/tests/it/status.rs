@@ -94,7 +94,8 @@ fn the_verdict_names_the_worst_and_what_follows() {
     });
     small.plan(&[]);
     let next = "replication factor 3 needs 1 more node";
-    check(&small, Verdict::Healthy, all, Some(next), 0);
+    let text = "4 partitions have 2 of 3 copies";
+    check(&small, Verdict::Healthy, text, Some(next), 0);
 
     let lost = judge(&world, false, Duration::ZERO);
     assert_eq!(
