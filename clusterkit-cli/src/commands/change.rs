@@ -282,7 +282,7 @@ pub(crate) async fn recover(
             );
         }
         format!(
-            "without {names}, {left}. {node} last heard from the cluster at {known_at}: later writes may also be lost"
+            "without {names}, {left}. {node} last heard from the cluster at {known_at}: writes after that time may be lost"
         )
     };
     if dry_run {
