@@ -177,7 +177,7 @@ impl ClusterState {
                 .filter(|node| self.version_on(node.raft_id, name) < newest),
         );
         let obstacle = match older.first() {
-            Some(node) => format!("upgrade {} next", node.id),
+            Some(node) => format!("upgrade {} next, when the cluster is healthy", node.id),
             None => format!(
                 "restart {} without CLUSTERKIT_HOLD_VERSION",
                 self.name_of(self.version_holder()?)
