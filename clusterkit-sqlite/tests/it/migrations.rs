@@ -70,7 +70,7 @@ fn a_migration_that_cannot_work_is_refused_before_the_start() {
     let error = Sqlite::<Misspelt>::open(&options).unwrap_err();
     assert_eq!(
         error.to_string(),
-        "on an empty database, migration 2 has failed: no such table: usres"
+        "in a trial on an empty database, which has changed no data, migration 2 has failed: no such table: usres"
     );
     assert!(Sqlite::<Attaching>::open(&options).is_err());
 }
