@@ -141,7 +141,10 @@ fn prepare(
     for _ in texts {
         migrations.attempt(&empty, &mut progress, Moment::new(UnixMillis(0), 0))?;
         if let Some(failure) = progress.describe_failure() {
-            return Err(format!("in a trial on an empty database, which has changed no data, {failure}").into());
+            return Err(format!(
+                "in a trial on an empty database, which has changed no data, {failure}"
+            )
+            .into());
         }
         indexed_times::guard_rows(&empty.sql)?;
         // This drops temporary tables, as the new connection of the next migration does on a file.
