@@ -505,7 +505,7 @@ pub(crate) struct DevArgs {
     /// Directory for the nodes' data and logs. Without it, the data is deleted on exit.
     #[arg(long, value_name = "DIR", value_parser = input::path)]
     pub(crate) keep: Option<PathBuf>,
-    /// The application and its arguments. It must read its options from the environment, as `Options::from_env` does.
+    /// The application and its arguments. A Rust application must call `Options::from_env`; start any other through `clusterkit-agent`.
     #[arg(required = true, last = true, value_name = "PROGRAM")]
     pub(crate) program: Vec<String>,
 }

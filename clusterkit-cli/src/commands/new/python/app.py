@@ -1,11 +1,12 @@
-"""Game rooms on ClusterKit. Players take turns, and the last one to move wins if nobody follows in time.
+r"""Game rooms on ClusterKit. Players take turns, and the last one to move wins if nobody follows in time.
 
-    clusterkit dev -- clusterkit-agent --state --key segment:1 --hooks /clusterkit -- python app.py
+    clusterkit dev --keep clusterkit-data -- clusterkit-agent --state --key segment:1 \
+        --hooks /clusterkit -- python app.py
     curl -X POST 127.0.0.1:28051/rooms/lobby/moves/ann
     curl 127.0.0.1:28052/rooms/lobby
 
 Each room is a durable object: the agents replicate it to three disks, and call `time_out` at its alarm. A client that
-repeats a request with the same header `Idempotency-Key` gets the same response, and its move counts once.
+repeats a successful move with the same header `Idempotency-Key` gets the same response, and the move counts once.
 
 Paths without a room need a flag of the agent, such as `--local /docs --local /openapi.json` for FastAPI's pages.
 """
