@@ -25,6 +25,7 @@ mod placement;
 mod plan_history;
 mod platform;
 mod primary_zones;
+mod quorum_writes;
 mod replacement;
 mod replan;
 mod scenarios;

@@ -5,7 +5,6 @@
 //! another deployment. So it never displaces the last replica of durable data: only an operator gives that up.
 //! `lifecycle/start/external.rs` asks for the new node, `raft.rs` for the leader that admits it.
 
-use clusterkit_core::config::AckMode;
 use clusterkit_core::event::{Event, EventKind, LeaveReason};
 use clusterkit_core::id::{PartitionId, RaftId};
 use clusterkit_core::partition::Partition;
@@ -36,16 +35,15 @@ pub(crate) fn forbids_adoption(state: &ClusterState) -> Option<String> {
 /// Returns why no new node may replace `member`: it has writes of a partition that the live nodes may lack.
 pub(crate) fn forbids_replacement(state: &ClusterState, member: RaftId) -> Option<String> {
     planted!(ReplaceLastHolder => return None);
-    let id = &state.node(member).filter(|it| it.has_durable_store())?.id;
+    let node = state.node(member).filter(|it| it.has_durable_store())?;
+    let id = &node.id;
     let is_live_peer = |other| other != member && state.is_live(other);
     // Any majority may be alone in having a write. The size of a row would shrink with each replacement.
-    let read_quorum = match state.ack_mode() {
-        AckMode::Quorum => state
-            .nodes()
-            .len()
-            .min(state.config().replication_factor as usize)
-            .div_ceil(2),
-        _ => 0,
+    let read_quorum = if state.may_hold_quorum_writes(node) {
+        let factor = state.config().replication_factor as usize;
+        state.nodes().len().min(factor).div_ceil(2)
+    } else {
+        0
     };
     let is_last_holder = |(id, partition): &(PartitionId, &Partition)| {
         let holders = || {

@@ -2,11 +2,13 @@
 
 use alloc::string::String;
 use alloc::vec::Vec;
+use core::time::Duration;
 
 use crate::command::Rejected;
 use crate::config::{AckMode, ConfigChange, WritePolicy};
-use crate::event::EventKind;
+use crate::event::{Event, EventKind};
 use crate::id::RaftId;
+use crate::node::Node;
 use crate::placement::RELUCTANCE_MAX;
 use crate::planted;
 use crate::state::ClusterState;
@@ -14,11 +16,33 @@ use crate::state::change::Change;
 use crate::text::clean;
 use crate::time::UnixMillis;
 
+/// A node that is marked down so long after a change of `ack` has lived to apply it. Detection takes seconds in every profile.
+const QUORUM_WRITES_LINGER: Duration = Duration::from_secs(60);
+
 impl ClusterState {
     /// Returns what a write waits for by default.
     #[must_use]
     pub fn ack_mode(&self) -> AckMode {
         self.policy.ack.unwrap_or_default()
+    }
+
+    /// Returns whether `node` may have acknowledged writes that only a majority of the replicas has. Such writes outlast
+    /// the setting [`AckMode::Quorum`] if the node has failed before it could pass them on.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn may_hold_quorum_writes(&self, node: &Node) -> bool {
+        // The event does not say what has changed, so any change of the settings counts.
+        let is_late_change = |event: &Event| {
+            matches!(event.kind, EventKind::ConfigChanged(_))
+                && node.status_since.saturating_since(event.at) < QUORUM_WRITES_LINGER
+        };
+        match self.policy.ack {
+            Some(AckMode::Quorum) => true,
+            Some(_) => self.events().any(is_late_change),
+            None => false,
+        }
     }
 
     /// Returns the zones that should have the primaries, the best one first.
