@@ -55,24 +55,34 @@ fn layer(file: &str) -> Option<usize> {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use super::*;
 
     #[test]
     fn an_upward_import_and_a_folder_without_a_layer_are_refused() {
-        let files = [
-            (
-                "lib.rs",
-                "mod misc; mod rt; mod testing; pub use testing::Node;",
-            ),
-            ("misc.rs", ""),
-            ("testing/mod.rs", "use crate::rt::Task; pub struct Node;"),
-            ("rt/mod.rs", "use crate::Node; pub struct Task;"),
-        ];
-        for (src, _) in LAYERS {
-            let sources = files.map(|(name, code)| (format!("{src}{name}"), code.to_owned()));
+        for (src, layers) in LAYERS {
+            let layers = Vec::from_iter(layers.split(' '));
+            let (low, high) = (layers[0], layers[1]);
+            let files = [
+                (
+                    "lib".to_owned(),
+                    format!("mod misc; mod {low}; mod {high}; pub use {high}::Node;"),
+                ),
+                ("misc".to_owned(), String::new()),
+                (
+                    format!("{high}/mod"),
+                    format!("use crate::{low}::Task; pub struct Node;"),
+                ),
+                (
+                    format!("{low}/mod"),
+                    "use crate::Node; pub struct Task;".to_owned(),
+                ),
+            ];
+            let sources = files.map(|(name, code)| (format!("{src}{name}.rs"), code));
             let findings = check(&sources.into());
-            let places: Vec<_> = findings.iter().map(|it| &it.place[src.len()..]).collect();
-            assert_eq!(places, ["misc.rs", "rt/mod.rs:1"]);
+            let places: BTreeSet<_> = findings.iter().map(|it| &it.place[src.len()..]).collect();
+            assert_eq!(places, ["misc.rs", &format!("{low}/mod.rs:1")].into());
         }
     }
 }
