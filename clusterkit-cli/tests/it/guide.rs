@@ -162,7 +162,7 @@ fn shape(line: &str) -> String {
         if word.starts_with("ck1_") {
             return String::from("TOKEN");
         }
-        let word = match word.rsplit_once('-') {
+        let word = match word.trim_end_matches(':').rsplit_once('-') {
             Some((before, part)) if is_random(part) => format!("{before}-"),
             _ => word.to_owned(),
         };
