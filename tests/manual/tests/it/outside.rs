@@ -1,5 +1,5 @@
 //! Every program of the documentation compiles in a crate outside of this workspace that depends on only one of our
-//! crates: the one that the program names.
+//! crates: the one that the program names. `clusterkit-sqlite` is always used together with `clusterkit-replica`.
 
 use std::fs;
 use std::path::Path;
@@ -47,10 +47,14 @@ fn a_program_needs_no_other_crate_of_ours_than_the_one_it_names() {
         let package = dir.path().join(format!("uses-{ours}"));
         fs::create_dir_all(package.join("src")).unwrap();
         let path = root.join(ours);
-        let manifest = format!(
+        let mut manifest = format!(
             "[package]\nname = \"uses-{ours}\"\nedition = \"2024\"\n[dependencies]\n\
              {ours} = {{ path = {path:?}, features = [{features}] }}{OTHERS}"
         );
+        if programs.iter().any(|it| it.contains("clusterkit_sqlite::")) {
+            let path = root.join("clusterkit-sqlite");
+            manifest += &format!("clusterkit-sqlite = {{ path = {path:?} }}\n");
+        }
         fs::write(package.join("Cargo.toml"), manifest).unwrap();
         let main = format!("{}\nfn main() {{}}", programs.concat());
         fs::write(package.join("src/main.rs"), main).unwrap();
