@@ -1,4 +1,4 @@
-//! [`Settings`]: the options of a node after `validate.rs` has checked them. `options.rs` has the builder.
+//! [`Settings`]: the options of a node after `validate.rs` has checked them. The files beside it have the builder.
 
 use std::collections::BTreeMap;
 use std::fmt;
