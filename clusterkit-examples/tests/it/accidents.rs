@@ -541,8 +541,6 @@ async fn the_status_warns_while_a_corrupted_wal_lies_aside() {
     assert!(site.has("a").await);
 
     fs::remove_file(site.file(2, "replica.log.damaged")).unwrap();
-    site.stop(&[2]).await;
-    site.start(&[2]).await;
     site.status(|status| !warns(status)).await;
     site.stop(&[0, 1, 2]).await;
 }

@@ -22,8 +22,6 @@ use crate::store::StoreError;
 use crate::store::buffer::WriteBuffer;
 use clusterkit_core::collections::CollectTree as _;
 
-const HAS_DAMAGED_WAL: &str = "a corrupted WAL was set aside as replica.log.damaged: check the disk, and when all replicas are in sync, delete that file and restart the node";
-
 impl Engine {
     pub(crate) async fn start(options: Options, machine: Machine) -> Result<Arc<Self>, Error> {
         let settings = options.validate_for_start().map_err(StartError::Config)?;
@@ -56,9 +54,6 @@ impl Engine {
         let options = options.store(disk.label()).lasting_file(FILE.into());
         let engine = Arc::new(Self::new(machine, Some(Arc::clone(&disk)), execution));
         engine.start_node(options).await?;
-        if disk.has_damaged_wal {
-            engine.host.handle().warn_in_status(HAS_DAMAGED_WAL);
-        }
         if let Err(error) = engine.set_other_cluster_aside(&disk, &mut replicas).await {
             engine.host.handle().stop_without_leaving().await;
             disk.close();
@@ -148,6 +143,8 @@ impl Engine {
             );
             self.host
                 .spawn("reclaim_when_full", compactor.reclaim_when_full());
+            let warning = Arc::clone(&self.monitor).show_damaged_wal(Arc::clone(disk));
+            self.host.spawn("show_damaged_wal", warning);
         }
         self.host
             .spawn("watch_assignments", Arc::clone(self).watch_assignments());

@@ -1,19 +1,25 @@
 //! Shows the condition of the replicas on this node in the status: one notice for each flaw, with what ends it.
-//! The warnings of the stores follow them.
+//! The warnings of the stores follow them. A corrupted WAL that was set aside has a notice too.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use clusterkit::{PartitionId, UnixMillis};
 use clusterkit_core::notice::Notice;
 use clusterkit_core::text::counted;
+use tokio::time::sleep;
 
 use crate::machine::adapter::AnyStore;
 use crate::monitor::Monitor;
+use crate::persist::writer::{DAMAGED_FILE, Disk};
 use crate::protocol::condition::{End, Flaw};
 
 /// A shorter flaw is part of ordinary work, such as a start, a move or the scrub.
 const SHOWN_AFTER: Duration = Duration::from_secs(3);
+
+/// How often a node looks whether the operator has deleted a corrupted WAL.
+const LOOK_EVERY: Duration = Duration::from_secs(5);
 
 /// Since when each replica has had each of its flaws.
 pub(crate) type Onsets = BTreeMap<PartitionId, BTreeMap<Flaw, UnixMillis>>;
@@ -80,6 +86,21 @@ impl Monitor {
         self.host
             .handle()
             .set_notices("conditions", notices.chain(warnings).collect());
+    }
+
+    /// Warns of a corrupted WAL that was set aside, until its file is gone.
+    pub(crate) async fn show_damaged_wal(self: Arc<Self>, disk: Arc<Disk>) {
+        let show = |notices| self.host.handle().set_notices("damaged WAL", notices);
+        let node = self.host.node().node_id();
+        let text = format!("{node} has set a corrupted WAL aside as {DAMAGED_FILE}");
+        let notice = Notice::new("replica", text)
+            .since(self.host.node().wall())
+            .with_next("check the disk, and delete that file when all replicas are in sync");
+        while disk.has_damaged_wal().await {
+            show(vec![notice.clone()]);
+            sleep(LOOK_EVERY).await;
+        }
+        show(Vec::new());
     }
 }
 

@@ -31,6 +31,9 @@ use crate::rt::calls::Calls;
 use crate::rt::tasks::run_on_thread;
 use crate::store::StoreError;
 
+/// The name under which a corrupted WAL is set aside.
+pub(crate) const DAMAGED_FILE: &str = "replica.log.damaged";
+
 /// How long the answer to a request id waits for other changes, whose fsync it can share.
 const ANSWER_DELAY: Duration = Duration::from_millis(5);
 
@@ -48,8 +51,6 @@ pub(crate) struct Disk {
     space_needed: Notify,
     spools: Arc<Spools>,
     pub(crate) ballast: BufferBallast,
-    /// Whether this start or an earlier one has set a corrupted WAL aside, and the file is still there.
-    pub(crate) has_damaged_wal: bool,
     directory: Arc<dyn Directory>,
 }
 
@@ -140,14 +141,13 @@ impl Disk {
         execution: Execution,
         check: CheckOperation<'_>,
     ) -> Result<(Self, BTreeMap<PartitionId, Indexed>), StorageError> {
-        let damaged = format!("{FILE}.damaged");
         let opened = match File::open(directory, check) {
             Err(StorageError::Corrupted { path, detail }) => {
                 tracing::error!(
-                    path = %path.display(), detail, renamed = damaged,
+                    path = %path.display(), detail, renamed = DAMAGED_FILE,
                     "the WAL is corrupted: setting it aside"
                 );
-                let renamed = directory.rename(FILE, &damaged);
+                let renamed = directory.rename(FILE, DAMAGED_FILE);
                 renamed.map_err(|source| StorageError::Io { path, source })?;
                 File::open(directory, check)
             }
@@ -168,7 +168,6 @@ impl Disk {
             space_needed: Notify::new(),
             spools: Spools::new(Arc::clone(directory)),
             ballast,
-            has_damaged_wal: matches!(directory.open(&damaged), Ok(Some(_))),
             directory: Arc::clone(directory),
             file: Arc::new(file),
             execution,
@@ -177,6 +176,13 @@ impl Disk {
             written: watch::Sender::new(Ok(0)),
         };
         Ok((disk, replicas))
+    }
+
+    /// Returns whether the directory has a corrupted WAL, which this start or an earlier one has set aside.
+    pub(crate) async fn has_damaged_wal(&self) -> bool {
+        let directory = Arc::clone(&self.directory);
+        let exists = move || matches!(directory.open(DAMAGED_FILE), Ok(Some(_)));
+        self.execution.run(exists).await.unwrap_or(false)
     }
 
     pub(super) fn wal(&self) -> &Wal {

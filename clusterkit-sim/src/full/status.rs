@@ -24,6 +24,9 @@ const WARNINGS_END_WITHIN: Duration = Duration::from_secs(30);
 /// How often the operator reads the status meanwhile.
 const READ_EVERY: Duration = Duration::from_millis(250);
 
+/// The operator deletes this file if the status names it.
+const DAMAGED_WAL: &str = "replica.log.damaged";
+
 /// A status names a cause if it has one of these.
 const CAUSES: [&str; 6] = [
     "node-",
@@ -122,11 +125,16 @@ impl World {
             .into_iter()
             .find(|(_, status)| !is_quiet(status))
         {
-            let (node, told) = (&mut self.nodes[index], wording(&status));
+            let (node, told) = (&self.nodes[index], wording(&status));
             if self.now > deadline {
                 let detail = format!("node-{} still says {told}", node.number);
                 return Err(Violation::new(checker.name(), detail, self.now));
             }
+            if told.contains(DAMAGED_WAL) {
+                let disks = self.nodes.iter().map(|node| &node.disk);
+                disks.for_each(|disk| disk.put(DAMAGED_WAL, None));
+            }
+            let node = &mut self.nodes[index];
             if let Some(cluster) = node.probe.cluster() {
                 node.machine.also(follow_advice(cluster, told));
             }
