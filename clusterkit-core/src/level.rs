@@ -50,7 +50,10 @@ pub const LEVELS: &[(u32, &str)] = &[
         11,
         "a replica on a full disk does not allow the stop of another; an alarm of loss ends when the replicas that were given up disprove it",
     ),
-    (12, "the commands of typed calls have sequence numbers"),
+    (
+        12,
+        "the commands of typed calls have sequence numbers; the state records when `ack=quorum` has ended",
+    ),
 ];
 
 /// From this level on, commands carry the name of the operator.
@@ -115,6 +118,9 @@ pub(crate) const FINDINGS: u32 = 11;
 /// Unstable: only for the crates of ClusterKit.
 #[doc(hidden)]
 pub const SEQUENCE_NUMBERS: u32 = 12;
+
+/// From this level on, the state records when `ack=quorum` has ended.
+pub(crate) const QUORUM_END: u32 = 12;
 
 /// The feature level of this build: the newest of [`LEVELS`].
 pub const FEATURE_LEVEL: u32 = LEVELS[LEVELS.len() - 1].0;

@@ -154,6 +154,8 @@ bugs! {
         RefuseNewerMember = "refuse-newer-member",
         /// A node with an empty directory replaces the members that have the data.
         ReplaceLastHolder = "replace-last-holder",
+        /// After `ack=quorum` has ended, empty nodes replace the majority that was alone in having a write.
+        ForgetQuorumWrites = "forget-quorum-writes",
         /// A node uses a copy of etcd that has another cluster id.
         IgnoreEtcdId = "ignore-etcd-id",
         /// A node stamps and expires by its own wall clock, whatever the others say.

@@ -156,6 +156,9 @@ pub struct ClusterState {
     /// Invariant: has members only, and all but the last one are fast again.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     slow_nodes: Vec<SlowNode>,
+    /// When `ack` last changed from `quorum` to another value. `None` below feature level 12.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    quorum_ended_at: Option<UnixMillis>,
 }
 
 impl ClusterState {

@@ -41,4 +41,5 @@ fn a_node_that_fails_around_the_end_of_ack_quorum_keeps_its_quorum_writes() {
     assert!(!may_hold_quorum_writes(&back_to_all, 120));
     assert!(may_hold_quorum_writes(&[AckMode::Quorum], 120));
     assert!(!may_hold_quorum_writes(&[], 0));
+    assert!(!may_hold_quorum_writes(&[AckMode::All], 0));
 }

@@ -51,6 +51,14 @@ pub(super) const LOSSY_NETWORK: &str = "3s loss permille=300 lasts=10s\n";
 /// Three of seven nodes start without their volumes.
 pub(super) const EMPTY_VOLUMES: &str = "2s wrong-volume nodes=5,6,7 lasts=6s\n";
 
+/// Two of three nodes take writes without the third, and start without their volumes. Then `ack=quorum` ends.
+pub(super) const EMPTY_VOLUMES_AFTER_QUORUM: &str = "\
+    1s policy quorum=true zones=false\n\
+    2.9s cut from=n1 to=n2 both=true lasts=0.1s\n\
+    2.9s cut from=n1 to=n3 both=true lasts=0.1s\n\
+    3s wrong-volume nodes=2,3 lasts=8s\n\
+    5s policy quorum=false zones=false\n";
+
 /// Two nodes crash in turn, and a third one loses its store. The one with the older data returns first.
 pub(super) const CASCADE: &str = "\
     2s crash node=3 unsynced=lost operation=0 lasts=2s\n\

@@ -305,6 +305,13 @@ const TABLE: &[Row] = &[
         "empty nodes expel those with the data",
     )
     .with_scene(7, scenes::EMPTY_VOLUMES),
+    etcd(
+        "forget-quorum-writes",
+        Checker::LastCopyStays,
+        20,
+        "empty nodes expel the majority that has the last writes",
+    )
+    .with_scene(3, scenes::EMPTY_VOLUMES_AFTER_QUORUM),
     full(
         "lease-length-is-local",
         Checker::OneTokenAPartition,

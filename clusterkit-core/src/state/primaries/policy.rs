@@ -6,8 +6,9 @@ use core::time::Duration;
 
 use crate::command::Rejected;
 use crate::config::{AckMode, ConfigChange, WritePolicy};
-use crate::event::{Event, EventKind};
+use crate::event::EventKind;
 use crate::id::RaftId;
+use crate::level::QUORUM_END;
 use crate::node::Node;
 use crate::placement::RELUCTANCE_MAX;
 use crate::planted;
@@ -33,14 +34,14 @@ impl ClusterState {
     #[doc(hidden)]
     #[must_use]
     pub fn may_hold_quorum_writes(&self, node: &Node) -> bool {
-        // The event does not say what has changed, so any change of the settings counts.
-        let is_late_change = |event: &Event| {
-            matches!(event.kind, EventKind::ConfigChanged(_))
-                && node.status_since.saturating_since(event.at) < QUORUM_WRITES_LINGER
-        };
+        planted!(ForgetQuorumWrites => return self.ack_mode() == AckMode::Quorum);
+        let is_recent = |end| node.status_since.saturating_since(end) < QUORUM_WRITES_LINGER;
         match self.policy.ack {
             Some(AckMode::Quorum) => true,
-            Some(_) => self.events().any(is_late_change),
+            // Below that level, the state does not say whether the setting had another value before.
+            Some(_) => {
+                self.feature_level < QUORUM_END || self.quorum_ended_at.is_some_and(is_recent)
+            }
             None => false,
         }
     }
@@ -99,6 +100,10 @@ impl ClusterState {
         self.update_config(settings, change)?;
         let before = self.policy.clone();
         self.policy.ack = policy.ack.or(before.ack);
+        let ends_quorum = before.ack == Some(AckMode::Quorum) && self.policy.ack != before.ack;
+        if ends_quorum && self.feature_level >= QUORUM_END {
+            self.quorum_ended_at = Some(change.at);
+        }
         self.policy.bypass_slow_nodes = policy.bypass_slow_nodes.or(before.bypass_slow_nodes);
         self.policy.move_bytes_per_second = policy
             .move_bytes_per_second
