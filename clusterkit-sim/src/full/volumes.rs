@@ -3,7 +3,6 @@
 
 use clusterkit::ClusterKit;
 use clusterkit::alarm::AlarmKind;
-use clusterkit_core::config::AckMode;
 use clusterkit_core::id::RaftId;
 use clusterkit_core::state::ClusterState;
 
@@ -146,6 +145,8 @@ impl World {
 
 /// Returns whether `member` is down, and has writes of a partition that the live nodes may lack.
 pub(super) fn is_last_holder(state: &ClusterState, member: RaftId) -> bool {
+    let node = state.node(member);
+    let has_quorum_writes = node.is_some_and(|node| state.may_hold_quorum_writes(node));
     state.partitions_by_id().any(|(id, partition)| {
         let holders = || {
             partition
@@ -156,7 +157,7 @@ pub(super) fn is_last_holder(state: &ClusterState, member: RaftId) -> bool {
             .members()
             .filter(|node| state.is_live(*node))
             .count();
-        let lacks_read_quorum = state.ack_mode() == AckMode::Quorum
+        let lacks_read_quorum = has_quorum_writes
             && 2 * live
                 < state
                     .nodes()
