@@ -1,8 +1,7 @@
 //! A node that logs the calls of its hooks, and runs until it receives a signal to stop.
 //!
 //! [`Options::from_env`] lists the environment variables with its options. It has no data of its own: `own-replication`
-//! shows how hooks move data. `cargo xtask cluster-test --scenario rolling-upgrade` also builds this file against an
-//! older ClusterKit, so it uses only what that version has.
+//! shows how hooks move data.
 
 use clusterkit::{ClusterKit, Hooks, Options};
 

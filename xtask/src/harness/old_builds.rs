@@ -48,13 +48,14 @@ pub(crate) struct Builds {
 }
 
 impl Builds {
-    /// Builds today's source of `hooks`, which has no protocol of its own between nodes, also with
-    /// the first commit with the frozen formats.
+    /// Builds `hooks`, which has no protocol of its own between nodes, as it is today and with the first commit with
+    /// the frozen formats. That commit lacks the example, so it gets the source of 0.1.5.
     pub(crate) fn of_hooks() -> anyhow::Result<Self> {
         const SOURCE: &str = "clusterkit-examples/src/bin/hooks.rs";
         let root = root()?;
         let checkout = check_out(&root, FROZEN_FORMATS)?;
-        copy_changed(&root.join(SOURCE), &checkout.join(SOURCE))?;
+        let source = check_out(&root, LEVEL_10_RELEASE)?.join(SOURCE);
+        copy_changed(&source, &checkout.join(SOURCE))?;
         Self::of("hooks", &checkout)
     }
 
