@@ -264,7 +264,7 @@ const TABLE: &[Row] = &[
         100,
         "a power failure loses the Raft log",
     )
-    .with_known_seed(6),
+    .with_known_seed(12),
     full(
         "ack-before-fsync",
         Checker::MembersKeepTheirLog,
@@ -360,7 +360,7 @@ const TABLE: &[Row] = &[
         500,
         "after one lost connection, no quorum confirms the leader",
     )
-    .with_known_seed(106),
+    .with_known_seed(243),
     Row {
         scene: Some((3, "1.2s platform ephemeral=true")),
         ..full(
