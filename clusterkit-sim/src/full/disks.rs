@@ -30,7 +30,6 @@ impl World {
         let Some(state) = self.oracle.newest() else {
             return;
         };
-        self.durability.observe(state, self.now);
         let is_announced = |number: u32| {
             let mut nodes = self.nodes.iter().filter(|node| node.number == number);
             nodes.any(|node| {
@@ -40,6 +39,7 @@ impl World {
                 })
             })
         };
+        self.durability.observe(state, self.now, &is_announced);
         self.durability.destroyed.retain(|&it| !is_announced(it));
     }
 

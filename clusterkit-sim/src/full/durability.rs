@@ -135,8 +135,13 @@ impl Durability {
         repeating
     }
 
-    /// Follows the members of the partitions in `state`.
-    pub(super) fn observe(&mut self, state: &ClusterState, now: Duration) {
+    /// Follows the members of the partitions in `state`. `runs` says whether a node still runs the process that `state` has.
+    pub(super) fn observe(
+        &mut self,
+        state: &ClusterState,
+        now: Duration,
+        runs: &dyn Fn(u32) -> bool,
+    ) {
         let numbers = state
             .nodes()
             .filter_map(|it| Some((it.raft_id, number(it.id.as_str())?)));
@@ -202,7 +207,11 @@ impl Durability {
                     .count()
                     .saturating_sub(partition.members().count() / 2 + 1);
                 if acks_quorum && may_lack > 0 {
-                    holders.outvoted = Some((now, may_lack));
+                    // Once the primary has ended, nobody writes, and nobody brings the minority up to date.
+                    let primary = partition.primary.and_then(|it| numbers.get(&it));
+                    if primary.is_some_and(|&it| runs(it)) {
+                        holders.outvoted = Some((now, may_lack));
+                    }
                 } else if is_unharmed {
                     // By now, the whole ISR has the quorum writes.
                     holders.outvoted.take_if(|(at, _)| *at + QUORUM_LAG < now);
