@@ -1,14 +1,14 @@
 //! [`Error`]: why a call on a replicated partition failed.
 
-use std::fmt::Display;
+use std::fmt::{self, Display};
 
-use clusterkit::{ConfigError, NoToken, PartitionId, StartError};
+use clusterkit::{ConfigError, NoToken, PartitionId, StartError, describe};
 
 use crate::position::Position;
 use crate::store::StoreError;
 
 /// The reason why a call failed. Only [`Self::Unknown`] may have written.
-#[derive(Debug, thiserror::Error)]
+#[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     /// This node cannot act as the primary of the partition now. The topology names the primary.
@@ -154,6 +154,13 @@ pub enum Error {
     Start(#[from] StartError),
 }
 
+/// Prints the message and its causes, because a `main` that returns the error shows this form.
+impl fmt::Debug for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&describe(self))
+    }
+}
+
 impl Error {
     pub(crate) fn invalid(field: &str, value: impl Display, limit: impl Display) -> Self {
         Self::Invalid(ConfigError::new(field, value, limit))
@@ -194,5 +201,27 @@ impl axum_core::response::IntoResponse for Error {
         // All values of `status` are valid.
         *response.status_mut() = self.status().try_into().unwrap_or_default();
         response
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_main_that_returns_an_error_prints_it_with_its_cause() {
+        let start = Error::Start(StartError::Bind {
+            address: String::from("127.0.0.1:80"),
+            source: "permission denied".into(),
+        });
+        assert_eq!(
+            format!("{start:?}"),
+            "cannot listen on 127.0.0.1:80: permission denied"
+        );
+        let store = Error::Store("no such table".into());
+        assert_eq!(
+            format!("{store:?}"),
+            "the application's store failed: no such table"
+        );
     }
 }
