@@ -66,6 +66,8 @@ impl Gate {
 pub(crate) struct Machine {
     pub(crate) directory: TempDir,
     capacity: AtomicU64,
+    /// Where the last written byte of an `OnDisk` store ends. redb doubles the length of its file, and the rest is a hole.
+    store_end: AtomicU64,
     pub(crate) wal_fsync: Gate,
     /// Holds up the fsyncs of a compacted file, until it replaces the WAL.
     pub(crate) compaction_fsync: Gate,
@@ -86,6 +88,7 @@ impl Machine {
         Arc::new(Self {
             directory: tempfile::tempdir().unwrap(),
             capacity: AtomicU64::new(mebibytes << 20),
+            store_end: AtomicU64::new(0),
             wal_fsync: Gate::default(),
             compaction_fsync: Gate::default(),
             apply: Gate::default(),
@@ -112,7 +115,15 @@ impl Machine {
 
     fn used(&self) -> u64 {
         let files = fs::read_dir(self.directory.path()).unwrap().flatten();
-        files.flat_map(|it| it.metadata()).map(|it| it.len()).sum()
+        let allocated = |file: fs::DirEntry| {
+            let length = file.metadata().ok()?.len();
+            Some(if file.file_name() == "replica.store" {
+                length.min(self.store_end.load(Ordering::SeqCst))
+            } else {
+                length
+            })
+        };
+        files.filter_map(allocated).sum()
     }
 
     fn available(&self) -> u64 {
@@ -225,6 +236,9 @@ impl DiskFile for FaultyFile {
 
     fn set_len(&self, length: u64) -> io::Result<()> {
         self.check_writable()?;
+        if self.is_store {
+            self.machine.store_end.fetch_min(length, Ordering::SeqCst);
+        }
         self.file.set_len(length)
     }
 
@@ -239,7 +253,11 @@ impl DiskFile for FaultyFile {
                 .wal_written
                 .fetch_add(data.len() as u64, Ordering::SeqCst);
         }
-        let growth = (offset + data.len() as u64).saturating_sub(self.file.len()?);
+        let end = offset + data.len() as u64;
+        if self.is_store {
+            self.machine.store_end.fetch_max(end, Ordering::SeqCst);
+        }
+        let growth = end.saturating_sub(self.file.len()?);
         if growth > 0 && growth > self.machine.available() {
             return Err(io::ErrorKind::StorageFull.into());
         }

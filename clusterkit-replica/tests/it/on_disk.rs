@@ -62,7 +62,7 @@ impl DiskState for Blobs {
     }
 
     fn is_delete(op: &Op) -> bool {
-        matches!(op, Op::DeleteAll(_))
+        matches!(op, Op::DeleteAll(_) | Op::Delete(_))
     }
 }
 
