@@ -110,6 +110,10 @@ impl Partitions {
         self.adjust_ballast();
         if let Some(disk) = &self.disk {
             disk.check_wal_ballast();
+            if disk.ballast.is_spent() {
+                // The flush thread shows that in the status, and sleeps if a compaction has called this on an idle node.
+                self.request_flush();
+            }
         }
     }
 

@@ -489,6 +489,17 @@ async fn start_with(options: Options) -> Node {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_disk_that_fills_at_once_has_room_for_the_write_buffer() {
+    fill_the_disk_of_a_buffer(Duration::ZERO).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_status_shows_the_ballast_that_an_idle_node_has_spent() {
+    // The flush thread falls asleep meanwhile, so that the compaction spends the ballast.
+    fill_the_disk_of_a_buffer(Duration::from_millis(100)).await;
+}
+
+/// Fills the disk of a node with 12 MB in its write buffer, `idle` after the last write.
+async fn fill_the_disk_of_a_buffer(idle: Duration) {
     let machine = Machine::large();
     let node = start_with(options(1, None).directory(machine.disk())).await;
     for key in 0..120 {
@@ -503,6 +514,7 @@ async fn a_disk_that_fills_at_once_has_room_for_the_write_buffer() {
         last_ballast.exists()
     })
     .await;
+    tokio::time::sleep(idle).await;
     machine.fill_disk();
     until("the status names the disk", async || {
         let findings = node.cluster().status().findings;
