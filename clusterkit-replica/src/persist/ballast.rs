@@ -55,6 +55,10 @@ impl BufferBallast {
         if room >= (SCARCE + 2) * self.spent.load(Ordering::Relaxed) {
             self.spent.store(0, Ordering::Relaxed);
         }
+        if self.is_spent() {
+            // A new file would take back space that the flush needs.
+            return Ok(());
+        }
         if room < SCARCE * *count {
             self.spent.store(*count, Ordering::Relaxed);
             self.delete(&mut count)?;
@@ -82,5 +86,33 @@ impl BufferBallast {
             *count = last;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use sim_disk::Rng;
+    use sim_disk::disk::SimDisk;
+
+    use super::*;
+
+    #[test]
+    fn spent_ballast_stays_spent_until_the_disk_has_room_for_all_of_it() {
+        const BUFFERED: usize = 12_000_000;
+        let disk = SimDisk::new("disk", Rng::new(1));
+        let ballast = BufferBallast::open(&disk.directory());
+        let adjust = |available_mebibytes: u64| {
+            disk.full(Some(available_mebibytes << 20));
+            ballast.adjust(BUFFERED).unwrap();
+            (*ballast.count.lock().unwrap(), ballast.is_spent())
+        };
+        for count in 1..=8 {
+            assert_eq!(adjust(1_000), (count, false));
+        }
+        // The disk fills up, the files are deleted, the flush takes their space, and a compaction returns some.
+        for available in [0, 32, 4, 20] {
+            assert_eq!(adjust(available), (0, true), "{available} MiB");
+        }
+        assert_eq!(adjust(128), (1, false));
     }
 }
