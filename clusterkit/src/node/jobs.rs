@@ -93,7 +93,9 @@ impl ClusterKit {
         let mut jobs = TaskSet::new();
         for partition in self.topology().partitions() {
             let (node, job, warned_at) = (self.clone(), Arc::clone(&job), Arc::clone(&warned_at));
-            jobs.spawn(async move { node.supervise(partition, &*job, &warned_at).await });
+            let running = async move { node.supervise(partition, &*job, &warned_at).await };
+            // Without this task, the node would own a partition whose job never runs.
+            jobs.spawn(self.inner.supervisor.watch("jobs", running.boxed()));
         }
         self.left().await;
         jobs.abort_all().await;

@@ -3,6 +3,7 @@
 use std::io;
 
 use clusterkit::replica::ReplicaHandle;
+use futures_util::future::join;
 use tracing::subscriber;
 
 use crate::support::{LIMIT, Nodes, wait_until};
@@ -26,6 +27,29 @@ async fn a_leader_whose_task_dies_ends_with_an_error_and_another_node_leads() {
             .filter(|node| node.node_id() != leader.node_id())
     };
     wait_until("another node leads", || others().any(|node| leads(&node))).await;
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn a_task_of_run_each_that_dies_between_two_jobs_stops_its_node() {
+    #[derive(Debug, thiserror::Error)]
+    #[error("the job has failed")]
+    struct PanicsOnDrop;
+
+    impl Drop for PanicsOnDrop {
+        fn drop(&mut self) {
+            panic!("seven");
+        }
+    }
+
+    let cluster = Nodes::steady(1, 1).await;
+    let node = &cluster.nodes[0];
+    let jobs = node.run_each(async |_| Err(PanicsOnDrop));
+    let (ended, ()) = tokio::time::timeout(LIMIT, join(node.run_until_signal(), jobs))
+        .await
+        .unwrap();
+    let error = ended.unwrap_err().to_string();
+    assert_eq!(error, "the task `jobs` has panicked: seven");
     cluster.stop().await;
 }
 
