@@ -12,6 +12,7 @@ pub(crate) struct Regression {
     /// `None` if the seed draws it.
     pub(crate) nodes: Option<u32>,
     pub(crate) external_log: bool,
+    pub(crate) objects: bool,
     pub(crate) faults: FaultSchedule,
     /// What the run has found.
     note: &'static str,
@@ -31,7 +32,9 @@ pub(crate) fn read() -> Result<Vec<Regression>, String> {
 fn parse(entry: &'static str) -> Option<Regression> {
     let (head, faults) = entry.split_once('\n').unwrap_or((entry, ""));
     let external = head.strip_prefix("external-log ");
-    let mut words = external.unwrap_or(head).splitn(4, ' ');
+    let head = external.unwrap_or(head);
+    let objects = head.strip_prefix("objects ");
+    let mut words = objects.unwrap_or(head).splitn(4, ' ');
     Some(Regression {
         level: words.next()?.parse().ok()?,
         seed: words.next()?.strip_prefix("seed=")?.parse().ok()?,
@@ -40,6 +43,7 @@ fn parse(entry: &'static str) -> Option<Regression> {
             count => Some(count.parse().ok()?),
         },
         external_log: external.is_some(),
+        objects: objects.is_some(),
         note: words.next()?,
         faults: faults.parse().ok()?,
     })
@@ -52,15 +56,17 @@ impl fmt::Display for Regression {
             seed,
             nodes,
             external_log,
+            objects,
             faults,
             note,
         } = self;
         let log = if *external_log { " --external-log" } else { "" };
+        let objects = if *objects { " --objects" } else { "" };
         let nodes = nodes.map_or_default(|count| format!(" --nodes {count}"));
         writeln!(f, "  in the regression: {note}")?;
         writeln!(
             f,
-            "  repeat with: cargo xtask sim --level {level}{log}{nodes} --seed {seed} --trace --faults"
+            "  repeat with: cargo xtask sim --level {level}{log}{objects}{nodes} --seed {seed} --trace --faults"
         )?;
         write!(f, "  and on standard input:\n{faults}")
     }

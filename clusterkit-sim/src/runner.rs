@@ -110,6 +110,7 @@ fn run_regressions(cli: &Cli, level: Level, tally: &mut Tally) -> Result<(), Str
             level: Some(level),
             nodes: regression.nodes,
             external_log: regression.external_log,
+            objects: regression.objects,
             ..cli.clone()
         };
         Pool::new(&cli).once(regression.seed, Some(&regression.faults))
