@@ -68,6 +68,8 @@ pub(crate) struct Machine {
     capacity: AtomicU64,
     /// Where the last written byte of an `OnDisk` store ends. redb doubles the length of its file, and the rest is a hole.
     store_end: AtomicU64,
+    /// How often the node has asked for the available space.
+    pub(crate) space_measurements: AtomicU64,
     pub(crate) wal_fsync: Gate,
     /// Holds up the fsyncs of a compacted file, until it replaces the WAL.
     pub(crate) compaction_fsync: Gate,
@@ -89,6 +91,7 @@ impl Machine {
             directory: tempfile::tempdir().unwrap(),
             capacity: AtomicU64::new(mebibytes << 20),
             store_end: AtomicU64::new(0),
+            space_measurements: AtomicU64::new(0),
             wal_fsync: Gate::default(),
             compaction_fsync: Gate::default(),
             apply: Gate::default(),
@@ -207,6 +210,7 @@ impl Directory for Faulty {
     }
 
     fn available_space(&self) -> io::Result<Option<u64>> {
+        self.0.space_measurements.fetch_add(1, Ordering::SeqCst);
         Ok(Some(self.0.available()))
     }
 }

@@ -489,17 +489,18 @@ async fn start_with(options: Options) -> Node {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_disk_that_fills_at_once_has_room_for_the_write_buffer() {
-    fill_the_disk_of_a_buffer(Duration::ZERO).await;
+    fill_the_disk_of_a_buffer(0).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_status_shows_the_ballast_that_an_idle_node_has_spent() {
-    // The flush thread falls asleep meanwhile, so that the compaction spends the ballast.
-    fill_the_disk_of_a_buffer(Duration::from_millis(100)).await;
+    // The last write causes a few measurements, and the watchdog the others. By then the flush thread sleeps, so the
+    // compaction spends the ballast.
+    fill_the_disk_of_a_buffer(5).await;
 }
 
-/// Fills the disk of a node with 12 MB in its write buffer, `idle` after the last write.
-async fn fill_the_disk_of_a_buffer(idle: Duration) {
+/// Fills the disk of a node with 12 MB in its write buffer, once it has measured the space so often after the last write.
+async fn fill_the_disk_of_a_buffer(idle_measurements: u64) {
     let machine = Machine::large();
     let node = start_with(options(1, None).directory(machine.disk())).await;
     for key in 0..120 {
@@ -514,7 +515,9 @@ async fn fill_the_disk_of_a_buffer(idle: Duration) {
         last_ballast.exists()
     })
     .await;
-    tokio::time::sleep(idle).await;
+    let measurements = || machine.space_measurements.load(Ordering::SeqCst);
+    let awaited = measurements() + idle_measurements;
+    until("the node is idle", async || measurements() >= awaited).await;
     machine.fill_disk();
     until("the status names the disk", async || {
         let findings = node.cluster().status().findings;
