@@ -237,6 +237,7 @@ impl SimDisk {
     }
 
     /// Sets the capacity: writes fail that need more than `bytes` for all files together. `None` removes the limit.
+    /// [`Directory::reserve`] takes up space only while there is a limit.
     pub fn full(&self, bytes: Option<u64>) {
         self.lock().capacity_bytes = bytes;
     }

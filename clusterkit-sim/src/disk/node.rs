@@ -145,6 +145,16 @@ impl Directory for Handle {
         Ok(state.capacity_bytes.map(available))
     }
 
+    fn reserve(&self, name: &str, bytes: usize) -> io::Result<()> {
+        // Ballast would absorb the few writes of most runs, so only a disk that has a limit already takes it.
+        if self.run.read()?.capacity_bytes.is_none() {
+            return Ok(());
+        }
+        let file = self.create(name);
+        let written = file.and_then(|file| file.write(0, &vec![u8::MAX; bytes]));
+        written.inspect_err(|_| drop(self.remove(name)))
+    }
+
     fn pending_latency(&self) -> Duration {
         let hangs_for = lock(&self.run.state).hangs_for;
         let late = lock(&self.run.late).remove(&task::try_id());
