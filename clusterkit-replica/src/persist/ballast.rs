@@ -55,12 +55,13 @@ impl BufferBallast {
         if room >= (SCARCE + 2) * self.spent.load(Ordering::Relaxed) {
             self.spent.store(0, Ordering::Relaxed);
         }
-        if self.is_spent() {
-            // A new file would take back space that the flush needs.
-            return Ok(());
+        let is_scarce = room < SCARCE * *count;
+        if is_scarce {
+            self.spent.fetch_max(*count, Ordering::Relaxed);
         }
-        if room < SCARCE * *count {
-            self.spent.store(*count, Ordering::Relaxed);
+        let is_spent = self.is_spent();
+        if is_spent {
+            // An earlier deletion may have failed half way. A new file would take back space that the flush needs.
             self.delete(&mut count)?;
         } else if *count < wanted && room >= PLENTY * (*count + 1) {
             self.directory.reserve(&name(*count), FILE_BYTES)?;
@@ -96,23 +97,45 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn spent_ballast_stays_spent_until_the_disk_has_room_for_all_of_it() {
-        const BUFFERED: usize = 12_000_000;
+    const BUFFERED: usize = 12_000_000;
+
+    /// Returns the number of files and whether the ballast is spent, after an adjustment with so much space available.
+    fn adjust(disk: &SimDisk, ballast: &BufferBallast, mebibytes: u64) -> (usize, bool) {
+        disk.full(Some(disk.used_bytes() + (mebibytes << 20)));
+        ballast.adjust(BUFFERED).unwrap();
+        let files = usize::try_from(disk.used_bytes()).unwrap() / FILE_BYTES;
+        (files, ballast.is_spent())
+    }
+
+    fn with_eight_files() -> (SimDisk, BufferBallast) {
         let disk = SimDisk::new("disk", Rng::new(1));
         let ballast = BufferBallast::open(&disk.directory());
-        let adjust = |available_mebibytes: u64| {
-            disk.full(Some(available_mebibytes << 20));
-            ballast.adjust(BUFFERED).unwrap();
-            (*ballast.count.lock().unwrap(), ballast.is_spent())
-        };
         for count in 1..=8 {
-            assert_eq!(adjust(1_000), (count, false));
+            assert_eq!(adjust(&disk, &ballast, 1_000), (count, false));
         }
+        (disk, ballast)
+    }
+
+    #[test]
+    fn spent_ballast_stays_spent_until_the_disk_has_room_for_all_of_it() {
+        let (disk, ballast) = with_eight_files();
         // The disk fills up, the files are deleted, the flush takes their space, and a compaction returns some.
         for available in [0, 32, 4, 20] {
-            assert_eq!(adjust(available), (0, true), "{available} MiB");
+            assert_eq!(adjust(&disk, &ballast, available), (0, true), "{available}");
         }
-        assert_eq!(adjust(128), (1, false));
+        assert_eq!(adjust(&disk, &ballast, 128), (1, false));
+    }
+
+    #[test]
+    fn a_deletion_that_fails_half_way_is_completed() {
+        for available in [0, 24] {
+            let (disk, ballast) = with_eight_files();
+            disk.full(Some(disk.used_bytes()));
+            disk.fail_after(6);
+            ballast.adjust(BUFFERED).unwrap_err();
+            assert_eq!(adjust(&disk, &ballast, available), (0, true), "{available}");
+            // All eight files count as spent, not only the last two.
+            assert_eq!(adjust(&disk, &ballast, 124), (0, true), "{available}");
+        }
     }
 }
