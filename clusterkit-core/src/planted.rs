@@ -260,6 +260,10 @@ bugs! {
         SickNodeStopsMoves = "sick-node-stops-moves",
         /// Data on a node that is about to be ended moves at the limited rate.
         DeadlineIsPaced = "deadline-is-paced",
+        /// A node on a full disk writes new ballast into the space that it has just freed.
+        SpentBallastReturns = "spent-ballast-returns",
+        /// A compaction that spends the ballast does not wake the thread that shows this in the status.
+        IdleNodeHidesBallast = "idle-node-hides-ballast",
         /// A workload of size zero lets a node stop with its data, although other members stay.
         SizeZeroStops = "size-zero-stops",
         /// A repeated write is not recognised while the first one is still in flight.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clusterkit::{PartitionId, describe};
 use clusterkit_core::notice::Notice;
+use clusterkit_core::planted;
 
 use crate::partitions::Partitions;
 use crate::persist::compacted::unless_panic;
@@ -110,6 +111,7 @@ impl Partitions {
         self.adjust_ballast();
         if let Some(disk) = &self.disk {
             disk.check_wal_ballast();
+            planted!(IdleNodeHidesBallast => return);
             if disk.ballast.is_spent() {
                 // The flush thread shows that in the status, and sleeps if a compaction has called this on an idle node.
                 self.request_flush();

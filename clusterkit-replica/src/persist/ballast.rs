@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use clusterkit::disk::Directory;
+use clusterkit_core::planted;
 
 /// The size of each file.
 const FILE_BYTES: usize = 4 << 20;
@@ -60,6 +61,7 @@ impl BufferBallast {
             self.spent.fetch_max(*count, Ordering::Relaxed);
         }
         let is_spent = self.is_spent();
+        planted!(SpentBallastReturns => let is_spent = is_scarce);
         if is_spent {
             // An earlier deletion may have failed half way. A new file would take back space that the flush needs.
             self.delete(&mut count)?;

@@ -144,6 +144,7 @@ checkers! {
     QuorumServes = "quorum-serves" [0, 80, 0];
     FaultsStayLocal = "faults-stay-local" [0, 40, 0] "move-waits" "memory-exceeded";
     LostDirectoryIsShown = "lost-directory-is-shown" [0, 8, 0];
+    BallastIsSpent = "ballast-is-spent" [0, 0, 0];
     StatusShowsFailures = "status-shows-failures" [0, 5, 0];
     AnswersAgree = "answers-agree" [0, 900, 900];
     AllowedStopKeepsWrites = "allowed-stop-keeps-writes" [0, 400, 400];

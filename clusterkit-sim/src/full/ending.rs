@@ -89,6 +89,7 @@ impl World {
         let program = Arc::clone(&self.shared.program);
         self.run_client(|client| async move { program.verify(client).await })??;
         self.check_losses_shown()?;
+        self.check_ballast()?;
         self.check_warnings_end()
     }
 

@@ -126,7 +126,7 @@ impl World {
             })
     }
 
-    fn wait(&mut self, time: Duration) -> Result<(), Violation> {
+    pub(super) fn wait(&mut self, time: Duration) -> Result<(), Violation> {
         let until = self.now + time;
         while self.now < until {
             self.turn()?;

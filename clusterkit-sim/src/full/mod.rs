@@ -28,6 +28,7 @@ mod accidents;
 mod answers;
 mod availability;
 mod builds;
+mod bulk;
 mod clock;
 mod damage;
 mod disks;

@@ -20,6 +20,8 @@ const GRACE_PERIOD_UNDER_LOAD: &str = "\
     1.2s platform ephemeral=true\n\
     1.2s bulk megabytes=24\n";
 
+const FULL_BUFFER: &str = "1.2s bulk megabytes=12\n";
+
 /// With so little memory, the nodes compact their WALs while the clients write.
 const CRASHES_AFTER_COMPACTIONS: &str = "\
     0s memory-limit bytes=16384\n\
@@ -100,4 +102,20 @@ pub(super) const TABLE: &[Row] = &[
         "a scale-in misses its grace period",
     )
     .with_scene(3, GRACE_PERIOD_UNDER_LOAD),
+    full(
+        "spent-ballast-returns",
+        Checker::BallastIsSpent,
+        30,
+        "new ballast takes the space of a flush",
+    )
+    .with_scene(3, FULL_BUFFER)
+    .with_known_seed(6),
+    full(
+        "idle-node-hides-ballast",
+        Checker::BallastIsSpent,
+        30,
+        "an idle node does not show that it lives on its reserve",
+    )
+    .with_scene(3, FULL_BUFFER)
+    .with_known_seed(6),
 ];

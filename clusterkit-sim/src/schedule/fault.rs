@@ -598,8 +598,9 @@ faults! {
         /// The limit.
         bytes: u32,
     }
-    /// Clients store large values, and the platform then replaces all pods at once. Only at the level `full`, with `kv` and an
-    /// ephemeral [`Self::Platform`]. It is too slow to be drawn.
+    /// Clients store large values. An ephemeral [`Self::Platform`] then replaces all pods at once. Without a platform, the
+    /// values come at the end of the run, and a disk then fills up. Only at the level `full`, with `kv`. It is too slow to be
+    /// drawn.
     Bulk = "bulk" {
         /// The size of all values.
         megabytes: u32,

@@ -4,40 +4,20 @@ use std::time::Duration;
 
 use clusterkit_core::id::NodeId;
 use clusterkit_core::platform::DesiredSize;
-use clusterkit_http::client::HttpRequest;
 
 use super::GRACE;
 use crate::full::program::Platform;
 use crate::full::world::World;
-use crate::{Fault, Rng, Unsynced, Violation};
+use crate::{Rng, Unsynced, Violation};
 
 /// How long new pods may take to start.
 const START_MAX: Duration = Duration::from_millis(1_500);
 
-/// The size of the values of [`Fault::Bulk`].
-const VALUE_BYTES: usize = 100_000;
-
 impl World {
-    /// Returns the megabytes of [`Fault::Bulk`], if the run has it.
-    pub(super) fn bulk(&self) -> Option<u32> {
-        let mut faults = self.faults.faults().iter();
-        faults.find_map(|scheduled| match scheduled.fault {
-            Fault::Bulk { megabytes } => Some(megabytes),
-            _ => None,
-        })
-    }
-
     /// Stores so many `megabytes`, which must then reach new pods within the grace period, while the clients keep working.
     pub(super) fn replace_loaded_pods(&mut self, megabytes: u32) -> Result<(), Violation> {
         self.pause(self.faults.ends_at().saturating_sub(self.now))?;
-        for number in 0..megabytes as usize * 1_000_000 / VALUE_BYTES {
-            let request = HttpRequest::post(format!("/kv/set?key=bulk-{number}"));
-            let cluster = self.clusters().next();
-            let status = self.send(cluster, request.body("x".repeat(VALUE_BYTES)))?;
-            if status != Some(200) {
-                self.note(format_args!("platform: value {number} gets {status:?}"));
-            }
-        }
+        self.store_bulk(megabytes)?;
         self.note(format_args!("platform: replaces all pods"));
         self.delete_all(Duration::ZERO)?;
         self.await_ready()
