@@ -80,7 +80,8 @@ impl ClusterKit {
 
     /// Runs `job` for each partition that this node owns, each in a task of the current runtime. Call it on every node.
     /// It returns when this node has stopped. The jobs move and restart as that of
-    /// [`run_singleton`](Self::run_singleton) does.
+    /// [`run_singleton`](Self::run_singleton) does. A panic outside a job, as in its `Drop` or in the `Display` of its
+    /// error, stops the node, because the job of that partition would not run again.
     ///
     /// # Cancel safety
     /// Dropping the future drops all jobs at the point that they have reached.
