@@ -121,16 +121,17 @@ impl Partitions {
 
     /// Shows in the status whether the ballast is spent, and returns that.
     fn show_ballast(&self) -> bool {
-        let is_spent = self
-            .disk
-            .as_ref()
-            .is_some_and(|disk| disk.ballast.is_spent());
+        let disk = self.disk.as_ref();
+        let mebibytes = disk.map_or(0, |disk| disk.ballast.awaited_bytes() >> 20);
+        let is_spent = mebibytes > 0;
         let notice = is_spent.then(|| {
             Notice::new(
                 "disk_nearly_full",
                 "the disk has filled up, and the node lives on the space that it had reserved",
             )
-            .with_next("free some space, or enlarge the disk")
+            .with_next(format!(
+                "stop what fills the disk, and free or add space until {mebibytes} MiB are available"
+            ))
         });
         self.host
             .handle()

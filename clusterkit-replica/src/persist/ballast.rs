@@ -52,8 +52,7 @@ impl BufferBallast {
             return Ok(());
         };
         let room = usize::try_from(available).unwrap_or(usize::MAX) / FILE_BYTES;
-        // The deleted files have become a part of `room`, and must not end the shortage by themselves.
-        if room >= (SCARCE + 2) * self.spent.load(Ordering::Relaxed) {
+        if room >= self.awaited_bytes() / FILE_BYTES {
             self.spent.store(0, Ordering::Relaxed);
         }
         let is_scarce = room < SCARCE * *count;
@@ -75,6 +74,12 @@ impl BufferBallast {
     /// Returns whether the node lives on the space of deleted files.
     pub(crate) fn is_spent(&self) -> bool {
         self.spent.load(Ordering::Relaxed) > 0
+    }
+
+    /// Returns how much space must be available for the ballast to count as spent no longer, or 0 if it is not spent.
+    pub(crate) fn awaited_bytes(&self) -> usize {
+        // The space of the deleted files is available too, and must not end the shortage by itself.
+        (SCARCE + 2) * self.spent.load(Ordering::Relaxed) * FILE_BYTES
     }
 
     /// Deletes all files.

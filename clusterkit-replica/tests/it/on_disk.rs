@@ -521,9 +521,12 @@ async fn fill_the_disk_of_a_buffer(idle_measurements: u64) {
     machine.fill_disk();
     until("the status names the disk", async || {
         let findings = node.cluster().status().findings;
-        findings
-            .iter()
-            .any(|finding| finding.cause.contains("the disk has filled up"))
+        findings.iter().any(|finding| {
+            // Four times the eight files.
+            let names_amount = |advice: &str| advice.contains("until 128 MiB are available");
+            finding.cause.contains("the disk has filled up")
+                && finding.advice.as_deref().is_some_and(names_amount)
+        })
     })
     .await;
     until("a delete is written", async || {
