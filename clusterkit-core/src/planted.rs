@@ -264,6 +264,8 @@ bugs! {
         SpentBallastReturns = "spent-ballast-returns",
         /// A compaction that spends the ballast does not wake the thread that shows this in the status.
         IdleNodeHidesBallast = "idle-node-hides-ballast",
+        /// A node is evicted before its repair delay has ended, although no other node can take its replicas.
+        EvictWithoutSpare = "evict-without-spare",
         /// A workload of size zero lets a node stop with its data, although other members stay.
         SizeZeroStops = "size-zero-stops",
         /// A repeated write is not recognised while the first one is still in flight.

@@ -322,7 +322,7 @@ impl Coordinator {
 }
 
 /// Returns the members of the unsettled partitions that have fewer usable in-sync replicas than `min_in_sync`, but at
-/// least one. A partition with a member that is down is always unsettled.
+/// least one, and for which another node could take a replica. A partition with a member that is down is always unsettled.
 fn members_of_scarce(state: &ClusterState) -> BTreeSet<RaftId> {
     let too_few = 1..state.config().min_in_sync as usize;
     if too_few.is_empty() {
@@ -331,6 +331,10 @@ fn members_of_scarce(state: &ClusterState) -> BTreeSet<RaftId> {
     let unsettled = state.partitions().unsettled().map(|(_, it)| it);
     let scarce = unsettled.filter(|it| too_few.contains(&state.usable_replicas(it)));
     scarce
+        .filter(|partition| {
+            planted!(EvictWithoutSpare => return true);
+            state.has_spare_node(partition)
+        })
         .flat_map(|partition| partition.members())
         .collect_tree()
 }

@@ -93,7 +93,6 @@ impl Coordinator {
             }
         }
         let is_due = |partition: &Partition| {
-            let mut takers = state.nodes().filter(|node| node.takes_data());
             let is_scarce = partition.members().any(|node| overdue.contains(&node))
                 && state.usable_replicas(partition) < state.replicas_needed(partition);
             let kept = partition.members().filter_map(|node| state.node(node));
@@ -103,7 +102,7 @@ impl Coordinator {
             });
             partition.primary.is_some()
                 && (is_scarce || kept.count() < state.config().replication_factor as usize)
-                && takers.any(|it| it.status.is_live() && !partition.is_member(it.raft_id))
+                && state.has_spare_node(partition)
         };
         let due = state.partitions_by_id().filter(|(_, it)| is_due(it));
         let partitions = due.map(|(id, _)| id).collect();

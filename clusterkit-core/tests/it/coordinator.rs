@@ -711,3 +711,30 @@ fn a_leader_that_skips_states_does_not_count_an_earlier_outage() {
     // It went down for the second time, so the delay is longer.
     assert!(evicts(&world.state, delay * 3));
 }
+
+/// After a restart of all nodes, one is still catching up and another starts late.
+#[test]
+fn too_few_replicas_shorten_the_repair_delay_only_if_another_node_can_take_one() {
+    for (nodes, evicts_at_once) in [(3, false), (4, true)] {
+        let mut world = World::placed(nodes, 4, &[1, 2, 3]);
+        world.configure(ConfigChange {
+            min_in_sync: Some(2),
+            ..ConfigChange::default()
+        });
+        world.down(&[2]);
+        world.up(&[2]);
+        world.down(&[3]);
+        let partition = world.state.partitions().iter().next().unwrap();
+        assert_eq!(world.state.usable_replicas(partition), 1);
+        let mut coordinator = Coordinator::new(DetectorConfig::default()).unwrap();
+        coordinator.handle_leadership(Some(RaftId(1)), 1, Instant::ZERO);
+        let mut evicts = |now: Duration| {
+            let decision = coordinator.decide(&world.state, Instant::ZERO + now, AT);
+            let mut commands = decision.commands.iter();
+            commands.any(|command| matches!(command, Command::Evict { .. }))
+        };
+        assert_eq!(evicts(Duration::ZERO), evicts_at_once, "{nodes} nodes");
+        let delay = Duration::from_millis(world.state.config().repair_delay_ms);
+        assert!(evicts(delay), "{nodes} nodes");
+    }
+}

@@ -69,6 +69,7 @@ checkers! {
     PlansAreTold = "plans-are-told" [800, 0, 0];
     AStopIsNoOutage = "a-stop-is-no-outage" [100, 0, 0];
     StoppedNodesAreWaitedFor = "stopped-nodes-are-waited-for" [150, 0, 0];
+    EarlyEvictionsHelp = "early-evictions-help" [110, 0, 0];
     TheConcernedAreTold = "the-concerned-are-told" [800, 0, 0];
     MembersKeepTheirCopy = "members-keep-their-copy" [300, 0, 0];
     SourcesAreOthers = "sources-are-others" [800, 0, 0];

@@ -2,7 +2,7 @@
 
 use clusterkit_sim::Checker;
 
-use super::row::{Row, full};
+use super::row::{Row, core, full};
 
 const FULL_DISK_THROUGH_A_JOIN: &str = "\
     2s full-disk node=3 lasts=3s\n\
@@ -38,6 +38,12 @@ const RETURNS_AT_THE_TIMEOUT: &str = "\
     11s crash node=3 unsynced=kept operation=0 lasts=1s\n";
 
 pub(super) const TABLE: &[Row] = &[
+    core(
+        "evict-without-spare",
+        Checker::EarlyEvictionsHelp,
+        1_000,
+        "a node that starts a second late copies all its data again",
+    ),
     full(
         "announced-is-silent",
         Checker::ReachedIsNotMarkedDown,

@@ -45,6 +45,12 @@ impl ClusterState {
         live.count() + usize::from(slow.is_some()) - self.links_of(partition).filter(lasts).count()
     }
 
+    /// Returns whether a live node could take a new replica of `partition`.
+    pub(crate) fn has_spare_node(&self, partition: &Partition) -> bool {
+        let mut takers = self.nodes().filter(|node| node.takes_data());
+        takers.any(|node| node.status.is_live() && !partition.is_member(node.raft_id))
+    }
+
     pub(in crate::state) fn links_of<'a>(
         &'a self,
         partition: &'a Partition,

@@ -99,6 +99,13 @@ impl World {
                     format!("{node} said goodbye, and its outages changed: {outages:?}")
                 })
             }
+            Command::MarkDown { nodes, .. } => {
+                for node in nodes.iter().filter_map(|&node| step.after.node(node)) {
+                    let outage = (node.raft_id, node.status_since);
+                    self.oracle.marked_down.entry(outage).or_insert(self.now);
+                }
+                Ok(())
+            }
             Command::Announce { node, .. } => {
                 self.oracle.stopped.remove(node);
                 Ok(())

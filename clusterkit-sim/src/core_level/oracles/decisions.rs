@@ -75,6 +75,7 @@ impl World {
                 };
                 let is_new = |node: &Node| is_new(view, node);
                 self.check_waited_for(view, nodes, is_new)?;
+                self.check_early_eviction(view, nodes)?;
                 if !need_no_delay(view, nodes, is_new) {
                     let all = self.log.state.partitions_by_id().map(|(id, _)| id);
                     self.check_protected(slot, "an eviction", all)?;
@@ -120,6 +121,32 @@ impl World {
             Checker::StoppedNodesAreWaitedFor,
             || format!("{early:?} are evicted within {delay:?} after their goodbye"),
         )
+    }
+
+    /// Checks that a node is evicted within its repair delay only if another node can take one of its replicas.
+    fn check_early_eviction(&self, state: &ClusterState, evicted: &[RaftId]) -> Check {
+        let checker = Checker::EarlyEvictionsHelp;
+        if !self.trusts_clocks {
+            checker.skip(Cause::Drift);
+            return Ok(());
+        }
+        for node in evicted.iter().filter_map(|&node| state.node(node)) {
+            let id = node.raft_id;
+            // The clock of the leader may be fast.
+            let delay = state.repair_delay(node) * 4 / 5;
+            let down_at = self.oracle.marked_down.get(&(id, node.status_since));
+            let is_early = down_at.is_some_and(|&at| self.now < at + delay);
+            let takers = state.nodes().filter(|it| it.takes_data());
+            let mut takers = takers.filter(|it| it.status.is_live());
+            let helps = takers.any(|taker| {
+                let mut partitions = state.partitions().iter();
+                partitions.any(|it| it.is_member(id) && !it.is_member(taker.raft_id))
+            });
+            ensure(!is_early || helps, checker, || {
+                format!("{id} is evicted within {delay:?}, and no node can take its replicas")
+            })?;
+        }
+        Ok(())
     }
 
     /// Checks that the log names a leader before this leader proposes anything else.

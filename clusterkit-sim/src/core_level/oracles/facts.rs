@@ -8,6 +8,7 @@ use clusterkit_core::event::PartitionChanged;
 use clusterkit_core::id::{DiskId, Epoch, LogIndex, PartitionId, PlanId, RaftId, StageId};
 use clusterkit_core::partition::Partition;
 use clusterkit_core::state::ClusterState;
+use clusterkit_core::time::UnixMillis;
 
 use super::violation::{Check, ensure};
 use crate::coverage::Checker;
@@ -50,6 +51,8 @@ pub(crate) struct Oracle {
     pub(crate) plan_cancelled: bool,
     /// When nodes announced a graceful shutdown.
     pub(crate) stopped: BTreeMap<RaftId, Duration>,
+    /// When each outage began, by the node and the time that the state has for it.
+    pub(crate) marked_down: BTreeMap<(RaftId, UnixMillis), Duration>,
     /// The epochs of all ownerships of each partition.
     pub(crate) ownerships: BTreeMap<PartitionId, BTreeSet<Epoch>>,
     /// The writes that were acknowledged when a member last fell behind.
