@@ -116,6 +116,7 @@ mod tests {
 
     fn with_eight_files() -> (SimDisk, BufferBallast) {
         let disk = SimDisk::new("disk", Rng::new(1));
+        disk.allow_ballast();
         let ballast = BufferBallast::open(&disk.directory());
         for count in 1..=8 {
             assert_eq!(adjust(&disk, &ballast, 1_000), (count, false));

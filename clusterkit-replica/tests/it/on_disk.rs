@@ -421,6 +421,7 @@ async fn deleting_frees_space_on_a_full_disk() {
 async fn a_burst_of_large_values_is_refused_before_the_store_runs_out_of_space() {
     // As a real one, this disk counts only the written pages of a file.
     let disk = SimDisk::new("disk", Rng::new(1));
+    disk.allow_ballast();
     disk.full(Some(32 << 20));
     let options = options(1, None).directory(disk.directory());
     let store = OnDisk::open(&options).await.unwrap();

@@ -98,6 +98,7 @@ struct State {
     /// Number of operations until one of them fails.
     fails_after: Option<u64>,
     capacity_bytes: Option<u64>,
+    allows_ballast: bool,
     sync_takes: RangeInclusive<Duration>,
     /// The time until the syncs that hang will end.
     hangs_for: Duration,
@@ -149,6 +150,7 @@ impl SimDisk {
                 dies_after: None,
                 fails_after: None,
                 capacity_bytes: None,
+                allows_ballast: false,
                 sync_takes: Duration::ZERO..=Duration::ZERO,
                 hangs_for: Duration::ZERO,
                 figures: DiskFigures::default(),
@@ -237,9 +239,17 @@ impl SimDisk {
     }
 
     /// Sets the capacity: writes fail that need more than `bytes` for all files together. `None` removes the limit.
-    /// [`Directory::reserve`] takes up space only while there is a limit.
     pub fn full(&self, bytes: Option<u64>) {
         self.lock().capacity_bytes = bytes;
+    }
+
+    /// Lets [`Directory::reserve`] take up space. By default it does nothing, because ballast would absorb the few writes
+    /// of most tests.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    pub fn allow_ballast(&self) {
+        self.lock().allows_ballast = true;
     }
 
     /// Returns the size of all files in bytes.

@@ -146,8 +146,7 @@ impl Directory for Handle {
     }
 
     fn reserve(&self, name: &str, bytes: usize) -> io::Result<()> {
-        // Ballast would absorb the few writes of most runs, so only a disk that has a limit already takes it.
-        if self.run.read()?.capacity_bytes.is_none() {
+        if !lock(&self.run.state).allows_ballast {
             return Ok(());
         }
         let file = self.create(name);

@@ -56,13 +56,14 @@ impl World {
             let names = disk.names_with_content().into_iter();
             names.filter(|name| name.starts_with(BALLAST)).count()
         };
+        disk.allow_ballast();
         disk.full(Some(ROOMY_BYTES));
         self.store_bulk(megabytes)?;
         self.wait(REACTION)?;
         let held = ballast();
         self.note(format_args!("bulk: {held} ballast files"));
         if held == 0 {
-            // The store of this run has a small write buffer, or none.
+            // The store of this run has a small write buffer, or none. If no run held ballast, its planted bugs would be missed.
             return Ok(());
         }
         disk.full(Some(disk.used_bytes() + LEFT_BYTES));

@@ -360,6 +360,17 @@ fn a_full_disk_refuses_only_operations_that_need_space() {
 }
 
 #[test]
+fn ballast_takes_space_only_where_it_is_allowed() {
+    let disk = SimDisk::new("node", Rng::new(1));
+    disk.full(Some(1 << 20));
+    disk.directory().reserve("ballast", 8_192).unwrap();
+    assert_eq!(disk.used_bytes(), 0);
+    disk.allow_ballast();
+    disk.directory().reserve("ballast", 8_192).unwrap();
+    assert_eq!(disk.used_bytes(), 8_192);
+}
+
+#[test]
 fn a_slow_disk_is_late_by_its_syncs() {
     let disk = SimDisk::new("node", Rng::new(1));
     let (one, other) = (disk.directory(), disk.directory());
