@@ -126,14 +126,6 @@ impl World {
             })
     }
 
-    pub(super) fn wait(&mut self, time: Duration) -> Result<(), Violation> {
-        let until = self.now + time;
-        while self.now < until {
-            self.turn()?;
-        }
-        Ok(())
-    }
-
     /// Kills all processes, or shuts them down.
     fn stop_all(&mut self) -> Result<(), Violation> {
         if self.rng.chance(500) {

@@ -301,10 +301,7 @@ impl World {
                 );
                 return Err(Violation::new("platform-stalls", detail, self.now));
             }
-            let probe_at = self.now + PROBE_INTERVAL;
-            while self.now < probe_at {
-                self.turn()?;
-            }
+            self.wait(PROBE_INTERVAL)?;
         }
         Ok(())
     }

@@ -448,6 +448,15 @@ impl World {
         self.settle()
     }
 
+    /// Advances the world by at least `time`.
+    pub(super) fn wait(&mut self, time: Duration) -> Result<(), Violation> {
+        let until = self.now + time;
+        while self.now < until {
+            self.turn()?;
+        }
+        Ok(())
+    }
+
     /// Advances the world by one turn.
     pub(super) fn turn(&mut self) -> Result<(), Violation> {
         self.now += TURN;
