@@ -177,8 +177,9 @@ impl Coordinator {
         }
     }
 
-    /// Evicts nodes that stayed down longer than the repair delay, or earlier when too few replicas
-    /// remain or a new node can take theirs. Protected mode spares those that are expected back and have no such successor.
+    /// Evicts nodes that stayed down longer than the repair delay. It evicts earlier if a new node can take their replicas,
+    /// or if too few replicas remain and a spare node can take one. Protected mode spares the nodes that are expected back
+    /// and have no new node as their successor.
     pub(super) fn evict(
         &self,
         state: &ClusterState,
