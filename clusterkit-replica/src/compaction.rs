@@ -27,6 +27,10 @@ use crate::store::buffer::WriteBuffer;
 /// A durable store is asked to fsync if the WAL would otherwise keep more of a partition's log, in bytes.
 const UNSYNCED_MAX_BYTES: usize = 64 << 10;
 
+/// The partitions share the records that repeat their logs, up to this size in bytes. The compaction cannot write during
+/// the fsync of a record, so one record for each partition would delay it by as many fsyncs.
+const STAGED_MAX_BYTES: usize = 256 << 10;
+
 /// A routine compaction rests after each stretch of work. All replicas compact at about the same time, and writes would
 /// queue up behind their use of processors and disks.
 const WORK_PERIOD: Duration = Duration::from_millis(5);
@@ -90,7 +94,7 @@ impl Compactor {
     }
 
     async fn fill_compacted(&self) -> Result<(), StoreError> {
-        let (mut starts, mut unsynced) = (Vec::new(), 0);
+        let (mut starts, mut unsynced, mut staged) = (Vec::new(), 0, 0);
         let mut rested_at = self.host.now();
         for partition in self.partitions.ids() {
             if self.host.now() >= rested_at + WORK_PERIOD
@@ -99,7 +103,9 @@ impl Compactor {
                 tokio::time::sleep(REST_PERIOD).await;
                 rested_at = self.host.now();
             }
-            let copied = self.copy_partition(partition, &mut unsynced).await;
+            let copied = self
+                .copy_partition(partition, &mut unsynced, &mut staged)
+                .await;
             if copied
                 .as_ref()
                 .is_err_and(|error| error.is::<UnreadableSnapshot>())
@@ -108,7 +114,12 @@ impl Compactor {
             }
             let seq = copied.map_err(|it| format!("no snapshot of partition {partition}: {it}"))?;
             starts.push((partition, seq));
+            if staged >= STAGED_MAX_BYTES {
+                staged = 0;
+                self.disk.wake();
+            }
         }
+        self.disk.wake();
         // Until the entries in a snapshot are committed, followers may need them from the current file.
         loop {
             let measured = self.disk.measured();
@@ -126,11 +137,13 @@ impl Compactor {
         self.partitions.flushed().await
     }
 
-    /// Gives the compacted file all that it needs of `partition`. Returns the last entry in the snapshot.
+    /// Gives the compacted file all that it needs of `partition`. Returns the last entry in the snapshot. Adds the size
+    /// of the entries that wait for the writer to `staged`.
     async fn copy_partition(
         &self,
         partition: PartitionId,
         unsynced: &mut usize,
+        staged: &mut usize,
     ) -> Result<u64, StoreError> {
         let locks = self.partitions.locks(partition)?;
         let _replacing = locks.replacing.lock().await;
@@ -161,7 +174,8 @@ impl Compactor {
         self.partitions.update(partition, |local| {
             if let Ok(seq) = written {
                 let bytes = local.replica.persist_again_after(seq);
-                self.disk.submit(partition, &mut local.replica, None);
+                self.disk.stage(partition, &mut local.replica, None);
+                *staged += bytes;
                 self.disk.space().resubmitted(bytes);
                 if logs_last_write && let Some(write) = local.replica.last_known_write() {
                     self.disk.stage(
@@ -198,8 +212,7 @@ impl Compactor {
         let state = self.partitions.update(partition, |local| {
             if local.replica.quorum().is_some() {
                 let quorum = Change::Quorum(partition, local.replica.quorum());
-                self.disk
-                    .submit(partition, &mut local.replica, Some(quorum));
+                self.disk.stage(partition, &mut local.replica, Some(quorum));
             }
             (local.replica.last() != Position::START).then(|| local.condition().is_complete())
         });

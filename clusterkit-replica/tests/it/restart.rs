@@ -3,8 +3,11 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use clusterkit_replica::{Error, Fresh, InMemory, Options, Replica, State, Write};
+use clusterkit::{Environment, Execution};
+use clusterkit_replica::{Error, Fresh, InMemory, Options, PartitionId, Replica, State, Write};
 use serde::{Deserialize, Serialize};
+use sim_disk::Rng;
+use sim_disk::disk::SimDisk;
 
 use crate::kept::until_compacted;
 
@@ -46,6 +49,38 @@ async fn a_restart_keeps_the_data() {
         }
         node.shutdown().await;
     }
+}
+
+#[tokio::test]
+async fn the_partitions_share_the_fsyncs_of_a_stop() {
+    const PARTITIONS: u32 = 256;
+    let disk = SimDisk::new("disk", Rng::new(1));
+    let start = async || {
+        let mut environment = Environment::default();
+        // The WAL's writer then runs whenever the compaction yields, however busy the machine is.
+        environment.execution = Execution::Inline;
+        let options = Options::new("node-1", "127.0.0.1:0")
+            .directory(disk.directory())
+            .environment(environment)
+            .partitions(PARTITIONS);
+        let store = InMemory::<Names>::default();
+        Replica::start(options, store).await.unwrap()
+    };
+    let node = start().await;
+    for key in 0..PARTITIONS {
+        let write = node.write(PartitionId(key), (key, "name".into()));
+        write.await.unwrap();
+    }
+    let before = disk.figures().syncs;
+    node.shutdown().await;
+    let syncs = disk.figures().syncs - before;
+    assert!(syncs < u64::from(PARTITIONS / 8), "{syncs} fsyncs");
+    let node = start().await;
+    for key in 0..PARTITIONS {
+        let read = node.read(PartitionId(key), Fresh::Latest, |names| names.0.len());
+        assert_eq!(read.await.unwrap(), 1);
+    }
+    node.shutdown().await;
 }
 
 #[tokio::test]
