@@ -29,16 +29,17 @@ const STATIC: [&str; 8] = [
 /// What `docker inspect` shows of a container.
 const ADDRESS: &str = "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}";
 
-/// A running cluster. Dropping it removes its containers, networks and disks.
+/// A running cluster. Dropping it saves the log of its containers, and removes them with their networks and disks.
 #[derive(Debug)]
 pub(crate) struct Containers {
     root: PathBuf,
+    log: PathBuf,
     project: String,
     token: Token,
 }
 
 impl Containers {
-    /// Builds the image, and starts three nodes. `directory` is for the files of the image.
+    /// Builds the image, and starts three nodes. `directory` is for the files of the image, and for the log.
     pub(crate) fn start(directory: &Path) -> anyhow::Result<Self> {
         let root = workspace::root()?;
         let image = directory.join("image");
@@ -49,6 +50,7 @@ impl Containers {
         }
         let containers = Self {
             root,
+            log: directory.join("containers.txt"),
             project: format!("clusterkit-test-{}", std::process::id()),
             token: Token::generate(Grant::Join)?,
         };
@@ -121,6 +123,10 @@ impl Containers {
 
 impl Drop for Containers {
     fn drop(&mut self) {
+        let log = self.compose("new", &["--profile", "more", "logs", "--no-color"]);
+        if let Err(error) = log.and_then(|log| Ok(std::fs::write(&self.log, log)?)) {
+            println!("the log of the containers is lost: {error:#}");
+        }
         let down = [
             "--profile",
             "more",
