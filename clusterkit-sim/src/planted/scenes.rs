@@ -91,10 +91,10 @@ pub(super) const LINK_STAYS_BROKEN: &str = "\
     2s cut from=n2 to=n3 both=true lasts=0.5s\n\
     2.002s stay\n";
 
-/// One of the two nodes that still take data crashes.
+/// One of the two nodes that still take data crashes, for longer than any repair delay that `kv` draws.
 pub(super) const CRASH_AFTER_DRAIN: &str = "\
     2s drain node=2 on=true leave=false\n\
-    3s crash node=3 unsynced=kept operation=0 lasts=1s\n";
+    3s crash node=3 unsynced=kept operation=0 lasts=6s\n";
 
 /// Node 2 is in the best zone for primaries.
 pub(super) const ONE_PREFERRED_NODE: &str = "\
