@@ -1,7 +1,8 @@
 //! [`Sessions`]: the commands of typed calls that their clients may still repeat in one partition. `ids` owns them.
 //!
 //! The id of such a command is its client and a sequence number. It also carries a floor: the client waits for no command with a
-//! lower number. So these are forgotten at once, and refused from then on. What stays of an idle client is its last command.
+//! lower number. So these are forgotten at once, and refused from then on. What stays of an idle client is every command from its last
+//! floor on.
 //!
 //! A large answer may be missing. A repetition of its command is then still not applied, but ends with an unknown outcome.
 

@@ -163,12 +163,13 @@ async fn check_applied_once<S: TallyStore, F>(
     sums.sort_unstable();
     assert!(sums.iter().copied().eq(1..=sums.len() as u64), "{sums:?}");
     assert_eq!(call.read(&Sum(())).await, Ok(sums.len() as u64));
+    // Any number of commands may have overtaken one that waited for a retry. Only the next command says that it has ended.
+    assert_eq!(call.write(&Add(1)).await, Ok(sums.len() as u64 + 1));
     for node in nodes(&cluster) {
-        let bytes = metric(node, "request_ids_bytes").await;
-        assert!(
-            bytes < 3_000.0,
-            "the 8 open commands of one client take {bytes} bytes"
-        );
+        until("the node remembers at most one command", async || {
+            metric(node, "request_ids_bytes").await < 700.0
+        })
+        .await;
     }
     cluster.shutdown().await;
 }
