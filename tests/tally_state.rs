@@ -1,7 +1,7 @@
 //! [`Tally`]: a small state with a timer, for both stores. The tests of replication and of the simulator include this file.
 
 use bytes::Bytes;
-use clusterkit::UnixMillis;
+use clusterkit::cluster::UnixMillis;
 use clusterkit_replica::{DiskState, DiskView, Error, PartitionId, State, Transaction, Write};
 use serde::{Deserialize, Serialize};
 

@@ -7,8 +7,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
+use clusterkit::ClusterKit;
+use clusterkit::cluster::{Cas, Drain};
 use clusterkit::disk::Directory;
-use clusterkit::{Cas, ClusterKit, Drain, StartError, describe};
+use clusterkit::error::{StartError, describe};
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use async_trait::async_trait;
+use clusterkit::id::{Epoch, PartitionId};
 use clusterkit::metrics::{Gauges, Metric};
 use clusterkit::replica::ALARMS_PAUSED_KEY;
-use clusterkit::{Epoch, PartitionId};
 use clusterkit_objects::{AlarmClock, AlarmHook, DueAlarm, HookEnd, Objects};
 use serde_json::json;
 use tokio::sync::watch;

@@ -9,7 +9,9 @@ use anyhow::{Context, ensure};
 use axum::http::HeaderValue;
 use axum::http::uri::{Authority, PathAndQuery};
 use clap::Parser;
-use clusterkit::{Grant, NodeArgs, Token, input};
+use clusterkit::admin::{Grant, Token};
+use clusterkit::input;
+use clusterkit::options::NodeArgs;
 use clusterkit_objects::HOOKS_MAX;
 use tokio::net::{TcpListener, lookup_host};
 

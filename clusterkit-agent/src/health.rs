@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::StatusCode;
-use clusterkit::{ClusterKit, Health, HealthReport};
+use clusterkit::ClusterKit;
+use clusterkit::status::{Health, HealthReport};
 use tokio::time::{sleep, timeout};
 
 use crate::application::{Application, Run};

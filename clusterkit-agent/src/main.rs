@@ -48,9 +48,13 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::Parser;
+use clusterkit::cluster::StopCause;
+use clusterkit::event::ChangeStage;
 use clusterkit::log::LogOutput;
+use clusterkit::options::{Settings, Volatile};
 use clusterkit::replica::ReplicaHandle;
-use clusterkit::{ChangeStage, ClusterKit, Health, Hooks, Options, Settings, StopCause, Volatile};
+use clusterkit::status::Health;
+use clusterkit::{ClusterKit, Hooks, Options};
 use clusterkit_objects::{AlarmClock, Objects};
 use futures_util::FutureExt;
 use tokio::runtime::Handle;
@@ -136,13 +140,14 @@ async fn run(args: Args) -> anyhow::Result<ExitCode> {
             anyhow::Ok(())
         };
         let alarms = agent.alarms.clone();
+        let stop_limit = node.stop_limit();
         let finishing = async move {
             if let Some(alarms) = alarms {
-                alarms.finish().await;
+                let _ = tokio::time::timeout(stop_limit, alarms.finish()).await;
             }
         };
         stopped = tokio::select! {
-            stopped = node.finish_at_signal(finishing) => stopped.context("the node has failed"),
+            stopped = node.run_until_signal_with(finishing) => stopped.context("the node has failed"),
             Err(error) = agreeing => {
                 agent.refused.cancel();
                 agreement::leave_if_empty(&node).await;

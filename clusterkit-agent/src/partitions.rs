@@ -8,10 +8,12 @@ use std::future::pending;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use clusterkit::ClusterKit;
+use clusterkit::cluster::Instant;
 use clusterkit::delegation::Delegation;
-use clusterkit::{
-    ChangeStage, ClusterKit, Epoch, HookResult, Instant, PartitionChange, PartitionId,
-};
+use clusterkit::event::ChangeStage;
+use clusterkit::hooks::{HookResult, PartitionChange};
+use clusterkit::id::{Epoch, PartitionId};
 use clusterkit_objects::Objects;
 use futures_util::FutureExt;
 use futures_util::future::join_all;

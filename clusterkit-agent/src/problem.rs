@@ -8,9 +8,9 @@ use axum::http::header::RETRY_AFTER;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
+use clusterkit::error::{NodeError, ProposeError};
 use clusterkit::proxy::is_grpc;
 use clusterkit::proxy::rules::FromNode;
-use clusterkit::{NodeError, ProposeError};
 use futures_util::future::BoxFuture;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 

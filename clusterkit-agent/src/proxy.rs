@@ -15,7 +15,7 @@ use axum::response::Response;
 use clusterkit::net::Caller;
 use clusterkit::proxy::{is_grpc, rules};
 use clusterkit::replica::OPERATOR_PATH;
-use clusterkit::{OwnedKey, OwnerLayer, StreamedBody};
+use clusterkit::routing::{OwnedKey, OwnerLayer, StreamedBody};
 use futures_util::{FutureExt, TryFutureExt};
 use http_body_util::{BodyExt, Either};
 use hyper::upgrade::OnUpgrade;

@@ -4,8 +4,8 @@ use std::io;
 use std::path::Path;
 
 use anyhow::Context;
-use clusterkit::ProgramStore;
 use clusterkit::disk::{Directory, DirectoryLock, OsDirectory};
+use clusterkit::options::ProgramStore;
 
 const FILE: &str = "clusterkit.label";
 const LOCK_FILE: &str = "clusterkit.label.lock";

@@ -48,7 +48,6 @@ mod builder;
 mod call;
 mod client;
 mod clock;
-mod deprecated;
 mod error;
 mod follow;
 #[cfg(any(feature = "reqwest", feature = "tonic"))]
@@ -84,8 +83,6 @@ pub use clusterkit_http::api::verify;
 pub use clusterkit_http::client as http;
 pub use clusterkit_http::net;
 pub use clusterkit_tls::{Token, TokenError};
-#[allow(deprecated, reason = "released names stay")]
-pub use deprecated::Role;
 pub use error::{CallError, ConnectError, NodeFailure, RefreshError};
 pub use http_source::{HttpSource, HttpSourceLimits, secured_http};
 pub use retry::{CallFailure, CallOutcome, Decision, ExponentialRetry, FailedAttempt, RetryPolicy};

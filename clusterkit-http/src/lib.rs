@@ -47,7 +47,6 @@
 //! | `grpc` | Adds the gRPC service of a node, and gRPC between nodes. Enables `tower` and `http2` |
 //! | `openapi` | Adds `routes::openapi`, the OpenAPI document of the endpoints. Enables `server` |
 //! | `opentelemetry` | Propagates the trace context in requests |
-//! | `planted` | Deprecated: has no effect |
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 pub mod api;

@@ -5,7 +5,11 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use clusterkit::{Answerer, AskError, ClusterKit, Node, PartitionId, RaftId};
+use clusterkit::ClusterKit;
+use clusterkit::cluster::Node;
+use clusterkit::error::AskError;
+use clusterkit::id::{PartitionId, RaftId};
+use clusterkit::options::Answerer;
 use clusterkit_raft::codec;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};

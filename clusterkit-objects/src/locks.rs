@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use clusterkit::Instant;
+use clusterkit::cluster::Instant;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 

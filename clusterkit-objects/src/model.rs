@@ -1,7 +1,8 @@
 //! Objects and their changes. The names of fields and variants are stored in the WAL and in `records`, and sent between nodes.
 
 use bytes::Bytes;
-use clusterkit::{ConfigError, UnixMillis, describe};
+use clusterkit::cluster::UnixMillis;
+use clusterkit::error::{ConfigError, describe};
 use clusterkit_replica::Error;
 pub use clusterkit_replica::Position;
 use serde::{Deserialize, Serialize};

@@ -7,7 +7,8 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 use clusterkit::delegation::Delegation;
-use clusterkit::{ClusterKit, Options, PartitionId};
+use clusterkit::id::PartitionId;
+use clusterkit::{ClusterKit, Options};
 use clusterkit_core::planted;
 use clusterkit_replica::{Error, OnDisk, Replica};
 use futures_util::future::join_all;

@@ -3,8 +3,8 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use clusterkit::PartitionId;
 use clusterkit::delegation::Delegation;
+use clusterkit::id::PartitionId;
 use clusterkit_core::level::LIVENESS;
 use clusterkit_replica::{DiskView, Error, Fresh, OnDisk, Replica};
 use serde::{Deserialize, Serialize};

@@ -4,7 +4,7 @@
 //! id, separated by NUL.
 
 use bytes::Bytes;
-use clusterkit::UnixMillis;
+use clusterkit::cluster::UnixMillis;
 use clusterkit_raft::codec;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

@@ -34,10 +34,6 @@
 //! rejects a member that returns with an empty disk under its old id.
 //!
 //! The manual, which these pages cite, is in the repository.
-//!
-//! # Cargo features
-//!
-//! The only feature, `planted`, is deprecated and has no effect.
 
 pub mod channel;
 pub mod codec;

@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use std::fmt::{Debug, Display};
 
 use bytes::Bytes;
-use clusterkit::{Epoch, PartitionId, UnixMillis, describe};
+use clusterkit::cluster::UnixMillis;
+use clusterkit::error::describe;
+use clusterkit::id::{Epoch, PartitionId};
 use clusterkit_raft::codec;
 
 use crate::position::{Position, Write};

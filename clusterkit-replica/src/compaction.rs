@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use clusterkit::PartitionId;
+use clusterkit::id::PartitionId;
 use clusterkit_core::level::LIVENESS;
 
 use crate::host::Host;

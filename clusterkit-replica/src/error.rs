@@ -2,7 +2,9 @@
 
 use std::fmt::{self, Display};
 
-use clusterkit::{ConfigError, NoToken, PartitionId, StartError, describe};
+use clusterkit::error::{ConfigError, StartError, describe};
+use clusterkit::id::PartitionId;
+use clusterkit::ownership::NoToken;
 
 use crate::position::Position;
 use crate::store::StoreError;

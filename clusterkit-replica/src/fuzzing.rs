@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use clusterkit::Execution;
 use clusterkit::disk::Directory;
+use clusterkit::options::Execution;
 use clusterkit::storage::StorageError;
 
 use crate::error::Error;

@@ -72,7 +72,6 @@
 //! | `axum` | Re-exports `OwnerLayer`, turns errors into axum responses, reads `Idempotency-Key`, and serves locks |
 //! | `redb` | Adds `OnDisk`, a store for data that is larger than memory |
 //! | `testing` | Adds `testing::TestCluster`, which runs a [`Replica`] on several nodes in one process |
-//! | `planted` | Deprecated: has no effect |
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod ack;
@@ -110,9 +109,13 @@ pub mod typed;
 
 pub use ack::Ack;
 pub use check::{StoreDefect, check_store};
-pub use clusterkit::{ClusterKit, Epoch, NoToken, Options, PartitionId, StartError, UnixMillis};
+pub use clusterkit::cluster::UnixMillis;
+pub use clusterkit::error::StartError;
+pub use clusterkit::id::{Epoch, PartitionId};
+pub use clusterkit::ownership::NoToken;
 #[cfg(feature = "axum")]
-pub use clusterkit::{OwnedKey, OwnerLayer};
+pub use clusterkit::routing::{OwnedKey, OwnerLayer};
+pub use clusterkit::{ClusterKit, Options};
 pub use engine::reads::Fresh;
 pub use error::Error;
 #[cfg(feature = "redb")]

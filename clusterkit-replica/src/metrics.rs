@@ -5,9 +5,9 @@ use std::sync::atomic::Ordering;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use clusterkit::Metric;
-use clusterkit::metrics::{Counters, Durations, Gauges};
-use clusterkit::{Instant, NodeId};
+use clusterkit::cluster::Instant;
+use clusterkit::id::NodeId;
+use clusterkit::metrics::{Counters, Durations, Gauges, Metric};
 use clusterkit_http::DurationSeries;
 
 use crate::error::Error;

@@ -2,7 +2,8 @@
 
 use std::fmt;
 
-use clusterkit::{Epoch, UnixMillis};
+use clusterkit::cluster::UnixMillis;
+use clusterkit::id::Epoch;
 use serde::{Deserialize, Serialize};
 
 /// The position of an operation in the log of its partition, like a term and index in Raft. Later operations have

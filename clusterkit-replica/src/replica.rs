@@ -8,7 +8,9 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clusterkit::{ClusterKit, PartitionId, StopCause};
+use clusterkit::ClusterKit;
+use clusterkit::cluster::StopCause;
+use clusterkit::id::PartitionId;
 use clusterkit_raft::codec;
 use serde::de::DeserializeOwned;
 

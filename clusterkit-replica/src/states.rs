@@ -5,8 +5,9 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit::Options;
+use clusterkit::error::{ConfigError, StartError};
 use clusterkit::replica::Pool;
-use clusterkit::{ConfigError, Options, StartError};
 use clusterkit_core::health::RETIRED;
 use clusterkit_raft::codec;
 use serde::Serialize;

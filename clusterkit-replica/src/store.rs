@@ -11,7 +11,9 @@ use std::sync::{Arc, Mutex, Once, PoisonError, RwLock};
 use std::thread::ThreadId;
 
 use bytes::Bytes;
-use clusterkit::{PartitionId, UnixMillis, describe};
+use clusterkit::cluster::UnixMillis;
+use clusterkit::error::describe;
+use clusterkit::id::PartitionId;
 use clusterkit_core::planted;
 use clusterkit_raft::codec;
 use serde::Serialize;

@@ -4,7 +4,7 @@
 use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};
 
-use clusterkit::UnixMillis;
+use clusterkit::cluster::UnixMillis;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// A time for each of some keys, as a field of a [`State`](crate::State). It is serialized as a map.

@@ -54,10 +54,6 @@
 //! The example `failover` of this crate is a complete application with an invariant to check.
 //!
 //! `cargo xtask sim` runs many seeds in parallel processes, using the binary of this crate.
-//!
-//! # Cargo features
-//!
-//! The features `kv` and `planted` are deprecated, and have no effect.
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 #[doc(hidden)]
@@ -66,7 +62,6 @@ pub mod check;
 mod check_table;
 pub mod core_level;
 mod coverage;
-mod deprecated;
 pub mod disk;
 pub mod full;
 mod outcome;
@@ -84,8 +79,6 @@ pub use check_table::CheckTable;
 /// Unstable: only for the crates of ClusterKit.
 #[doc(hidden)]
 pub use coverage::{CheckRecord, Checker};
-#[allow(deprecated, reason = "released names stay")]
-pub use deprecated::{Client, Outcome, Report};
 pub use full::{Failure, Observer, Process, Program, ProgramError, SimClient, Simulation, Totals};
 pub use outcome::{Level, MalformedOutcome, OpenChecks, SeedOutcome};
 pub use rng::Rng;

@@ -14,7 +14,7 @@ use std::thread::ThreadId;
 use std::time::Duration;
 
 use bytes::Bytes;
-use clusterkit::ConfigError;
+use clusterkit::error::ConfigError;
 use clusterkit_replica::typed::{QueryContext, Rejection, TypedAnswer, TypedQuery};
 use clusterkit_replica::{
     Options, PartitionId, Position, Snapshot, Store, StoreError, UnixMillis, Write,

@@ -8,10 +8,10 @@ use std::time::Duration;
 use clusterkit_core::explain::PreviewId;
 use clusterkit_core::id::{Epoch, NodeId};
 use clusterkit_core::lease::NoToken;
-use clusterkit_core::text::describe;
 
 pub use clusterkit_core::config::ConfigError;
 pub use clusterkit_core::control::ProposeError;
+pub use clusterkit_core::text::describe;
 pub use clusterkit_core::topology::LookupError;
 #[cfg(feature = "tower")]
 pub use clusterkit_http::tower::BodyError;

@@ -58,12 +58,10 @@
 //! | `clap` | Adds `options::NodeArgs`: the options of a node as command-line flags |
 //! | `opentelemetry` | Continues the trace of the sender in the span of each request |
 //! | `testing` | Adds `testing::TestCluster`: a cluster in one process, for the tests of an application |
-//! | `planted` | Deprecated: has no effect |
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 pub mod admin;
 mod config;
-mod deprecated;
 mod discovery;
 mod driver;
 pub mod error;
@@ -257,103 +255,3 @@ pub use hooks::Hooks;
 pub use node::ClusterKit;
 #[doc(inline)]
 pub use ownership::Owned;
-
-// Released paths of items that the modules above document. They stay valid, and are not deprecated.
-#[doc(hidden)]
-pub use admin::Admin;
-#[doc(hidden)]
-pub use admin::custom_data::{Cas, DataValue, DataWatch};
-#[doc(hidden)]
-pub use clusterkit_core::adjust::{Adjustment, MayStop, StopRisk};
-#[doc(hidden)]
-pub use clusterkit_core::config::{ClusterConfig, ConfigChange, ConfigError};
-#[doc(hidden)]
-pub use clusterkit_core::control::{ControlStats, ProposeError, View};
-#[doc(hidden)]
-pub use clusterkit_core::copying::CopyProgress;
-#[doc(hidden)]
-pub use clusterkit_core::event::{
-    ChangeReason, ChangeStage, ClusterHealth, CopyState, CopyVerdict, DrainCancelled, DrainStarted,
-    Event, EventKind, HealthStatus, LeaderChanged, LeaveReason, NodeChanged, NodeJoined, NodeLeft,
-    NodeRejoined, PartitionChanged, PartitionLost, PartitionsChanged, PlanTrigger,
-    RebalanceCompleted, RebalanceStarted, Role, WorkPaused, WorkResumed,
-};
-#[doc(hidden)]
-pub use clusterkit_core::hash::{CustomHash, HashAlgorithm, KeyHasher, Reduction, check_hasher};
-#[doc(hidden)]
-pub use clusterkit_core::health::{Health, HealthReport, UnhealthyReport};
-#[doc(hidden)]
-pub use clusterkit_core::hooks::{EventsMissed, HookKind};
-#[doc(hidden)]
-pub use clusterkit_core::id::{
-    ClusterId, Epoch, EventSeq, Incarnation, LogIndex, NodeId, PartitionId, PlanId, RaftId, StageId,
-};
-#[doc(hidden)]
-pub use clusterkit_core::intent::{DeclaredIntent, Intent};
-#[doc(hidden)]
-pub use clusterkit_core::lease::{NoToken, OwnershipToken};
-#[doc(hidden)]
-pub use clusterkit_core::level::FEATURE_LEVEL;
-#[doc(hidden)]
-pub use clusterkit_core::node::{Drain, Node, NodeSpec, NodeStatus};
-#[doc(hidden)]
-pub use clusterkit_core::operation::{Blocker, Operation, OperationKind, OperationState, Progress};
-#[doc(hidden)]
-pub use clusterkit_core::pause::{Pause, Work};
-#[doc(hidden)]
-pub use clusterkit_core::security::{Grant, Permission};
-#[doc(hidden)]
-pub use clusterkit_core::state::ClusterState;
-#[doc(hidden)]
-pub use clusterkit_core::text::describe;
-#[doc(hidden)]
-pub use clusterkit_core::time::{Instant, UnixMillis};
-#[doc(hidden)]
-pub use clusterkit_core::topology::{Location, LookupError, Topology};
-#[doc(hidden)]
-pub use clusterkit_http::metrics::Metric;
-#[cfg(feature = "tower")]
-#[doc(hidden)]
-pub use clusterkit_http::tower::{Body, BodyError, Endpoints, StreamedBody};
-#[doc(hidden)]
-pub use clusterkit_raft::Execution;
-#[doc(hidden)]
-pub use clusterkit_tls::{Token, TokenError};
-#[doc(hidden)]
-pub use config::environment::{Entropy, Environment};
-#[doc(hidden)]
-pub use config::handlers::Answerer;
-#[cfg(feature = "clap")]
-#[doc(hidden)]
-pub use config::options::NodeArgs;
-#[doc(hidden)]
-pub use config::options::Settings;
-#[doc(hidden)]
-pub use config::profile::{Profile, STOP_LIMIT};
-#[doc(hidden)]
-pub use config::program_store::{ProgramStore, Volatile};
-#[allow(deprecated, reason = "released names stay")]
-#[doc(hidden)]
-pub use deprecated::{Intended, Verdict, Veto};
-#[doc(hidden)]
-pub use error::{GuardError, JoinError, NodeError, StartError};
-#[doc(hidden)]
-pub use hooks::{
-    ClusterEvent, CopyError, Copying, EventStream, HealthChange, HookError, HookFigures,
-    HookResult, PartitionChange, Subscriber,
-};
-#[doc(hidden)]
-pub use lifecycle::shutdown::StopCause;
-#[doc(hidden)]
-pub use node::{ClusterInfo, Located, NodeMetrics};
-#[doc(hidden)]
-pub use peers::messenger::AskError;
-#[doc(hidden)]
-pub use planning::planner::{Explained, RebalanceReport};
-#[doc(hidden)]
-pub use rt::clock::{Clock, SystemClock};
-#[doc(hidden)]
-pub use security::ca::Overlap;
-#[cfg(feature = "tower")]
-#[doc(hidden)]
-pub use service::tower::{ByOwner, OwnedKey, OwnerLayer};

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use clusterkit::{Epoch, PartitionId};
+use clusterkit::id::{Epoch, PartitionId};
 use clusterkit_replica::Position;
 use clusterkit_replica::feed::Cursor;
 use clusterkit_replica::fuzzing::{rewrite_bookmark, seal};

@@ -6,7 +6,8 @@ use axum::extract::{Path, Query, State};
 use axum::http::header::{ETAG, IF_MATCH, IF_NONE_MATCH};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::IntoResponse;
-use clusterkit::{Cas, LogIndex};
+use clusterkit::cluster::Cas;
+use clusterkit::id::LogIndex;
 use serde::Deserialize;
 use serde_json::{Value, json};
 

@@ -8,7 +8,9 @@ use axum::http::header::{CONTENT_LENGTH, CONTENT_RANGE, ETAG, IF_MATCH, IF_NONE_
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, StatusCode};
 use axum::response::{IntoResponse, Response};
-use clusterkit::{ConfigError, Epoch, UnixMillis};
+use clusterkit::cluster::UnixMillis;
+use clusterkit::error::ConfigError;
+use clusterkit::id::Epoch;
 use clusterkit_objects::Objects;
 use clusterkit_objects::model::{
     AlarmChange, ObjectChange, ObjectError, ObjectId, Position, VALUE_MAX_BYTES, VersionSet,

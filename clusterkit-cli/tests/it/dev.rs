@@ -7,7 +7,7 @@ use std::process::{Child, ChildStdin, Command, Output, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
-use clusterkit::{Grant, Token};
+use clusterkit::admin::{Grant, Token};
 use serde_json::Value;
 
 use crate::guide::check_sample;

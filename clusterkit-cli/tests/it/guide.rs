@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use clusterkit::{Grant, Token};
+use clusterkit::admin::{Grant, Token};
 
 use crate::dev::{Dev, program, wait_for_voters};
 

@@ -16,9 +16,12 @@ use std::path::{Path, PathBuf};
 use std::process::{ChildStdout, Command, Stdio};
 use std::time::Duration;
 
+use clusterkit::admin::{Grant, Token};
 use clusterkit::etcd::Etcd;
+use clusterkit::hooks::ClusterEvent;
+use clusterkit::options::Profile;
 use clusterkit::testing::ReservedPort;
-use clusterkit::{ClusterEvent, ClusterKit, Grant, Options, Profile, Token};
+use clusterkit::{ClusterKit, Options};
 use clusterkit_client::http::{HttpClient, HttpRequest};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -157,19 +160,22 @@ impl Cluster {
         cluster
     }
 
-    fn partitions_of_victim(&self) -> Vec<clusterkit::PartitionId> {
+    fn partitions_of_victim(&self) -> Vec<clusterkit::id::PartitionId> {
         let (topology, id) = (
             self.survivors[0].topology(),
             format!("node-{}", self.setup.victim),
         );
-        let is_victim = |node: &clusterkit::Node| node.id.as_str() == id;
+        let is_victim = |node: &clusterkit::cluster::Node| node.id.as_str() == id;
         let all = topology.partitions();
         all.filter(|it| topology.primary(*it).is_some_and(is_victim))
             .collect()
     }
 
     /// Kills the victim, calls `then`, and waits for the event that promotes a survivor. Returns the victim's partitions.
-    async fn fails_over(&mut self, then: impl FnOnce(&mut Self)) -> Vec<clusterkit::PartitionId> {
+    async fn fails_over(
+        &mut self,
+        then: impl FnOnce(&mut Self),
+    ) -> Vec<clusterkit::id::PartitionId> {
         let (partitions, mut events) = (self.partitions_of_victim(), self.survivors[0].events());
         let victim = format!("node-{}", self.setup.victim);
         let pid = self.setup.read("pid").parse().unwrap();

@@ -4,9 +4,10 @@
 use std::ffi::OsStr;
 
 use clap::{Arg, Parser, ValueEnum};
-use clusterkit::Hooks;
+use clusterkit::cluster::StopCause;
 use clusterkit::hooks::PartitionChange;
 use clusterkit::options::NodeArgs;
+use clusterkit::{ClusterKit, Hooks};
 use clusterkit_examples::kv::{KvLimits, KvNode, Medium, VALUE_MAX_BYTES};
 use clusterkit_http::input;
 use tracing_subscriber::EnvFilter;
@@ -118,10 +119,6 @@ async fn run_node() -> anyhow::Result<()> {
         .init();
     let args = Args::parse();
     let mut options = args.node.options_with_unprefixed(&UNPREFIXED)?;
-    #[allow(deprecated, reason = "the flag is as old as the method")]
-    if let Some(stays) = args.no_leave {
-        options = options.leave_on_shutdown(!stays);
-    }
     let mut limits = KvLimits::default();
     limits.connections_max = args.connections_max;
     limits.feed_bytes = args.feed_bytes;
@@ -148,8 +145,21 @@ async fn run_node() -> anyhow::Result<()> {
         kv = node.address(),
         "started"
     );
+    if args.no_leave == Some(false) {
+        let leaving = Box::pin(leave(node.cluster().clone()));
+        if node.cluster().run_until_signal_with(leaving).await? == StopCause::SecondSignal {
+            return Ok(());
+        }
+    }
+    // If the node has stopped above, this only closes its store and its port.
     node.run_until_signal().await?;
     Ok(())
+}
+
+async fn leave(node: ClusterKit) {
+    if let Err(error) = node.leave().await {
+        tracing::warn!(%error, "could not leave the cluster before the shutdown");
+    }
 }
 
 /// `cargo xtask bench failover` reads this line.

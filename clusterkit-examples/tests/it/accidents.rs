@@ -10,8 +10,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
+use clusterkit::Options;
+use clusterkit::cluster::{Instant, UnixMillis};
+use clusterkit::id::PartitionId;
+use clusterkit::options::{Clock, Environment, SystemClock};
 use clusterkit::testing::ReservedPort;
-use clusterkit::{Clock, Environment, Instant, Options, PartitionId, SystemClock, UnixMillis};
 use clusterkit_examples::kv::{KvLimits, KvNode, Medium};
 use clusterkit_http::api::v1::StatusDocument;
 use clusterkit_http::client::{HttpClient, HttpRequest, HttpResponse};
@@ -557,6 +560,7 @@ async fn one_of_three_seeds_does_not_bootstrap_a_cluster_alone() {
     let options = ports
         .iter()
         .fold(options, |options, seed| options.join(seed.address()));
-    let refusal = clusterkit::describe(&clusterkit::ClusterKit::start(options).await.unwrap_err());
+    let refusal =
+        clusterkit::error::describe(&clusterkit::ClusterKit::start(options).await.unwrap_err());
     assert!(refusal.contains("EXPECT=1"), "{refusal}");
 }

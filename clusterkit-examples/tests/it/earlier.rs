@@ -1,6 +1,7 @@
 //! A client that behaves like the Go library's, and uses no code of ours to find a key.
 
-use clusterkit::{HashAlgorithm, Options};
+use clusterkit::Options;
+use clusterkit::options::HashAlgorithm;
 use clusterkit_examples::kv::{KvNode, Medium};
 use clusterkit_http::client::{HttpClient, HttpRequest};
 use serde_json::{Value, json};

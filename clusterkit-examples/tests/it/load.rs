@@ -3,7 +3,8 @@
 use std::path::Path;
 use std::time::Duration;
 
-use clusterkit::{HashAlgorithm, Options};
+use clusterkit::Options;
+use clusterkit::options::HashAlgorithm;
 use clusterkit_examples::kv::{KvNode, Medium};
 use clusterkit_http::client::{HttpClient, HttpRequest};
 use serde_json::Value;

@@ -30,7 +30,9 @@ mod watch;
 use std::path::Path;
 use std::time::Duration;
 
-use clusterkit::{Epoch, NodeStatus, Options};
+use clusterkit::Options;
+use clusterkit::cluster::NodeStatus;
+use clusterkit::id::Epoch;
 use clusterkit_examples::kv::{KvNode, Medium, VALUE_MAX_BYTES};
 use clusterkit_http::Method;
 use clusterkit_http::api::v1::StatusDocument;

@@ -13,7 +13,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use clusterkit::{Options, describe};
+use clusterkit::Options;
+use clusterkit::error::describe;
 use clusterkit_client::{BackupClient, secured_http};
 use clusterkit_http::Method;
 use clusterkit_http::client::{HttpClient, HttpRequest, HttpResponse};

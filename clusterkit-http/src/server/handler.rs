@@ -6,7 +6,6 @@ use std::time::Duration;
 use async_trait::async_trait;
 
 use super::message::{Request, Response};
-use crate::Method;
 use crate::calls::CallService;
 
 /// The largest body for a [`Handler`] that sets no limit, in bytes.
@@ -94,16 +93,8 @@ pub trait Handler: Send + Sync + 'static {
     /// # Errors
     /// The response to a rejected request. Its body is not read.
     fn accept(&self, head: &Request) -> Result<usize, Box<Response>> {
-        #[allow(deprecated, reason = "older handlers implement only that")]
-        Ok(self.body_limit_bytes(head.method(), head.path()))
-    }
-
-    /// Returns the largest allowed body in bytes. Only the default of [`Self::accept`] calls it.
-    #[doc(hidden)]
-    #[deprecated(note = "implement `accept`")]
-    fn body_limit_bytes(&self, method: Method, path: &str) -> usize {
-        let _ = (method, path);
-        DEFAULT_BODY_BYTES
+        let _ = head;
+        Ok(DEFAULT_BODY_BYTES)
     }
 
     /// Returns the priority of the request `head`. Default: [`RequestClass::Client`].

@@ -8,7 +8,7 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clusterkit::UnixMillis;
+use clusterkit::cluster::UnixMillis;
 use clusterkit_core::planted;
 use tokio::time::sleep;
 

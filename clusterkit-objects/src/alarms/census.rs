@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use clusterkit::UnixMillis;
+use clusterkit::cluster::UnixMillis;
 use clusterkit_replica::{DiskView, Error};
 
 use crate::records::{ALARM, FAILED_ALARM, PARKED_ALARM, RecordKey, SUSPECT_ALARM};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use async_trait::async_trait;
-use clusterkit::{Epoch, PartitionId};
+use clusterkit::id::{Epoch, PartitionId};
 use tokio::sync::watch;
 
 use super::census::Census;

@@ -5,8 +5,10 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit::ClusterKit;
+use clusterkit::cluster::{Instant, UnixMillis};
+use clusterkit::id::PartitionId;
 use clusterkit::replica::ALARMS_PAUSED_KEY;
-use clusterkit::{ClusterKit, Instant, PartitionId, UnixMillis};
 use clusterkit_core::planted;
 use clusterkit_replica::{DiskView, Error, OnDisk, OwnedPartition};
 use futures_util::FutureExt;

@@ -12,7 +12,7 @@ mod tests;
 use std::time::Duration;
 
 use bytes::Bytes;
-use clusterkit::UnixMillis;
+use clusterkit::cluster::UnixMillis;
 use clusterkit_core::planted;
 use clusterkit_replica::{DiskState, DiskView, Error, Transaction, Write};
 use serde::{Deserialize, Serialize};

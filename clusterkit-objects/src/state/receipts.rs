@@ -3,7 +3,7 @@
 //! Most changes touch a small part of a value, so the receipts of an object keep deltas from a few shared bases.
 
 use bytes::Bytes;
-use clusterkit::UnixMillis;
+use clusterkit::cluster::UnixMillis;
 use clusterkit_replica::{DiskView, Transaction};
 
 use super::delta;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use clusterkit::disk::{Directory, OsDirectory};
-use clusterkit::{Epoch, PartitionId};
+use clusterkit::id::{Epoch, PartitionId};
 use clusterkit_replica::{OnDisk, Store};
 
 use super::*;

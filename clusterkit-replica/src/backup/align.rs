@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit::id::{PartitionId, RaftId};
 use clusterkit::replica::Pool;
-use clusterkit::{PartitionId, RaftId};
 use clusterkit_core::level::ALARMS;
 use clusterkit_http::api::verify::Comparison;
 use clusterkit_http::api::{Problem, ProblemCode};

@@ -9,7 +9,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use clusterkit::{Node, PartitionId, RaftId, describe};
+use clusterkit::cluster::Node;
+use clusterkit::error::describe;
+use clusterkit::id::{PartitionId, RaftId};
 use clusterkit_http::api::verify::{Comparison, ReplicaDigest};
 use clusterkit_http::api::{Problem, ProblemCode};
 use futures_util::future::try_join_all;

@@ -1,7 +1,8 @@
 //! Reads a partition on its primary: its snapshot for a backup, or whether a restore would replace any data.
 
 use bytes::{Bytes, BytesMut};
-use clusterkit::{Epoch, PartitionId, describe};
+use clusterkit::error::describe;
+use clusterkit::id::{Epoch, PartitionId};
 use clusterkit_http::api::{Problem, ProblemCode};
 
 use super::transfers::Download;

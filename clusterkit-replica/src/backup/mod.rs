@@ -24,7 +24,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use clusterkit::{Answerer, PartitionId, RaftId};
+use clusterkit::id::{PartitionId, RaftId};
+use clusterkit::options::Answerer;
 use clusterkit_http::api::verify::Comparison;
 use clusterkit_http::api::{Problem, ProblemCode};
 use clusterkit_http::backend::Snapshots;

@@ -5,7 +5,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use clusterkit::{PartitionId, RaftId, describe};
+use clusterkit::error::describe;
+use clusterkit::id::{PartitionId, RaftId};
 use clusterkit_http::api::{Problem, ProblemCode};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};

@@ -8,7 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clusterkit::alarm::AlarmKind;
-use clusterkit::{Instant, PartitionId, describe};
+use clusterkit::cluster::Instant;
+use clusterkit::error::describe;
+use clusterkit::id::PartitionId;
 use clusterkit_http::api::{Problem, ProblemCode};
 use tokio::time::sleep;
 

@@ -6,7 +6,8 @@
 use std::cell::Cell;
 
 use bytes::{Buf as _, Bytes};
-use clusterkit::{PartitionId, describe};
+use clusterkit::error::describe;
+use clusterkit::id::PartitionId;
 use clusterkit_core::planted;
 use clusterkit_http::api::backup::SPLIT_PREFIX;
 use clusterkit_http::api::{Problem, ProblemCode};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use clusterkit::PartitionId;
+use clusterkit::id::PartitionId;
 use clusterkit_core::time::Instant;
 use clusterkit_http::api::{Problem, ProblemCode};
 use tokio::sync::oneshot;

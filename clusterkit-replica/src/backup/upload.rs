@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use clusterkit::{PartitionId, describe};
+use clusterkit::error::describe;
+use clusterkit::id::PartitionId;
 use clusterkit_http::api::{Problem, ProblemCode};
 
 use super::replace::no_space;

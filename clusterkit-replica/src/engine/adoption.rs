@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use clusterkit::PartitionId;
+use clusterkit::id::PartitionId;
 use futures_util::future::join_all;
 
 use crate::engine::Engine;

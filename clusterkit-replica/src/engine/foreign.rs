@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use clusterkit::PartitionId;
 use clusterkit::alarm::AlarmKind;
+use clusterkit::id::PartitionId;
 
 use crate::engine::Engine;
 use crate::host::DIVERGED_FILE;

@@ -3,11 +3,15 @@
 use std::sync::{Arc, Weak};
 
 use async_trait::async_trait;
-use clusterkit::{
-    ChangeStage, ClusterKit, Event, EventsMissed, HealthChange, HookKind, HookResult, NodeJoined,
-    NodeLeft, NodeRejoined, Options, PartitionChange, PartitionLost, RebalanceCompleted,
-    RebalanceStarted, StartError, Subscriber,
+use clusterkit::error::StartError;
+use clusterkit::event::{
+    ChangeStage, Event, NodeJoined, NodeLeft, NodeRejoined, PartitionLost, RebalanceCompleted,
+    RebalanceStarted,
 };
+use clusterkit::hooks::{
+    EventsMissed, HealthChange, HookKind, HookResult, PartitionChange, Subscriber,
+};
+use clusterkit::{ClusterKit, Options};
 use clusterkit_http::api::backup::RESTORE_KEY;
 
 use crate::backup::{self, BackupHandler};

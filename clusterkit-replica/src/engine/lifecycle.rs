@@ -6,7 +6,10 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use clusterkit::{Options, PartitionId, StartError, Volatile};
+use clusterkit::Options;
+use clusterkit::error::StartError;
+use clusterkit::id::PartitionId;
+use clusterkit::options::Volatile;
 
 use crate::compaction::Compactor;
 use crate::engine::Engine;

@@ -19,7 +19,7 @@ pub(crate) mod writes;
 
 use std::sync::Arc;
 
-use clusterkit::Execution;
+use clusterkit::options::Execution;
 use clusterkit::replica::Pool;
 use non_structural_derive::non_structural_derive;
 use tokio::sync::Mutex as AsyncMutex;

@@ -4,7 +4,8 @@ use std::sync::Weak;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use clusterkit::{Answerer, RaftId};
+use clusterkit::id::RaftId;
+use clusterkit::options::Answerer;
 use clusterkit_raft::codec;
 
 use crate::engine::Engine;

@@ -3,7 +3,9 @@
 use std::future::ready;
 use std::time::Duration;
 
-use clusterkit::{Instant, OwnershipToken, PartitionId};
+use clusterkit::cluster::Instant;
+use clusterkit::id::PartitionId;
+use clusterkit::ownership::OwnershipToken;
 use tokio::sync::OwnedRwLockReadGuard;
 
 use crate::engine::Engine;

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use clusterkit::{Epoch, PartitionId, UnixMillis};
+use clusterkit::cluster::UnixMillis;
+use clusterkit::id::{Epoch, PartitionId};
 use clusterkit_core::planted;
 use futures_util::future::join_all;
 

@@ -8,7 +8,10 @@ use std::slice;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use clusterkit::{Epoch, GuardError, NoToken, OwnershipToken, PartitionId, UnixMillis};
+use clusterkit::cluster::UnixMillis;
+use clusterkit::error::GuardError;
+use clusterkit::id::{Epoch, PartitionId};
+use clusterkit::ownership::{NoToken, OwnershipToken};
 use clusterkit_core::time::Instant;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 

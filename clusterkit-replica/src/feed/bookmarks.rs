@@ -10,7 +10,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clusterkit::{Node, PartitionId, RaftId, Topology};
+use clusterkit::cluster::{Node, Topology};
+use clusterkit::id::{PartitionId, RaftId};
 use clusterkit_core::level::ALARMS;
 use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};

@@ -4,7 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use bytes::Buf as _;
-use clusterkit::{Epoch, PartitionId};
+use clusterkit::id::{Epoch, PartitionId};
 use data_encoding::BASE64URL_NOPAD;
 use xxhash_rust::xxh3::xxh3_64;
 

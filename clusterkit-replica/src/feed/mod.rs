@@ -19,7 +19,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use clusterkit::RaftId;
+use clusterkit::id::RaftId;
 use clusterkit_raft::disk::wal::Tail;
 use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use clusterkit::RaftId;
+use clusterkit::id::RaftId;
 use clusterkit_core::level::ALARMS;
 
 use super::sources::FETCH_TIMEOUT;

@@ -6,7 +6,8 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clusterkit::{PartitionId, UnixMillis};
+use clusterkit::cluster::UnixMillis;
+use clusterkit::id::PartitionId;
 use clusterkit_core::collections::SharedSort as _;
 use clusterkit_core::time::Instant;
 use clusterkit_raft::codec::{self, CodecError};

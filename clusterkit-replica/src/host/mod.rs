@@ -10,8 +10,11 @@ pub(crate) mod view;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
+use clusterkit::ClusterKit;
+use clusterkit::cluster::UnixMillis;
+use clusterkit::id::{PartitionId, RaftId};
+use clusterkit::options::Execution;
 use clusterkit::replica::{Attempt, ReplicaHandle};
-use clusterkit::{ClusterKit, Execution, PartitionId, RaftId, UnixMillis};
 use clusterkit_core::detector::LocalHealth;
 use clusterkit_core::level::REPLICA_STATES;
 use clusterkit_core::time::Instant;

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use clusterkit::{Instant, UnixMillis};
+use clusterkit::cluster::{Instant, UnixMillis};
 
 /// A smaller difference between the wall clock and the monotonic clock is drift.
 const STEP_MIN: Duration = Duration::from_secs(1);

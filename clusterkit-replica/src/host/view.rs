@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit::ClusterKit;
 use clusterkit::alarm::AlarmKind;
+use clusterkit::cluster::{ClusterState, Node, UnixMillis, View};
+use clusterkit::id::{Epoch, PartitionId, RaftId};
+use clusterkit::options::Reduction;
 use clusterkit::policy::AckMode;
-use clusterkit::{
-    ClusterKit, ClusterState, Epoch, Node, PartitionId, RaftId, Reduction, UnixMillis, View,
-};
 use clusterkit_core::partition::Partition;
 use clusterkit_core::state::Loss;
 use clusterkit_http::api::backup::{RESTORE_KEY, RestoreMarker};

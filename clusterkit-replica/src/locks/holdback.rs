@@ -6,7 +6,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use clusterkit::{Epoch, Instant, PartitionId, UnixMillis};
+use clusterkit::cluster::{Instant, UnixMillis};
+use clusterkit::id::{Epoch, PartitionId};
 use clusterkit_core::state::Loss;
 
 use crate::host::Host;

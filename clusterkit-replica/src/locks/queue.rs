@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use clusterkit::Instant;
+use clusterkit::cluster::Instant;
 use tokio::sync::watch;
 
 /// How long a free lock waits for a waiter between two of its requests. A waiter that has given up costs this delay.

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
 
-use clusterkit::{Epoch, UnixMillis};
+use clusterkit::cluster::UnixMillis;
+use clusterkit::id::Epoch;
 use clusterkit_core::planted;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;

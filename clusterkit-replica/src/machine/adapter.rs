@@ -8,7 +8,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::ThreadId;
 
 use bytes::Bytes;
-use clusterkit::{PartitionId, UnixMillis, describe};
+use clusterkit::cluster::UnixMillis;
+use clusterkit::error::describe;
+use clusterkit::id::PartitionId;
 use clusterkit_core::health::RETIRED;
 use clusterkit_raft::codec::{self, CodecError};
 

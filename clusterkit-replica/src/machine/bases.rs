@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::iter::successors;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use clusterkit::PartitionId;
+use clusterkit::id::PartitionId;
 use serde::{Deserialize, Serialize};
 
 /// The most segments in a chain, all of which a resuming subscriber must decode.

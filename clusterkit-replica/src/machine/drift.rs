@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use clusterkit::PartitionId;
+use clusterkit::id::PartitionId;
 use tokio::sync::watch;
 
 #[derive(Default)]

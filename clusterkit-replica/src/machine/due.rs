@@ -4,7 +4,7 @@ use std::any::Any;
 use std::num::NonZeroU64;
 
 use bytes::Bytes;
-use clusterkit::UnixMillis;
+use clusterkit::cluster::UnixMillis;
 use tokio::sync::oneshot;
 
 use super::ids::IdHash;

@@ -2,7 +2,8 @@
 //! the manual's page "Storage and wire formats" defines.
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
-use clusterkit::{Epoch, UnixMillis};
+use clusterkit::cluster::UnixMillis;
+use clusterkit::id::Epoch;
 
 use crate::machine::chunks::Chunk;
 use crate::position::Position;

@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use bytes::Bytes;
-use clusterkit::{PartitionId, UnixMillis};
+use clusterkit::cluster::UnixMillis;
+use clusterkit::id::PartitionId;
 use clusterkit_core::collections::{CollectTree as _, SharedSort as _};
 use clusterkit_core::planted;
 use serde::{Deserialize, Serialize};
@@ -387,7 +388,7 @@ impl History {
 
 #[cfg(test)]
 mod tests {
-    use clusterkit::Epoch;
+    use clusterkit::id::Epoch;
 
     use super::*;
 

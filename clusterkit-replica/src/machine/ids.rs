@@ -13,7 +13,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use clusterkit::{PartitionId, UnixMillis};
+use clusterkit::cluster::UnixMillis;
+use clusterkit::id::PartitionId;
 use clusterkit_raft::codec;
 use tokio::sync::Notify;
 use xxhash_rust::xxh3::xxh3_128;
@@ -364,7 +365,7 @@ fn decode_page(page: &[u8]) -> Result<Vec<Remembered>, StoreError> {
 
 #[cfg(test)]
 mod tests {
-    use clusterkit::Epoch;
+    use clusterkit::id::Epoch;
 
     use super::*;
     use crate::position::Position;

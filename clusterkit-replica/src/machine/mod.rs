@@ -29,8 +29,10 @@ use std::num::NonZeroU64;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use clusterkit::error::{ConfigError, StartError};
+use clusterkit::id::{Epoch, PartitionId};
+use clusterkit::options::Execution;
 use clusterkit::replica::MemoryBudget;
-use clusterkit::{ConfigError, Epoch, Execution, PartitionId, StartError};
 use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::health::RETIRED;
 use clusterkit_core::planted;

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::{Buf as _, Bytes};
-use clusterkit::{PartitionId, UnixMillis, describe};
+use clusterkit::cluster::UnixMillis;
+use clusterkit::error::describe;
+use clusterkit::id::PartitionId;
 use clusterkit_core::health::RETIRED;
 use clusterkit_raft::codec;
 

@@ -1,7 +1,7 @@
 //! [`Remembered`]: what `ids` and `sessions` keep of a write that may be repeated. Snapshots have it too.
 
 use bytes::Bytes;
-use clusterkit::UnixMillis;
+use clusterkit::cluster::UnixMillis;
 use serde::{Deserialize, Serialize};
 
 use crate::position::Position;

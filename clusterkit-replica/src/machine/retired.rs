@@ -4,7 +4,7 @@
 //! afterwards. From that entry on, the state applies nothing, and is in no snapshot. This store refuses any earlier data.
 
 use bytes::Bytes;
-use clusterkit::PartitionId;
+use clusterkit::id::PartitionId;
 use serde::{Deserialize, Deserializer, Serialize, de};
 
 use crate::position::Write;

@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use clusterkit::UnixMillis;
+use clusterkit::cluster::UnixMillis;
 use clusterkit_core::planted;
 
 use super::remembered::{IdHash, Remembered};

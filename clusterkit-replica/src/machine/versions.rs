@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use clusterkit::PartitionId;
+use clusterkit::id::PartitionId;
 use clusterkit_core::health::RETIRED;
 
 use crate::store::PerPartition;

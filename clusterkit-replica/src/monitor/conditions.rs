@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clusterkit::{PartitionId, UnixMillis};
+use clusterkit::cluster::UnixMillis;
+use clusterkit::id::PartitionId;
 use clusterkit_core::notice::Notice;
 use clusterkit_core::text::counted;
 use tokio::time::sleep;

@@ -6,7 +6,8 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::sync::Arc;
 
-use clusterkit::{PartitionId, describe};
+use clusterkit::error::describe;
+use clusterkit::id::PartitionId;
 
 use crate::machine::pages::Purpose;
 use crate::monitor::Monitor;

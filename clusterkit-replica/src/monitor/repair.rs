@@ -9,7 +9,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use clusterkit::{Epoch, PartitionId};
+use clusterkit::id::{Epoch, PartitionId};
 use clusterkit_core::planted;
 
 use crate::host::view::PartitionView;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use clusterkit::PartitionId;
+use clusterkit::id::PartitionId;
 
 use crate::host::view::PartitionView;
 use crate::monitor::Monitor;

@@ -1,7 +1,8 @@
 //! The requests and responses between nodes. Their encoding is pinned by golden files: see `protocol::formats`.
 
 use bytes::Bytes;
-use clusterkit::{Epoch, PartitionId, RaftId, StageId, UnixMillis};
+use clusterkit::cluster::UnixMillis;
+use clusterkit::id::{Epoch, PartitionId, RaftId, StageId};
 use serde::{Deserialize, Serialize};
 
 use crate::position::Position;

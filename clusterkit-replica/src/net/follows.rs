@@ -5,7 +5,7 @@
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
-use clusterkit::RaftId;
+use clusterkit::id::RaftId;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::net::envelope::{Follow, Request, Response};
@@ -84,7 +84,7 @@ where
 mod tests {
     use std::cell::Cell;
 
-    use clusterkit::{Epoch, PartitionId, StageId};
+    use clusterkit::id::{Epoch, PartitionId, StageId};
     use futures_util::future::{join, join_all};
 
     use super::*;

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
-use clusterkit::{Epoch, RaftId};
+use clusterkit::id::{Epoch, RaftId};
 use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::time::Instant;
 use tokio::sync::{mpsc, oneshot};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use clusterkit::{PartitionId, RaftId};
+use clusterkit::id::{PartitionId, RaftId};
 use clusterkit_raft::codec;
 use serde::{Deserialize, Serialize};
 

@@ -9,7 +9,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use clusterkit::{AskError, ClusterKit, RaftId};
+use clusterkit::ClusterKit;
+use clusterkit::error::AskError;
+use clusterkit::id::RaftId;
 use clusterkit_raft::codec;
 
 use crate::host::Host;

@@ -9,7 +9,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use clusterkit::PartitionId;
+use clusterkit::id::PartitionId;
 use clusterkit_core::planted;
 
 use crate::on_disk::records::{Fault, Scan};

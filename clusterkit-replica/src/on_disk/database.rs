@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 
-use clusterkit::PartitionId;
 use clusterkit::disk::{Directory, DirectoryLock};
+use clusterkit::id::PartitionId;
 use clusterkit_core::planted;
 use clusterkit_raft::storage::lock;
 use redb::{

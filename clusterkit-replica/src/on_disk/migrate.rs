@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
-use clusterkit::{Epoch, PartitionId};
+use clusterkit::id::{Epoch, PartitionId};
 use redb::{Durability, ReadableTable as _};
 
 use crate::on_disk::database::{CHECKSUMMED, POSITIONS, Positions, commit_durably};

@@ -22,8 +22,11 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 
 use bytes::{Buf as _, BufMut as _, Bytes};
+use clusterkit::Options;
+use clusterkit::cluster::UnixMillis;
 use clusterkit::disk::Directory;
-use clusterkit::{Options, PartitionId, StartError, UnixMillis};
+use clusterkit::error::StartError;
+use clusterkit::id::PartitionId;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use clusterkit::Epoch;
+use clusterkit::id::Epoch;
 use serde::Deserialize;
 use sim_disk::disk::SimDisk;
 use sim_disk::{Rng, Unsynced};

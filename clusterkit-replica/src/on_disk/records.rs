@@ -11,7 +11,7 @@ use std::ops::Bound;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use bytes::Bytes;
-use clusterkit::PartitionId;
+use clusterkit::id::PartitionId;
 use clusterkit_core::planted;
 use redb::{Key, ReadableTable, Table, TableDefinition, TypeName, Value, WriteTransaction};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};

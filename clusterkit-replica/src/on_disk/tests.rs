@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use clusterkit::{Epoch, UnixMillis};
+use clusterkit::cluster::UnixMillis;
+use clusterkit::id::Epoch;
 use redb::{ReadableTable as _, WriteTransaction};
 use sim_disk::disk::SimDisk;
 use sim_disk::{Rng, Unsynced};

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
-use clusterkit::PartitionId;
+use clusterkit::id::PartitionId;
 use clusterkit_core::planted;
 use redb::{ReadOnlyTable, ReadableTableMetadata as _};
 

@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use clusterkit::{PartitionId, UnixMillis};
+use clusterkit::cluster::UnixMillis;
+use clusterkit::id::PartitionId;
 use tokio::sync::{Notify, watch};
 
 use crate::machine::fingerprint;

@@ -9,8 +9,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit::error::describe;
+use clusterkit::id::PartitionId;
 use clusterkit::replica::Pool;
-use clusterkit::{PartitionId, describe};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::RwLockWriteGuard;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use clusterkit::UnixMillis;
+use clusterkit::cluster::UnixMillis;
 
 use crate::persist::spool::Spool;
 use crate::position::Position;

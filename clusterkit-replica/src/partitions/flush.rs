@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use clusterkit::{PartitionId, describe};
+use clusterkit::error::describe;
+use clusterkit::id::PartitionId;
 use clusterkit_core::notice::Notice;
 use clusterkit_core::planted;
 

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use clusterkit::PartitionId;
+use clusterkit::id::PartitionId;
 use tokio::sync::oneshot;
 
 use crate::machine::pages::{Purpose, is_unlogged};

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use clusterkit::{Epoch, PartitionId, UnixMillis};
+use clusterkit::cluster::UnixMillis;
+use clusterkit::id::{Epoch, PartitionId};
 use clusterkit_core::time::Instant;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 

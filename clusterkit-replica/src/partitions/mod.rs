@@ -24,7 +24,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, TryLockError};
 use std::time::Duration;
 
-use clusterkit::{PartitionId, RaftId};
+use clusterkit::id::{PartitionId, RaftId};
 use tokio::sync::{Mutex as AsyncMutex, Notify, RwLock, watch};
 
 use self::alarms::Alarms;

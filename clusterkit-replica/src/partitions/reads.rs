@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use clusterkit::{Epoch, PartitionId, UnixMillis};
+use clusterkit::cluster::UnixMillis;
+use clusterkit::id::{Epoch, PartitionId};
 use clusterkit_core::level::ALARMS;
 use tokio::sync::OwnedRwLockReadGuard;
 

@@ -12,7 +12,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use clusterkit::{Epoch, PartitionId, UnixMillis};
+use clusterkit::cluster::UnixMillis;
+use clusterkit::id::{Epoch, PartitionId};
 use clusterkit_core::collections::SharedSort as _;
 use clusterkit_core::planted;
 

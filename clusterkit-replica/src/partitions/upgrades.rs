@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use clusterkit::PartitionId;
+use clusterkit::id::PartitionId;
 
 use crate::host::view::ClusterView;
 use crate::machine::adapter::AnyStore;

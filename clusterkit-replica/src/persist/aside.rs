@@ -1,7 +1,8 @@
 //! Sets a replica aside before it is deleted: as a file in the data directory, in the format of a backup.
 
+use clusterkit::cluster::UnixMillis;
 use clusterkit::disk::Directory;
-use clusterkit::{PartitionId, UnixMillis};
+use clusterkit::id::PartitionId;
 
 use crate::machine::chunks::Chunks;
 use crate::machine::format::{encode_chunk, encode_header};

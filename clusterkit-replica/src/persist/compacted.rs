@@ -2,7 +2,9 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use clusterkit::{PartitionId, UnixMillis, describe};
+use clusterkit::cluster::UnixMillis;
+use clusterkit::error::describe;
+use clusterkit::id::PartitionId;
 
 use crate::persist::record::{Change, Layout, encode};
 use crate::persist::writer::Disk;

@@ -4,7 +4,8 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use clusterkit::{Epoch, PartitionId, UnixMillis};
+use clusterkit::cluster::UnixMillis;
+use clusterkit::id::{Epoch, PartitionId};
 use clusterkit_core::planted;
 
 use crate::machine::DEFAULT;

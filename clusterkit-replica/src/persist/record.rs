@@ -3,7 +3,8 @@
 use std::io;
 
 use bytes::Bytes;
-use clusterkit::{PartitionId, UnixMillis};
+use clusterkit::cluster::UnixMillis;
+use clusterkit::id::PartitionId;
 use clusterkit_raft::codec;
 use serde::{Deserialize, Serialize};
 

@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use bytes::Bytes;
-use clusterkit::{PartitionId, describe as describe_error};
+use clusterkit::error::describe as describe_error;
+use clusterkit::id::PartitionId;
 use clusterkit_core::health::RETIRED;
 
 use crate::machine::adapter::AnyStore;

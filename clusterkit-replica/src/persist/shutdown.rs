@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::io;
 
-use clusterkit::PartitionId;
+use clusterkit::id::PartitionId;
 use clusterkit_raft::codec;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
@@ -69,7 +69,7 @@ impl Disk {
 
 #[cfg(test)]
 mod tests {
-    use clusterkit::{Execution, ProgramStore as _};
+    use clusterkit::options::{Execution, ProgramStore as _};
     use sim_disk::Rng;
     use sim_disk::disk::SimDisk;
 

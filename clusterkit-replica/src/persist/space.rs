@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
-use clusterkit::PartitionId;
+use clusterkit::id::PartitionId;
 use clusterkit::replica::{MemoryBudget, Pool};
 
 use crate::store::PAGE_BYTES;

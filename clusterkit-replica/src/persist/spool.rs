@@ -9,8 +9,8 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use clusterkit::PartitionId;
 use clusterkit::disk::Directory;
+use clusterkit::id::PartitionId;
 use clusterkit_raft::codec;
 use clusterkit_raft::disk::wal::Tail;
 

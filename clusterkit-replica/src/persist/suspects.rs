@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use clusterkit::PartitionId;
+use clusterkit::id::PartitionId;
 use clusterkit_raft::codec;
 use serde::{Deserialize, Serialize};
 

@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use clusterkit::cluster::UnixMillis;
 use clusterkit::disk::{Directory, OsDirectory};
-use clusterkit::{Epoch, Execution, PartitionId, ProgramStore as _, UnixMillis};
+use clusterkit::id::{Epoch, PartitionId};
+use clusterkit::options::{Execution, ProgramStore as _};
 use clusterkit_raft::codec;
 use serde::{Deserialize, Serialize};
 use sim_disk::disk::SimDisk;

@@ -553,7 +553,7 @@ mod tests {
         let directory = SimDisk::new("disk", Rng::new(1)).directory();
         drop(directory.create(LEGACY_FILE).unwrap());
         let refused = Wal::open(&directory, |_| Ok(())).unwrap_err();
-        let refused = clusterkit::describe(&refused);
+        let refused = clusterkit::error::describe(&refused);
         assert!(refused.contains("move replica.redb aside"), "{refused}");
         directory.remove(LEGACY_FILE).unwrap();
         Wal::open(&directory, |_| Ok(())).unwrap();

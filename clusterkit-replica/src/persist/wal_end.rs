@@ -92,7 +92,7 @@ impl EndFile {
 
 #[cfg(test)]
 mod tests {
-    use clusterkit::{Execution, ProgramStore as _};
+    use clusterkit::options::{Execution, ProgramStore as _};
     use clusterkit_core::id::DiskId;
     use clusterkit_core::store::Label;
     use sim_disk::disk::SimDisk;

@@ -12,8 +12,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use clusterkit::disk::Directory;
+use clusterkit::error::describe;
+use clusterkit::id::PartitionId;
+use clusterkit::options::{Execution, ProgramStore};
 use clusterkit::storage::StorageError;
-use clusterkit::{Execution, PartitionId, ProgramStore, describe};
 use clusterkit_core::store::Label;
 use tokio::sync::futures::Notified;
 use tokio::sync::{Notify, watch};

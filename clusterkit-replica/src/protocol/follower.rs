@@ -1,7 +1,7 @@
 //! Accepting entries from another replica: as a follower from the primary, or during reconciliation (rule 7) from the
 //! member with the newest log. `progress` is the primary's side.
 
-use clusterkit::{Epoch, StageId};
+use clusterkit::id::{Epoch, StageId};
 use clusterkit_core::planted;
 
 use super::log::Entry;

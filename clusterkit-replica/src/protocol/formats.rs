@@ -5,7 +5,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use clusterkit::{Epoch, PartitionId, RaftId, StageId, UnixMillis};
+use clusterkit::cluster::UnixMillis;
+use clusterkit::id::{Epoch, PartitionId, RaftId, StageId};
 use clusterkit_raft::testing::check_own_golden;
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -3,8 +3,9 @@
 use std::collections::VecDeque;
 
 use bytes::{Bytes, BytesMut};
+use clusterkit::cluster::UnixMillis;
+use clusterkit::id::Epoch;
 use clusterkit::replica::{MemoryBudget, Pool};
-use clusterkit::{Epoch, UnixMillis};
 use clusterkit_core::planted;
 use serde::{Deserialize, Serialize};
 

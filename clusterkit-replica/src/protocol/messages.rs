@@ -1,6 +1,6 @@
 //! What a primary and its replicas send each other about one partition. `crate::net::envelope` wraps it.
 
-use clusterkit::{Epoch, PartitionId, StageId};
+use clusterkit::id::{Epoch, PartitionId, StageId};
 use serde::{Deserialize, Serialize};
 
 use super::metadata::Quorum;

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use clusterkit::{Epoch, RaftId, StageId};
+use clusterkit::id::{Epoch, RaftId, StageId};
 use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::partition::Partition;
 use serde::{Deserialize, Serialize};

@@ -7,8 +7,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use clusterkit::{Epoch, PartitionId, RaftId, StageId, UnixMillis};
-use clusterkit_core::partition::{Behind, Joining, Migration, Partition, Stage};
+use clusterkit::cluster::UnixMillis;
+use clusterkit::id::{Epoch, PartitionId, RaftId, StageId};
+use clusterkit_core::partition::{Joining, Migration, OutOfSync, Partition, Stage};
 use clusterkit_core::planted::{Bug, is_on, plant};
 use clusterkit_core::time::Instant;
 

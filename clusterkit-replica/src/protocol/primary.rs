@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use clusterkit::{Epoch, RaftId, UnixMillis};
+use clusterkit::cluster::UnixMillis;
+use clusterkit::id::{Epoch, RaftId};
 use clusterkit_core::planted;
 
 use super::log::Entry;

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use clusterkit::{Epoch, PartitionId, RaftId, StageId};
+use clusterkit::id::{Epoch, PartitionId, RaftId, StageId};
 use clusterkit_core::planted;
 use clusterkit_core::time::Instant;
 

@@ -16,7 +16,7 @@
 //! A new member has everything, so the number of members that lack an operation never rises. Before the partition gets
 //! fewer members, writes wait until they are committed.
 
-use clusterkit::{Epoch, RaftId};
+use clusterkit::id::{Epoch, RaftId};
 use clusterkit_core::planted;
 
 use super::metadata::Quorum;

@@ -11,7 +11,7 @@
 //! After a failover in between, the new primary has either the snapshot or the earlier data. Both are allowed, as for
 //! any uncommitted entry, and rule 4 makes the other replicas follow.
 
-use clusterkit::RaftId;
+use clusterkit::id::RaftId;
 
 use super::state::ReplicaState;
 use crate::position::Position;

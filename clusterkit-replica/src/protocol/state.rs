@@ -3,7 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use clusterkit::{Epoch, RaftId, StageId, UnixMillis};
+use clusterkit::cluster::UnixMillis;
+use clusterkit::id::{Epoch, RaftId, StageId};
 use clusterkit_core::planted;
 use clusterkit_core::time::Instant;
 

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use clusterkit::{Epoch, PartitionId, RaftId, StageId, UnixMillis};
+use clusterkit::cluster::UnixMillis;
+use clusterkit::id::{Epoch, PartitionId, RaftId, StageId};
 use clusterkit_core::time::Instant;
 
 use super::progress::{LAG_TIMEOUT, PIN_TIMEOUT};

@@ -6,8 +6,8 @@
 //! failure: then one intact disk of the two is enough. If all such peers stay down, the cluster may mark them as diverged, which
 //! ends the wait with an alarm.
 
-use clusterkit::{Epoch, RaftId};
-use clusterkit_core::partition::{Behind, Partition};
+use clusterkit::id::{Epoch, RaftId};
+use clusterkit_core::partition::{OutOfSync, Partition};
 use clusterkit_core::planted;
 
 use super::state::ReplicaState;
@@ -57,7 +57,7 @@ impl ReplicaState {
             && let Some(last) = behind.clone().max_by_key(|behind| behind.since)
         {
             // Their order says nothing in an epoch without entries, as after a crash of all.
-            let is_as_new = |behind: &&Behind| {
+            let is_as_new = |behind: &&OutOfSync| {
                 behind.node == last.node || (behind.since == last.since && own < last.since)
             };
             peers.extend(behind.filter(is_as_new).map(|behind| behind.node));

@@ -4,7 +4,8 @@ use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use clusterkit::{Epoch, GuardError, PartitionId};
+use clusterkit::error::GuardError;
+use clusterkit::id::{Epoch, PartitionId};
 use tokio::sync::OwnedRwLockReadGuard;
 
 use super::{Replica, typed};

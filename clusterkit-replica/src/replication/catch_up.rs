@@ -8,7 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use clusterkit::{Copying, Epoch, PartitionId, RaftId, StageId};
+use clusterkit::hooks::Copying;
+use clusterkit::id::{Epoch, PartitionId, RaftId, StageId};
 use clusterkit_core::notice::Notice;
 
 use crate::host::view::PartitionView;

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clusterkit::alarm::AlarmKind;
-use clusterkit::{PartitionId, describe};
+use clusterkit::error::describe;
+use clusterkit::id::PartitionId;
 use clusterkit_core::level::ALARMS;
 
 use crate::net::envelope::{Request, Response};

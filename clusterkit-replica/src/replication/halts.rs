@@ -13,8 +13,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use clusterkit::alarm::AlarmKind;
+use clusterkit::id::{PartitionId, RaftId};
 use clusterkit::replica::Pool;
-use clusterkit::{PartitionId, RaftId};
 use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::level::ALARMS;
 use clusterkit_core::text::counted;

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use clusterkit::{Answerer, Execution, RaftId};
+use clusterkit::id::RaftId;
+use clusterkit::options::{Answerer, Execution};
 use clusterkit_raft::codec;
 
 use crate::host::STOPPED;

@@ -21,7 +21,8 @@ mod throttle;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use clusterkit::{PartitionId, RaftId, StageId, UnixMillis};
+use clusterkit::cluster::UnixMillis;
+use clusterkit::id::{PartitionId, RaftId, StageId};
 use clusterkit_core::time::Instant;
 use tokio::sync::{Mutex as AsyncMutex, OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 

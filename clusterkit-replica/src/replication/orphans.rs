@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use clusterkit::PartitionId;
+use clusterkit::id::PartitionId;
 use futures_util::future::join_all;
 
 use crate::host::view::{ClusterView, PartitionView};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use clusterkit::PartitionId;
+use clusterkit::id::PartitionId;
 
 use crate::error::Error;
 use crate::host::WAIT_TIMEOUT;

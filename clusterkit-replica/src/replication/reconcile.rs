@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clusterkit::alarm::AlarmKind;
-use clusterkit::{Epoch, PartitionId, RaftId};
+use clusterkit::id::{Epoch, PartitionId, RaftId};
 use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::level::LIVENESS;
 use clusterkit_core::text::counted;

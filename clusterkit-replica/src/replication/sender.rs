@@ -6,7 +6,7 @@ use std::sync::{Arc, PoisonError};
 use std::task::Poll;
 use std::time::Duration;
 
-use clusterkit::{Epoch, PartitionId, RaftId};
+use clusterkit::id::{Epoch, PartitionId, RaftId};
 use clusterkit_core::detector::LocalHealth;
 use clusterkit_core::time::Instant;
 

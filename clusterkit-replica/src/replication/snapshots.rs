@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use clusterkit::cluster::Instant;
+use clusterkit::id::{PartitionId, RaftId, StageId};
 use clusterkit::replica::Pool;
-use clusterkit::{Instant, PartitionId, RaftId, StageId};
 
 use crate::machine::pages::Purpose;
 use crate::net::envelope::Response;

@@ -10,7 +10,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use clusterkit::{PartitionId, RaftId, UnixMillis};
+use clusterkit::cluster::UnixMillis;
+use clusterkit::id::{PartitionId, RaftId};
 
 use crate::host::view::ClusterView;
 use crate::machine::halts::{Cause, Halt};

@@ -5,7 +5,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use clusterkit::{Copying, Instant, PartitionId};
+use clusterkit::cluster::Instant;
+use clusterkit::hooks::Copying;
+use clusterkit::id::PartitionId;
 use tokio::time::sleep;
 
 use crate::replication::Replication;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use clusterkit::PartitionId;
+use clusterkit::id::PartitionId;
 use tokio::sync::Notify;
 
 /// A round-robin queue of partitions without duplicates.

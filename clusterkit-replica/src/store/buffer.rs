@@ -1,6 +1,6 @@
 //! [`WriteBuffer`]: lets a durable [`Store`](crate::Store) collect changes in memory, and write many at once.
 
-use clusterkit::PartitionId;
+use clusterkit::id::PartitionId;
 
 use crate::store::StoreError;
 

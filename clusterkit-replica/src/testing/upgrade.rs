@@ -5,8 +5,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use clusterkit::error::describe;
+use clusterkit::id::PartitionId;
+use clusterkit::options::Profile;
 use clusterkit::testing::{Application, TestCluster};
-use clusterkit::{ClusterKit, Options, PartitionId, Profile, describe};
+use clusterkit::{ClusterKit, Options};
 use futures_util::{FutureExt as _, TryFutureExt as _};
 
 use crate::error::Error;

@@ -4,8 +4,10 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::AtomicBool;
 
 use bytes::Bytes;
+use clusterkit::ClusterKit;
 use clusterkit::client::typed::TypedCall;
-use clusterkit::{ClusterKit, PartitionId, describe};
+use clusterkit::error::describe;
+use clusterkit::id::PartitionId;
 use clusterkit_http::api::Problem;
 use clusterkit_http::calls::CallRefusal;
 use futures_util::future::BoxFuture;

@@ -1,7 +1,7 @@
 //! The JSON route of a call. Any node takes it, and makes the typed call with its own client.
 
-use clusterkit::PartitionId;
 use clusterkit::client::typed::{TypedCall, TypedCallError, TypedCommand, TypedQuery};
+use clusterkit::id::PartitionId;
 use clusterkit_core::collections::SharedSort as _;
 use clusterkit_http::api::{Problem, ProblemCode};
 use clusterkit_http::calls::ANSWERS_MAX_BYTES;

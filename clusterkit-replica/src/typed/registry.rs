@@ -6,7 +6,9 @@ use std::sync::atomic::AtomicBool;
 
 use bytes::Bytes;
 use clusterkit::client::typed::{TypedCommand, TypedQuery};
-use clusterkit::{PartitionId, UnixMillis, describe};
+use clusterkit::cluster::UnixMillis;
+use clusterkit::error::describe;
+use clusterkit::id::PartitionId;
 use clusterkit_http::calls::CallRefusal;
 use clusterkit_raft::codec::{self, CodecError};
 use serde::Serialize;

@@ -3,8 +3,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use clusterkit::cluster::Instant;
+use clusterkit::error::{ConfigError, StartError};
+use clusterkit::id::PartitionId;
 use clusterkit::metrics::{Counters, Durations, Metric};
-use clusterkit::{ConfigError, Instant, PartitionId, StartError};
 use clusterkit_http::DurationSeries;
 use clusterkit_http::calls::{CallRefusal, CallReplies, CallRequest, NAME_MAX_BYTES};
 use tracing::Span;

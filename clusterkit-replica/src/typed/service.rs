@@ -5,8 +5,9 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
 use clusterkit::client::Client;
+use clusterkit::error::StartError;
+use clusterkit::id::Epoch;
 use clusterkit::replica::Pool;
-use clusterkit::{Epoch, StartError};
 use clusterkit_http::api::{Problem, ProblemCode};
 use clusterkit_http::calls::{
     CallMode, CallRefusal, CallReplies, CallRequest, CallService, JsonCall,

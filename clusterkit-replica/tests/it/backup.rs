@@ -7,11 +7,14 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use clusterkit::ClusterKit;
+use clusterkit::admin::{ConfigChange, Grant, Permission};
 use clusterkit::client::http::{HttpClient, HttpRequest};
 use clusterkit::client::{BackupClient, BackupError, BackupPhase, BackupProgress, secured_http};
+use clusterkit::error::describe;
 use clusterkit::load::BalanceMode;
+use clusterkit::options::{HashAlgorithm, Profile};
 use clusterkit::testing::ReservedPort;
-use clusterkit::{ClusterKit, ConfigChange, Grant, HashAlgorithm, Permission, Profile, describe};
 use clusterkit_http::Method;
 use clusterkit_http::api::backup::RESTORE_KEY;
 use clusterkit_replica::{
@@ -716,7 +719,7 @@ async fn a_node_without_replication_prevents_a_restore_before_it_changes_anythin
     // So it keeps all partitions.
     other
         .admin()
-        .pause(clusterkit::Work::Balance, "")
+        .pause(clusterkit::admin::Work::Balance, "")
         .await
         .unwrap();
     let second = options(2, None).join(other.address());

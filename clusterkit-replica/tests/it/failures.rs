@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use clusterkit::describe;
+use clusterkit::error::describe;
 use clusterkit_replica::testing::TestCluster;
 use clusterkit_replica::{
     Fresh, InMemory, Options, PartitionId, Position, Replica, Snapshot, Store, StoreError, Write,

@@ -8,8 +8,8 @@ use std::time::Duration;
 use std::{fs, io};
 
 use bytes::Bytes;
-use clusterkit::Profile;
 use clusterkit::disk::{Directory, DirectoryLock, DiskFile, OsDirectory};
+use clusterkit::options::Profile;
 use clusterkit_http::client::{HttpClient, HttpRequest};
 use clusterkit_replica::{
     Error, Fresh, InMemory, Options, PartitionId, Replica, Snapshot, State, Store, StoreError,

@@ -147,7 +147,7 @@ async fn an_expired_cursor_is_refused_and_a_read_gives_a_position_to_continue_at
         },
     );
     assert!(is_expired(node.feed(cursor.clone()).await.unwrap_err()));
-    let epoch = clusterkit::Epoch(u64::MAX);
+    let epoch = clusterkit::id::Epoch(u64::MAX);
     cursor.set(P, Position { epoch, seq: 1 });
     assert!(is_expired(node.feed(cursor.clone()).await.unwrap_err()));
     cursor.set(PartitionId(4), Position::START);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use clusterkit::describe;
+use clusterkit::error::describe;
 use clusterkit_replica::idempotency::IdempotencyKey;
 use clusterkit_replica::{Error, InMemory, OnDisk, Options, Replica, Written};
 use futures_util::future::join_all;

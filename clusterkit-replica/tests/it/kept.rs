@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use clusterkit::describe;
 use clusterkit::disk::OsDirectory;
+use clusterkit::error::describe;
 use clusterkit_replica::{Error, Fresh, Options, PartitionId, Replica, State, Write};
 use serde::{Deserialize, Serialize};
 

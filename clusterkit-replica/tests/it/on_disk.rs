@@ -467,7 +467,7 @@ async fn a_limited_move_says_why_it_waits_and_ends_without_the_limit() {
         policy.move_bytes_per_second = Some(rate);
         one.cluster().admin().set_write_policy(policy).await
     };
-    let refused = clusterkit::describe(&limit(20).await.unwrap_err());
+    let refused = clusterkit::error::describe(&limit(20).await.unwrap_err());
     assert!(refused.contains("at least 1000000"), "{refused}");
     limit(1_000_000).await.unwrap();
     let two = start(&Machine::large(), 2, Some(&one)).await;

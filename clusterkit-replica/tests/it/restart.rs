@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use clusterkit::{Environment, Execution};
+use clusterkit::options::{Environment, Execution};
 use clusterkit_replica::{Error, Fresh, InMemory, Options, PartitionId, Replica, State, Write};
 use serde::{Deserialize, Serialize};
 use sim_disk::Rng;

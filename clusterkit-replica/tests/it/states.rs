@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
-use clusterkit::describe;
+use clusterkit::error::describe;
 use clusterkit_replica::{Error, InMemory, OnDisk, Options, Replica};
 use tokio::time::timeout;
 

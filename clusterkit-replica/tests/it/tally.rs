@@ -1,7 +1,7 @@
 //! A counter with a timer, for the tests of request ids, feeds, timers and named states.
 
 use bytes::Bytes;
-use clusterkit::Profile;
+use clusterkit::options::Profile;
 use clusterkit_replica::testing::{ApplicationCluster, TestCluster};
 use clusterkit_replica::{Error, Options, PartitionId, Replica, Store};
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use clusterkit::Profile;
+use clusterkit::options::Profile;
 use clusterkit_replica::testing::{ApplicationCluster, TestCluster};
 use clusterkit_replica::{Error, Fresh, InMemory, Options, Replica, StartError, State, Write};
 use serde::{Deserialize, Serialize};

@@ -1,6 +1,6 @@
 //! Timers: they fire once, never early, without writes, and on whichever node is the primary then.
 
-use clusterkit::UnixMillis;
+use clusterkit::cluster::UnixMillis;
 use clusterkit_replica::{Fresh, InMemory, OnDisk, Replica, State, Write};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use clusterkit::admin::{Grant, Permission, Token};
 use clusterkit::client::Client;
 use clusterkit::client::http::{HttpClient, HttpRequest};
-use clusterkit::{Grant, Permission, Token};
 use clusterkit_replica::typed::{CallRegistry, TypedCallError, TypedCommand, TypedQuery};
 use clusterkit_replica::{Fresh, InMemory, OnDisk, Options, PartitionId, Replica, State, Write};
 use futures_util::future::join_all;
@@ -336,7 +336,10 @@ async fn a_bad_call_gets_its_reason_and_changes_nothing() {
         InMemory::<Tally>::default(),
     );
     let error = builder.calls(twice).start_in_memory().await.unwrap_err();
-    assert!(clusterkit::describe(&error).contains("`add`"), "{error}");
+    assert!(
+        clusterkit::error::describe(&error).contains("`add`"),
+        "{error}"
+    );
     cluster.shutdown().await;
 }
 

@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use clusterkit::describe;
+use clusterkit::error::describe;
 use clusterkit_replica::{
     InMemory, PartitionId, Position, Replica, State, Store as _, UnixMillis, Write,
 };

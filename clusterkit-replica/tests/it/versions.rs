@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
+use clusterkit::ClusterKit;
 use clusterkit::alarm::AlarmKind;
+use clusterkit::cluster::UnixMillis;
+use clusterkit::error::describe;
 use clusterkit::testing::ReservedPort;
-use clusterkit::{ClusterKit, UnixMillis, describe};
 use clusterkit_core::status::{Status, Votes};
 use clusterkit_replica::idempotency::IdempotencyKey;
 use clusterkit_replica::testing::check_upgrade;

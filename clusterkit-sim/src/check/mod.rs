@@ -34,7 +34,6 @@
 //! assert_eq!(violation.rule, "linearizable");
 //! ```
 
-mod deprecated;
 mod history;
 pub mod hooks;
 pub mod linear;
@@ -45,8 +44,6 @@ pub mod replicas;
 mod testing;
 
 use crate::Violation;
-#[allow(deprecated, reason = "released names stay")]
-pub use deprecated::Call;
 pub use history::{
     Answer, CallTicket, ClientCall, ClientOperation, Ending, History, Precondition, Seen, Value,
     WriteVersion,

@@ -2,8 +2,11 @@
 
 use std::sync::Arc;
 
+use clusterkit::ClusterKit;
+use clusterkit::cluster::{ClusterState, Node};
+use clusterkit::event::HealthStatus;
+use clusterkit::id::{LogIndex, PartitionId, RaftId};
 use clusterkit::status::{Severity, Verdict};
-use clusterkit::{ClusterKit, ClusterState, HealthStatus, LogIndex, Node, PartitionId, RaftId};
 use clusterkit_core::adjust::may_stop;
 use clusterkit_core::command::Command;
 use clusterkit_core::platform::{Prestop, StopFacts, prestop};

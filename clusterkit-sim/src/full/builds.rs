@@ -8,7 +8,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use clusterkit::{Hooks, Options, PartitionId, describe};
+use clusterkit::error::describe;
+use clusterkit::id::PartitionId;
+use clusterkit::{Hooks, Options};
 use clusterkit_core::state::ClusterState;
 use clusterkit_replica::{
     DiskState, Error, Fresh, InMemory, OnDisk, Replica, State, Store, Transaction, Write,
@@ -319,7 +321,7 @@ impl Program for Builds {
         }
         let closed_at = client.true_time();
         while client.true_time()
-            < closed_at.max(self.books().waited_at) + clusterkit::STOP_LIMIT * 2
+            < closed_at.max(self.books().waited_at) + clusterkit::options::STOP_LIMIT * 2
         {
             tokio::time::sleep(PAUSE).await;
         }

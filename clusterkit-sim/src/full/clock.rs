@@ -5,7 +5,8 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use clusterkit::{Clock, Instant, UnixMillis};
+use clusterkit::cluster::{Instant, UnixMillis};
+use clusterkit::options::Clock;
 use tokio::task;
 
 /// Wall time at the start of every run: the first of January 2030.

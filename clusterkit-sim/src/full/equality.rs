@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use clusterkit::describe;
+use clusterkit::error::describe;
 use clusterkit_client::BackupClient;
 use clusterkit_http::client::{ClientLimits, HttpClient};
 

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use clusterkit::{ClusterKit, Health, NodeId};
+use clusterkit::ClusterKit;
+use clusterkit::id::NodeId;
+use clusterkit::status::Health;
 use clusterkit_core::id::PartitionId;
 use clusterkit_http::api::backup::RESTORE_KEY;
 

@@ -9,9 +9,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use clusterkit::{
-    EventsMissed, HealthChange, HookKind, HookResult, NodeJoined, NodeLeft, NodeRejoined,
-    PartitionChange, RebalanceCompleted, RebalanceStarted, Subscriber,
+use clusterkit::event::{NodeJoined, NodeLeft, NodeRejoined, RebalanceCompleted, RebalanceStarted};
+use clusterkit::hooks::{
+    EventsMissed, HealthChange, HookKind, HookResult, PartitionChange, Subscriber,
 };
 use clusterkit_core::event::Event;
 use clusterkit_core::id::{EventSeq, RaftId};

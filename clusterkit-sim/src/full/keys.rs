@@ -10,7 +10,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use clusterkit::{ClusterKit, Grant, Overlap, Permission, Token};
+use clusterkit::ClusterKit;
+use clusterkit::admin::{Grant, Overlap, Permission, Token};
 use clusterkit_http::net::{BoxStream, Destination, Listener, Network, Proof};
 use clusterkit_tls::{NodeKey, Secured};
 

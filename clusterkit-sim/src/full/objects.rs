@@ -79,7 +79,7 @@ impl Program for Agents {
             .expect(process.nodes().try_into()?);
         let objects = Objects::start(options)
             .await
-            .map_err(|error| clusterkit::describe(&error))?;
+            .map_err(|error| clusterkit::error::describe(&error))?;
         process.started(objects.cluster());
         let stopping = async {
             tokio::select! {

@@ -8,7 +8,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use clusterkit::{ClusterKit, Instant};
+use clusterkit::ClusterKit;
+use clusterkit::cluster::Instant;
 use clusterkit_core::id::{PartitionId, RaftId};
 use clusterkit_core::state::ClusterState;
 

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use clusterkit::Profile;
+use clusterkit::options::Profile;
 use clusterkit_core::lease::LeaseTiming;
 
 use super::scenes::LONG;

@@ -12,7 +12,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use clusterkit::disk::Directory;
-use clusterkit::{ClusterKit, Entropy, Environment, Execution, Options, Profile, Subscriber};
+use clusterkit::hooks::Subscriber;
+use clusterkit::options::{Entropy, Environment, Execution, Profile};
+use clusterkit::{ClusterKit, Options};
 use clusterkit_core::id::PartitionId;
 use clusterkit_core::node::Node;
 use clusterkit_http::net::Network;

@@ -10,7 +10,7 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use clusterkit::describe;
+use clusterkit::error::describe;
 use clusterkit::load::Balancing;
 use clusterkit_client::without_threads;
 use clusterkit_examples::kv::Medium;

@@ -3,7 +3,9 @@
 
 use std::time::Duration;
 
-use clusterkit::{ClusterKit, ConfigChange, NodeId};
+use clusterkit::ClusterKit;
+use clusterkit::admin::ConfigChange;
+use clusterkit::id::NodeId;
 use clusterkit_http::api::v1::StatusDocument;
 
 use super::ending::takers;

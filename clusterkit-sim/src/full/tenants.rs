@@ -4,8 +4,9 @@
 
 use std::time::Duration;
 
+use clusterkit::id::PartitionId;
 use clusterkit::load::{BalanceMode, Balancing, LoadMeasure};
-use clusterkit::{ClusterKit, Options, PartitionId};
+use clusterkit::{ClusterKit, Options};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::program::Process;

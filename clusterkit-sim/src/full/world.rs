@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use clusterkit::STOP_LIMIT;
+use clusterkit::options::STOP_LIMIT;
 use clusterkit_core::event::Event;
 use clusterkit_core::id::{Incarnation, RaftId};
 use clusterkit_core::lease::LeaseTerms;

@@ -5,8 +5,9 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use clusterkit::ClusterKit;
 use clusterkit::delegation::Delegation;
-use clusterkit::{ClusterKit, PartitionId, RaftId};
+use clusterkit::id::{PartitionId, RaftId};
 use clusterkit_sim::check::owners::{PrimaryClaim, check_tokens};
 use clusterkit_sim::{FaultKind, Process, Program, ProgramError, Rng};
 use clusterkit_sim::{SimClient, Simulation, Violation};

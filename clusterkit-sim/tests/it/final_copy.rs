@@ -7,7 +7,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use clusterkit::{ChangeStage, ClusterKit, HookResult, PartitionChange, PartitionId, Subscriber};
+use clusterkit::ClusterKit;
+use clusterkit::event::ChangeStage;
+use clusterkit::hooks::{HookResult, PartitionChange, Subscriber};
+use clusterkit::id::PartitionId;
 use clusterkit_sim::{Process, Program, ProgramError, Simulation, Violation};
 use futures_util::future::join_all;
 use tokio::time::timeout;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use clusterkit::FEATURE_LEVEL;
+use clusterkit::cluster::FEATURE_LEVEL;
 use clusterkit_sim::{Checker, RunOptions, SeedReport, full};
 
 use crate::seeds::seeds;

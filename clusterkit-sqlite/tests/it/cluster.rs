@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use clusterkit::Profile;
 use clusterkit::client::Client;
 use clusterkit::client::http::HttpRequest;
+use clusterkit::options::Profile;
 use clusterkit_replica::testing::{ApplicationCluster, TestCluster, check_upgrade};
 use clusterkit_replica::typed::{TypedCallError, TypedQuery};
 use clusterkit_replica::{Error, Options, Replica};

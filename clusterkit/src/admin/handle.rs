@@ -47,7 +47,7 @@ impl ClusterKit {
 
 impl<'a> Admin<'a> {
     /// Attributes the changes that follow to `operator`, at most 128 bytes. The Raft log keeps the name, and events
-    /// have it in [`Event::by`](crate::Event::by).
+    /// have it in [`Event::by`](crate::event::Event::by).
     ///
     /// # Examples
     /// ```
@@ -335,7 +335,7 @@ impl Admin<'_> {
     }
 
     /// Returns whether `nodes` may be stopped together. If not, the result says what would be lost: the last live
-    /// replica of a partition, [`min_in_sync`](crate::ClusterConfig::min_in_sync), or the quorum.
+    /// replica of a partition, [`min_in_sync`](crate::cluster::ClusterConfig::min_in_sync), or the quorum.
     ///
     /// The result reflects everything that was committed before the call, but not nodes that stop later.
     ///

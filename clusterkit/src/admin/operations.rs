@@ -28,7 +28,7 @@ const LEADER_CHANGE: Duration = Duration::from_secs(10);
 impl Admin<'_> {
     /// Returns all operations that are running in the cluster, as this node knows them: each with
     /// its progress, its deadline and the conditions that it waits for. Copies have the progress
-    /// that their applications report ([`Copying`](crate::Copying)). Only the leader knows of protected
+    /// that their applications report ([`Copying`](crate::hooks::Copying)). Only the leader knows of protected
     /// mode, and lists it as a blocker.
     #[must_use]
     pub fn operations(self) -> Vec<Operation> {

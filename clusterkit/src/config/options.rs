@@ -129,8 +129,6 @@ pub struct Options {
     is_on_kubernetes: Option<bool>,
     /// Whether the environment is that of a pod.
     is_in_pod: bool,
-    pub(crate) leave_on_shutdown: bool,
-    pub(crate) hook_grace: Option<Duration>,
     catch_signals: bool,
     delegates_ownership: bool,
     stop_limit: Option<Duration>,

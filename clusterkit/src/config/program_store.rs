@@ -9,9 +9,9 @@ use std::io;
 /// the others would copy from it. The label prevents that. The node reads it at start-up and then replaces it. If it is
 /// missing, comes from another node, or is older than the last process, none of this node's replicas is used as a
 /// source: another member takes over, and the application is told to copy every partition again
-/// ([`ChangeStage::Syncing`](crate::ChangeStage::Syncing) without
-/// [`behind_since`](crate::PartitionChanged::behind_since)). If no other in-sync replica exists, the event
-/// [`PartitionLost`](crate::PartitionLost) follows.
+/// ([`ChangeStage::Syncing`](crate::event::ChangeStage::Syncing) without
+/// [`behind_since`](crate::event::PartitionChanged::behind_since)). If no other in-sync replica exists, the event
+/// [`PartitionLost`](crate::event::PartitionLost) follows.
 ///
 /// Keep the label where the data is, so that they are lost, copied and restored together: a row of the
 /// same database, a file in the same directory. For storage in memory, use [`Volatile`].

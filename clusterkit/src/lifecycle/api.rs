@@ -11,7 +11,6 @@ use crate::discovery;
 use crate::driver::{hooks, watchdog};
 use crate::error::{NodeError, StartError};
 use crate::lifecycle::{directory, start};
-use crate::member::local::Phase;
 use crate::node::inner::Inner;
 use crate::node::replica_handle::ReplicaHandle;
 use crate::node::{ClusterKit, Life, Running, Stopping};
@@ -35,7 +34,7 @@ impl ClusterKit {
     ///
     /// # Errors
     /// [`StartError`]; the node then holds neither port nor files. It is also not a member, except
-    /// after [`JoinError::Timeout`](crate::JoinError::Timeout), where a response may have been lost.
+    /// after [`JoinError::Timeout`](crate::error::JoinError::Timeout), where a response may have been lost.
     /// The next start on the same directory then takes over the membership.
     ///
     /// # Cancel safety
@@ -136,20 +135,13 @@ impl ClusterKit {
     /// ownership tokens and says goodbye, so that the other nodes need not detect that it is down.
     /// No data is copied elsewhere before [`repair_delay`](Options::repair_delay).
     ///
-    /// The shutdown takes at most [`STOP_LIMIT`](crate::STOP_LIMIT), or [`Options::stop_limit`] if it
+    /// The shutdown takes at most [`STOP_LIMIT`](crate::options::STOP_LIMIT), or [`Options::stop_limit`] if it
     /// is set. It takes much less when all nodes stop, because no node then waits for a successor.
     /// The application's own server can be stopped before or after.
     ///
     /// # Cancel safety
     /// Dropping the future does not cancel the shutdown. Calling it again waits for the same one.
     pub async fn shutdown(&self) {
-        if self.inner.settings.leave_on_shutdown
-            && self.inner.local.phase() == Phase::Member
-            && !self.inner.local.stopping.is_cancelled()
-            && let Err(error) = self.leave().await
-        {
-            tracing::warn!(%error, "could not leave the cluster before the shutdown");
-        }
         self.life.begin_stop().await;
     }
 }

@@ -93,17 +93,20 @@ impl ClusterKit {
     /// Dropping the future leaves the node as it is: running, or stopping in the background. The
     /// process still catches the signals; call this function again to act on them.
     pub async fn run_until_signal(&self) -> std::io::Result<StopCause> {
-        self.finish_at_signal(async {}).await
+        self.run_until_signal_with(async {}).await
     }
 
-    /// As [`Self::run_until_signal`], but after the signal the node first keeps serving until `finish` completes, for at
-    /// most its stop limit.
+    /// Like [`Self::run_until_signal`], but runs `before_shutdown` between the signal and the shutdown, for example to
+    /// [`leave`](Self::leave) the cluster. The node keeps serving meanwhile, and only a second signal ends the wait.
     ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
-    pub async fn finish_at_signal(
+    /// # Errors
+    /// The same as for [`Self::run_until_signal`].
+    ///
+    /// # Cancel safety
+    /// The same as for [`Self::run_until_signal`].
+    pub async fn run_until_signal_with(
         &self,
-        finish: impl Future<Output = ()> + Send + 'static,
+        before_shutdown: impl Future<Output = ()> + Send + 'static,
     ) -> std::io::Result<StopCause> {
         let node = self.clone();
         // Before anything else: a signal may arrive at once.
@@ -128,7 +131,7 @@ impl ClusterKit {
             };
             let stopping = async {
                 if cause == StopCause::Signal {
-                    let _ = tokio::time::timeout(node.inner.settings.stop_limit, finish).await;
+                    before_shutdown.await;
                 }
                 node.shutdown().await;
             };
@@ -149,6 +152,12 @@ impl ClusterKit {
             Some(error) => Err(std::io::Error::other(error.clone())),
             None => Ok(cause),
         }
+    }
+
+    /// Returns how long a [shutdown](Self::shutdown) may take: see [`Options::stop_limit`](crate::Options::stop_limit).
+    #[must_use]
+    pub fn stop_limit(&self) -> Duration {
+        self.inner.settings.stop_limit
     }
 }
 
@@ -280,7 +289,6 @@ impl Inner {
         let closing = Closing::new(begun, limit);
         let hooks_begin = self.clock.now();
         let for_hooks = closing.for_hooks(hooks_begin);
-        let for_hooks = for_hooks.saturating_add(self.settings.hook_grace.unwrap_or_default());
         for task in loops {
             let left = for_hooks.saturating_sub(self.clock.now().saturating_since(hooks_begin));
             if let Ended::Aborted = task.join_within(left).await {

@@ -9,7 +9,7 @@ use crate::node::ClusterKit;
 use crate::peers::messenger::AskError;
 
 impl ClusterKit {
-    /// Sends `message` to the member `to`, where the application has set an [`Answerer`](crate::Answerer) for
+    /// Sends `message` to the member `to`, where the application has set an [`Answerer`](crate::options::Answerer) for
     /// `protocol`. Waits for the response, with the timeout `limit`.
     ///
     /// # Errors

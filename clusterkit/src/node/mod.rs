@@ -143,7 +143,7 @@ impl ClusterKit {
 
     /// Returns the token with which other nodes can join this secured cluster: see
     /// [`Options::join_with`](crate::Options::join_with). It is also in the file `join-token` in the data directory. A
-    /// token that the cluster has generated expires after one day; [`Admin::create_token`](crate::Admin::create_token)
+    /// token that the cluster has generated expires after one day; [`Admin::create_token`](crate::admin::Admin::create_token)
     /// creates another. Returns `None` if the token is no longer valid, or if the cluster is not secured.
     #[must_use]
     pub fn join_token(&self) -> Option<Token> {
@@ -293,13 +293,13 @@ impl ClusterKit {
 
     /// Reports that this node's replicas of `partitions` are damaged or lost. The cluster stops using them: in-sync
     /// replicas on other nodes take over where this node was primary, and the application is told to copy these
-    /// partitions again. If no other node has an in-sync replica, the event [`PartitionLost`](crate::PartitionLost)
+    /// partitions again. If no other node has an in-sync replica, the event [`PartitionLost`](crate::event::PartitionLost)
     /// follows. Does nothing for partitions that are not on this node.
     ///
     /// From this call on, this node gets no ownership token for these partitions until another node is primary. The
     /// application must not serve their data to other nodes either.
     ///
-    /// If the whole store is lost, see [`ProgramStore`](crate::ProgramStore).
+    /// If the whole store is lost, see [`ProgramStore`](crate::options::ProgramStore).
     ///
     /// # Errors
     /// [`NodeError::Propose`] when Raft is unavailable: call it again.
@@ -348,7 +348,7 @@ impl ClusterKit {
     /// in sync than [`min_in_sync`](crate::Options::min_in_sync). `clusterkit-replica` does so by itself.
     ///
     /// A replica whose failure takes a partition below that minimum then has every acknowledged write. If the remaining
-    /// replicas lose their data, it takes over without a [`PartitionLost`](crate::PartitionLost). The status reports
+    /// replicas lose their data, it takes over without a [`PartitionLost`](crate::event::PartitionLost). The status reports
     /// partitions below the minimum as unavailable. The declaration holds for the whole cluster, and cannot be
     /// withdrawn.
     ///

@@ -20,7 +20,7 @@ impl ClusterKit {
     ///
     /// If this node is the primary, or may be about to become it, but cannot prove it yet, the
     /// write waits: for two leases and their margins at most (2.1 s with
-    /// [`Profile::Lan`](crate::Profile::Lan), 0.3 s with `Fast`, 10.5 s with `Wan`). A new write waits
+    /// [`Profile::Lan`](crate::options::Profile::Lan), 0.3 s with `Fast`, 10.5 s with `Wan`). A new write waits
     /// likewise while this node hands the partition over; writes in progress may finish first. If
     /// another node is the primary, the function returns an error at once. The second proof is awaited
     /// in the same way: a short break in the connection to the leader does not make a write fail.

@@ -4,7 +4,7 @@
 //! Both ends of such a link stay up as long as the leader reaches them, so a path exists. A request that fails or is slow
 //! starts a search for one. The direct link is preferred, and probed until it works again.
 //!
-//! The target trusts the relay about who the sender is, so each [`Answerer`](crate::Answerer) says whether it accepts that.
+//! The target trusts the relay about who the sender is, so each [`Answerer`](crate::options::Answerer) says whether it accepts that.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -44,7 +44,7 @@ pub struct RebalanceReport {
     pub applied: bool,
     /// The plan in force since then. `None` on a preview, or when there was nothing to do.
     pub plan: Option<PlanId>,
-    /// The id with which [`Admin::apply_rebalance`](crate::Admin::apply_rebalance) carries out
+    /// The id with which [`Admin::apply_rebalance`](crate::admin::Admin::apply_rebalance) carries out
     /// exactly this plan. `None` for the preview of another change.
     pub id: Option<PreviewId>,
     /// The moves, the primary changes, the loads before and after, and the limits that apply.

@@ -284,7 +284,7 @@ impl Peers {
     }
 }
 
-/// Passes a message of the application on another member to the [`Answerer`](crate::Answerer) of its protocol.
+/// Passes a message of the application on another member to the [`Answerer`](crate::options::Answerer) of its protocol.
 async fn handle_app_message(
     inner: &Inner,
     from: RaftId,

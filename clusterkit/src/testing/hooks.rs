@@ -44,7 +44,7 @@ const OPERATOR: usize = 3;
 /// | `join` | a fourth one joins |
 /// | `drain` | one moves its data away, and leaves |
 /// | `kill` | one is [killed](TestCluster::kill), and returns after the failover |
-/// | `restart` | all stop, and start again. This step is left out for a [`Volatile`](crate::Volatile) store |
+/// | `restart` | all stop, and start again. This step is left out for a [`Volatile`](crate::options::Volatile) store |
 ///
 /// The manual's page "Test your application" has an example.
 ///

@@ -4,11 +4,14 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
+use clusterkit::admin::{Adjustment, ConfigChange, RebalanceReport};
+use clusterkit::cluster::NodeStatus;
+use clusterkit::error::NodeError;
+use clusterkit::event::{ChangeReason, ChangeStage, PlanTrigger};
 use clusterkit::explain::{Limit, Outcome, Reason};
-use clusterkit::{
-    Adjustment, ChangeReason, ChangeStage, ClusterEvent, ClusterKit, ConfigChange, Hooks,
-    NodeError, NodeId, NodeStatus, PartitionId, PlanTrigger, RebalanceReport,
-};
+use clusterkit::hooks::ClusterEvent;
+use clusterkit::id::{NodeId, PartitionId};
+use clusterkit::{ClusterKit, Hooks};
 
 use crate::support::{Nodes, is_settled, options, wait_until};
 

@@ -6,7 +6,10 @@ use std::thread;
 use std::time::Duration;
 
 use bytes::Bytes;
-use clusterkit::{Answerer, ClusterKit, Health, Options, PartitionId, RaftId};
+use clusterkit::id::{PartitionId, RaftId};
+use clusterkit::options::Answerer;
+use clusterkit::status::Health;
+use clusterkit::{ClusterKit, Options};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::support::{LIMIT, Nodes, steady_cluster, wait_until};
@@ -67,7 +70,11 @@ fn owned(node: &ClusterKit) -> Vec<PartitionId> {
 fn nodes_keep_membership_and_leases_while_the_program_blocks_every_worker() {
     let program = runtime();
     // A lease of 1 s outlasts the stalls of a busy machine, but not the 2 s for which the workers are blocked.
-    let options = |options: Options| options.profile(clusterkit::Profile::Lan).partitions(16);
+    let options = |options: Options| {
+        options
+            .profile(clusterkit::options::Profile::Lan)
+            .partitions(16)
+    };
     let cluster = program.block_on(Nodes::form_with(3, options));
     let owned: Vec<_> = cluster.nodes.iter().map(owned).collect();
     assert_eq!(owned.iter().map(Vec::len).sum::<usize>(), 16);

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use clusterkit::Options;
+use clusterkit::admin::{Grant, Permission};
 use clusterkit::client::http::HttpRequest;
 use clusterkit::client::secured_http;
-use clusterkit::{Grant, Options, Permission};
 
 use crate::stepped_clock::SteppedClock;
 use crate::support::{LIMIT, Nodes};

@@ -6,9 +6,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use clusterkit::{
-    Cas, ChangeStage, ClusterKit, HealthStatus, Hooks, NodeStatus, PartitionId, Role,
-};
+use clusterkit::cluster::{Cas, NodeStatus};
+use clusterkit::event::{ChangeStage, HealthStatus, Role};
+use clusterkit::id::PartitionId;
+use clusterkit::{ClusterKit, Hooks};
 use clusterkit_raft::storage::{
     Identity, LogRecord, MemoryStorage, Storage, StorageError, WriteOp,
 };
@@ -449,13 +450,13 @@ async fn the_first_placement_waits_for_the_nodes_expected() {
     cluster.stop().await;
 }
 
-fn owned_by(node: &ClusterKit) -> Vec<clusterkit::OwnershipToken> {
+fn owned_by(node: &ClusterKit) -> Vec<clusterkit::ownership::OwnershipToken> {
     let topology = node.topology();
     let tokens = topology.partitions().map(|at| node.ownership(at));
     tokens.flatten().collect()
 }
 
-fn first_epoch(cluster: &Nodes) -> clusterkit::Epoch {
+fn first_epoch(cluster: &Nodes) -> clusterkit::id::Epoch {
     let topology = cluster.nodes[0].topology();
     topology
         .partitions()

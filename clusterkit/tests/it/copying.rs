@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use clusterkit::{
-    Blocker, ChangeStage, ClusterEvent, ClusterKit, CopyError, CopyProgress, Copying, Hooks,
-};
+use clusterkit::admin::{Blocker, CopyProgress};
+use clusterkit::event::ChangeStage;
+use clusterkit::hooks::{ClusterEvent, CopyError, Copying};
+use clusterkit::{ClusterKit, Hooks};
 use clusterkit_http::api::v1::OperationsDocument;
 use clusterkit_http::client::{HttpClient, HttpRequest};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
@@ -141,7 +142,7 @@ async fn a_restarted_target_is_asked_to_copy_again_and_a_new_leader_receives_its
     // Four nodes, three replicas: the fourth gets one when another is drained.
     let drained = cluster.nodes[2].topology();
     let drained = drained
-        .primary(clusterkit::PartitionId(0))
+        .primary(clusterkit::id::PartitionId(0))
         .unwrap()
         .id
         .clone();

@@ -1,6 +1,7 @@
 //! A watch on a key of custom data.
 
-use clusterkit::{DataWatch, NodeError, ProposeError};
+use clusterkit::cluster::DataWatch;
+use clusterkit::error::{NodeError, ProposeError};
 use futures_util::FutureExt as _;
 use tokio::time::timeout;
 

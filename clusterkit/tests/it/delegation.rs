@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use clusterkit::delegation::Delegation;
-use clusterkit::{ClusterKit, Options, PartitionId};
+use clusterkit::id::PartitionId;
+use clusterkit::{ClusterKit, Options};
 use futures_util::FutureExt;
 
 use crate::support::{Nodes, STEADY, wait_until};

@@ -1,7 +1,9 @@
 //! What a watcher receives while a node joins a large cluster.
 
+use clusterkit::Options;
 use clusterkit::client::Client;
-use clusterkit::{Options, Profile, Topology};
+use clusterkit::cluster::Topology;
+use clusterkit::options::Profile;
 use clusterkit_http::api::{TopologyDelta, TopologyDocument};
 use clusterkit_http::client::{HttpClient, HttpRequest};
 use tokio::sync::watch;

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-use clusterkit::{ClusterKit, describe};
+use clusterkit::ClusterKit;
+use clusterkit::error::describe;
 
 use crate::support::{Nodes, options, wait_until};
 

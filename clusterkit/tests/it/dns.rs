@@ -10,8 +10,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use clusterkit::error::{JoinError, StartError};
 use clusterkit::net::{BoxStream, Destination, Listener, Network, Proof, TcpNetwork};
-use clusterkit::{ClusterKit, Environment, JoinError, Options, StartError};
+use clusterkit::options::Environment;
+use clusterkit::{ClusterKit, Options};
 use clusterkit_http::client::{ClientLimits, HttpClient, HttpRequest};
 
 use crate::support::{LIMIT, free_port, wait_until};

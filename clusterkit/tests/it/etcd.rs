@@ -3,12 +3,13 @@
 use std::path::Path;
 use std::time::Duration;
 
+use clusterkit::admin::{Grant, Permission};
+use clusterkit::error::{JoinError, StartError, describe};
 use clusterkit::etcd::{Etcd, EtcdSource};
+use clusterkit::id::PartitionId;
+use clusterkit::options::{Profile, Volatile};
 use clusterkit::testing::TestCluster;
-use clusterkit::{
-    ClusterKit, Grant, Hooks, JoinError, Options, PartitionId, Permission, Profile, StartError,
-    Volatile, describe,
-};
+use clusterkit::{ClusterKit, Hooks, Options};
 use clusterkit_http::api::v1::{RecoveryRequest, StatusDocument};
 use clusterkit_http::client::{HttpClient, HttpRequest};
 use futures_util::future::join_all;

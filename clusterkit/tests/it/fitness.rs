@@ -4,7 +4,10 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use clusterkit::{ChangeStage, ClusterKit, Health, HealthStatus, Hooks, NodeStatus, Options};
+use clusterkit::cluster::NodeStatus;
+use clusterkit::event::{ChangeStage, HealthStatus};
+use clusterkit::status::Health;
+use clusterkit::{ClusterKit, Hooks, Options};
 use clusterkit_http::api::v1::NodeDetailDocument;
 use clusterkit_http::client::{HttpClient, HttpRequest};
 

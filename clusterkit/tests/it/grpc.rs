@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
+use clusterkit::Options;
+use clusterkit::admin::{Grant, Permission};
 use clusterkit::net::TcpNetwork;
-use clusterkit::{Grant, Options, Permission};
 use clusterkit_tls::Secured;
 use tonic::Code;
 use tonic_health::pb::HealthCheckResponse;

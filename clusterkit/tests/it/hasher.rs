@@ -7,10 +7,12 @@ use axum::extract::Extension;
 use axum::routing::get;
 use clusterkit::client::http::{HttpClient, HttpError, HttpRequest};
 use clusterkit::client::{Client, ClientBuilder, ConnectError};
-use clusterkit::{
-    ClusterKit, HashAlgorithm, KeyHasher, Options, OwnedKey, OwnerLayer, PartitionId, Reduction,
-    Topology, describe,
-};
+use clusterkit::cluster::Topology;
+use clusterkit::error::describe;
+use clusterkit::id::PartitionId;
+use clusterkit::options::{HashAlgorithm, KeyHasher, Reduction};
+use clusterkit::routing::{OwnedKey, OwnerLayer};
+use clusterkit::{ClusterKit, Options};
 use serde_json::Value;
 
 use crate::support::{LIMIT, Nodes, options, wait_until};

@@ -8,10 +8,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use clusterkit::{
-    ChangeStage, ClusterEvent, ClusterKit, Event, EventKind, EventSeq, HealthChange, HookResult,
-    Hooks, NodeJoined, NodeLeft, NodeRejoined, Options, PartitionChange, PartitionId, Subscriber,
-};
+use clusterkit::event::{ChangeStage, Event, EventKind, NodeJoined, NodeLeft, NodeRejoined};
+use clusterkit::hooks::{ClusterEvent, HealthChange, HookResult, PartitionChange, Subscriber};
+use clusterkit::id::{EventSeq, PartitionId};
+use clusterkit::{ClusterKit, Hooks, Options};
 
 use crate::support::{LIMIT, Nodes, options, wait_until};
 

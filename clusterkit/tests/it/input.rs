@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
+use clusterkit::admin::{Grant, Permission};
 use clusterkit::client::Client;
+use clusterkit::error::describe;
 use clusterkit::testing::ReservedPort;
-use clusterkit::{ClusterKit, Grant, Options, Permission, describe};
+use clusterkit::{ClusterKit, Options};
 use clusterkit_http::client::{HttpClient, HttpRequest};
 use tokio::net::{TcpListener, TcpStream};
 

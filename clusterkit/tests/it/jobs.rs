@@ -3,8 +3,10 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
+use clusterkit::id::PartitionId;
+use clusterkit::options::Profile;
 use clusterkit::testing::TestCluster;
-use clusterkit::{ClusterKit, Owned, PartitionId, Profile};
+use clusterkit::{ClusterKit, Owned};
 use tokio::task::JoinSet;
 
 use crate::support::{LIMIT, Nodes, wait_until};

@@ -1,7 +1,8 @@
 //! Tests of two nodes that do not reach each other, while a third one reaches both.
 
+use clusterkit::ClusterKit;
+use clusterkit::ownership::NoToken;
 use clusterkit::testing::TestCluster;
-use clusterkit::{ClusterKit, NoToken};
 
 use crate::support::{steady_cluster, wait_until};
 

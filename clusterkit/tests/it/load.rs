@@ -2,10 +2,13 @@
 
 use std::time::Duration;
 
+use clusterkit::admin::Work;
+use clusterkit::hooks::Subscriber;
+use clusterkit::id::PartitionId;
 use clusterkit::load::{BalanceMode, Balancing, LoadMeasure};
 use clusterkit::metrics::{Counters, Metric};
 use clusterkit::testing::TestCluster;
-use clusterkit::{ClusterKit, Options, PartitionId, Subscriber, Work};
+use clusterkit::{ClusterKit, Options};
 use clusterkit_http::Method;
 use clusterkit_http::client::{HttpClient, HttpRequest};
 use serde_json::{Value, json};

@@ -15,7 +15,6 @@ mod copying;
 mod data_watch;
 mod delegation;
 mod deltas;
-mod deprecated;
 mod directory;
 mod dns;
 #[cfg(unix)]

@@ -3,8 +3,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use clusterkit::Options;
+use clusterkit::hooks::Subscriber;
+use clusterkit::id::PartitionId;
 use clusterkit::testing::TestCluster;
-use clusterkit::{Options, PartitionId, Subscriber};
 use clusterkit_http::client::{HttpClient, HttpRequest};
 use tokio::time::{interval, timeout};
 

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use clusterkit::{ChangeStage, ClusterKit, Hooks, Options};
+use clusterkit::event::ChangeStage;
+use clusterkit::{ClusterKit, Hooks, Options};
 
 use crate::support::{LIMIT, Nodes, options, wait_until, work_for};
 

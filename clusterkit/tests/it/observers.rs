@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 
-use clusterkit::{ClusterKit, Hooks, NodeId, NodeStatus, Options, PartitionId};
+use clusterkit::cluster::NodeStatus;
+use clusterkit::id::{NodeId, PartitionId};
+use clusterkit::{ClusterKit, Hooks, Options};
 use clusterkit_http::api::compat::ConsensusStatsDocument;
 use clusterkit_http::client::{HttpClient, HttpRequest};
 

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use clusterkit::{
-    Blocker, ChangeStage, ClusterKit, Hooks, NodeError, Operation, OperationKind, Work,
-};
+use clusterkit::admin::{Blocker, Operation, OperationKind, Work};
+use clusterkit::error::NodeError;
+use clusterkit::event::ChangeStage;
+use clusterkit::{ClusterKit, Hooks};
 use clusterkit_http::Method;
 use clusterkit_http::api::v1::OperationsDocument;
 use clusterkit_http::client::{HttpClient, HttpRequest};

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use clusterkit::{Environment, Options};
+use clusterkit::Options;
+use clusterkit::options::Environment;
 use clusterkit_http::client::{HttpClient, HttpRequest};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;

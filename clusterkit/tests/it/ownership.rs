@@ -1,7 +1,10 @@
 //! Tests of ownership tokens in a running cluster: each partition has one owner, and a new one only
 //! after the lease of the last one.
 
-use clusterkit::{ClusterKit, GuardError, NoToken, NodeStatus, Options, OwnershipToken};
+use clusterkit::cluster::NodeStatus;
+use clusterkit::error::GuardError;
+use clusterkit::ownership::{NoToken, OwnershipToken};
+use clusterkit::{ClusterKit, Options};
 
 use crate::support::{Nodes, wait_until};
 

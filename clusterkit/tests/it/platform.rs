@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use clusterkit::{ClusterKit, Options, Profile};
+use clusterkit::options::Profile;
+use clusterkit::{ClusterKit, Options};
 use futures_util::future::join_all;
 
 use crate::ready::check;
@@ -59,7 +60,7 @@ async fn nodes_that_have_left_in_a_scale_in_join_again_on_their_directories() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_forgotten_node_of_a_secured_cluster_joins_again_with_its_token() {
-    let token = clusterkit::Token::generate(clusterkit::Grant::Join).unwrap();
+    let token = clusterkit::admin::Token::generate(clusterkit::admin::Grant::Join).unwrap();
     let hasty = |options: Options| {
         let options = options.partitions(8).token(&token).profile(Profile::Lan);
         options
@@ -129,7 +130,7 @@ async fn the_last_pod_waits_for_its_successor() {
 async fn a_member_warns_of_a_regenerated_token() {
     let directory = tempfile::tempdir().unwrap();
     for is_regenerated in [false, true] {
-        let token = clusterkit::Token::generate(clusterkit::Grant::Join).unwrap();
+        let token = clusterkit::admin::Token::generate(clusterkit::admin::Grant::Join).unwrap();
         let node = ClusterKit::start(options("node-1", directory.path()).token(&token))
             .await
             .unwrap();

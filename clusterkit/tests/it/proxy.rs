@@ -22,10 +22,11 @@ use axum::middleware::map_request;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{any, get, post};
 use bytes::Bytes;
+use clusterkit::admin::{Grant, Permission};
 use clusterkit::net::{BoxStream, Destination, Expect, Network, TcpNetwork};
-use clusterkit::{
-    ClusterKit, Grant, Options, OwnedKey, OwnerLayer, Permission, Profile, StreamedBody,
-};
+use clusterkit::options::Profile;
+use clusterkit::routing::{OwnedKey, OwnerLayer, StreamedBody};
+use clusterkit::{ClusterKit, Options};
 use clusterkit_http::client::{HttpClient, HttpRequest};
 use clusterkit_http::http2::Http2Connection;
 use clusterkit_http::net::Caller;

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use clusterkit::{ClusterKit, NodeError, Options, ProposeError, Topology};
+use clusterkit::cluster::Topology;
+use clusterkit::error::{NodeError, ProposeError};
+use clusterkit::{ClusterKit, Options};
 use clusterkit_http::client::{ClientLimits, HttpClient, HttpRequest};
 use clusterkit_http::net::TcpNetwork;
 

@@ -7,7 +7,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use clusterkit::{ClusterKit, NodeId, Options};
+use clusterkit::id::NodeId;
+use clusterkit::{ClusterKit, Options};
 use clusterkit_core::id::RaftId;
 use clusterkit_http::client::{HttpClient, HttpRequest};
 use clusterkit_raft::storage::DATABASE_FILE;
@@ -138,7 +139,10 @@ async fn a_follower_restored_from_a_volume_snapshot_rejoins_as_a_new_member() {
         fs::write(file, content).unwrap();
     }
 
-    cluster.nodes[at] = restart(&cluster, at, |it| it.profile(clusterkit::Profile::Wan)).await;
+    cluster.nodes[at] = restart(&cluster, at, |it| {
+        it.profile(clusterkit::options::Profile::Wan)
+    })
+    .await;
     cluster.settled().await;
     assert_ne!(raft_id(&other, follower.node_id()), before);
     assert!(cluster.nodes[at].get_data("key").is_some());

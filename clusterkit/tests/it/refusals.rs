@@ -3,7 +3,10 @@
 use std::path::Path;
 use std::time::Duration;
 
-use clusterkit::{ClusterKit, FEATURE_LEVEL, HashAlgorithm, Options, StartError};
+use clusterkit::cluster::FEATURE_LEVEL;
+use clusterkit::error::StartError;
+use clusterkit::options::HashAlgorithm;
+use clusterkit::{ClusterKit, Options};
 
 use crate::support::{Nodes, is_settled, options, wait_until};
 

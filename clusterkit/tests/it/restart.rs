@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use clusterkit::{ClusterKit, NodeId, Options, StopRisk};
+use clusterkit::admin::StopRisk;
+use clusterkit::id::NodeId;
+use clusterkit::{ClusterKit, Options};
 use clusterkit_http::api::v1::MayStopDocument;
 use clusterkit_http::client::{HttpClient, HttpRequest};
 

@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
+use clusterkit::admin::{Grant, Overlap, Permission, Token};
 use clusterkit::client::http::HttpRequest;
 use clusterkit::client::secured_http;
-use clusterkit::{ClusterKit, Grant, NodeError, Options, Overlap, Permission, Token};
+use clusterkit::error::NodeError;
+use clusterkit::{ClusterKit, Options};
 
 use crate::support::{LIMIT, Nodes, steady_cluster, wait_until, work_for};
 
@@ -37,7 +39,7 @@ async fn ask_all(cluster: &Nodes, token: &Token) -> Result<(), String> {
         let answer = http
             .send(node.address(), HttpRequest::get("/v1/topology"))
             .await;
-        let answer = answer.map_err(|error| clusterkit::describe(&error))?;
+        let answer = answer.map_err(|error| clusterkit::error::describe(&error))?;
         if answer.status() != 200 {
             return Err(format!("{}: {:?}", answer.status(), answer.problem()));
         }

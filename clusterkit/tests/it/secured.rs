@@ -3,13 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit::admin::{Grant, Permission, Token, Work};
 use clusterkit::client::http::{ClientLimits, HttpClient, HttpRequest};
 use clusterkit::client::{Client, secured_http};
+use clusterkit::cluster::UnixMillis;
+use clusterkit::error::{JoinError, StartError};
+use clusterkit::id::{LogIndex, RaftId};
 use clusterkit::net::{Expect, TcpNetwork};
-use clusterkit::{
-    ClusterKit, Grant, JoinError, LogIndex, Options, Permission, RaftId, StartError, Token,
-    UnixMillis, Work,
-};
+use clusterkit::{ClusterKit, Options};
 use clusterkit_core::member::joining::Greeting;
 use clusterkit_core::member::message::{JoinReply, JoinRequest};
 use clusterkit_core::node::NodeSpec;

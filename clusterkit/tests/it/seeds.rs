@@ -7,7 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use clusterkit::{ClusterKit, Environment, NodeStatus, Options, StartError};
+use clusterkit::cluster::NodeStatus;
+use clusterkit::error::StartError;
+use clusterkit::options::Environment;
+use clusterkit::{ClusterKit, Options};
 use clusterkit_http::net::{BoxStream, Destination, Listener, Network, Proof, TcpNetwork};
 use futures_util::future::join_all;
 use tempfile::TempDir;
@@ -181,7 +184,7 @@ async fn a_copied_directory_is_refused_until_an_operator_adopts_it() {
     let gone = cluster.nodes.remove(2);
     gone.shutdown().await;
     let refused = ClusterKit::start(options("node-3", copied.path())).await;
-    let refused = clusterkit::describe(&refused.unwrap_err());
+    let refused = clusterkit::error::describe(&refused.unwrap_err());
     assert!(refused.contains("clusterkit.copy to adopt"), "{refused}");
     std::fs::remove_file(copied.path().join("clusterkit.copy")).unwrap();
     let twin = options("node-3", copied.path());

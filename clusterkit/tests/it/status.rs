@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use clusterkit::status::Verdict;
-use clusterkit::{ClusterKit, Health, HealthStatus};
+use clusterkit::ClusterKit;
+use clusterkit::event::HealthStatus;
+use clusterkit::status::{Health, Verdict};
 use clusterkit_http::client::{HttpClient, HttpRequest, HttpResponse};
 use clusterkit_http::headers::STALE;
 use tokio::time::timeout;

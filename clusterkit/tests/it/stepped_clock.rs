@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
-use clusterkit::{Clock, Environment, Instant, SystemClock, UnixMillis};
+use clusterkit::cluster::{Instant, UnixMillis};
+use clusterkit::options::{Clock, Environment, SystemClock};
 
 #[derive(Debug, Default)]
 pub(crate) struct SteppedClock {

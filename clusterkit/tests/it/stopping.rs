@@ -5,10 +5,12 @@ use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use clusterkit::{
-    AskError, ClusterEvent, ClusterKit, EventKind, HookResult, LeaveReason, NodeStatus, Options,
-    PartitionChange, STOP_LIMIT, StopCause, Subscriber,
-};
+use clusterkit::cluster::{NodeStatus, StopCause};
+use clusterkit::error::AskError;
+use clusterkit::event::{EventKind, LeaveReason};
+use clusterkit::hooks::{ClusterEvent, HookResult, PartitionChange, Subscriber};
+use clusterkit::options::STOP_LIMIT;
+use clusterkit::{ClusterKit, Options};
 use clusterkit_core::id::RaftId;
 use clusterkit_http::Method;
 use clusterkit_http::client::{HttpClient, HttpRequest};

@@ -4,9 +4,11 @@
 use std::io;
 use std::sync::{Arc, Mutex};
 
-use clusterkit::{
-    ChangeStage, ClusterEvent, ClusterKit, EventKind, Hooks, Options, PartitionId, ProgramStore,
-};
+use clusterkit::event::{ChangeStage, EventKind};
+use clusterkit::hooks::ClusterEvent;
+use clusterkit::id::PartitionId;
+use clusterkit::options::ProgramStore;
+use clusterkit::{ClusterKit, Hooks, Options};
 use tokio::sync::RwLock;
 
 use crate::support::{Nodes, is_settled, wait_until};

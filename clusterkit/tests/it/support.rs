@@ -7,8 +7,10 @@ use std::path::Path;
 use std::sync::Mutex;
 use std::time::Duration;
 
+use clusterkit::error::StartError;
+use clusterkit::options::Profile;
 use clusterkit::testing::{ReservedPort, TestCluster};
-use clusterkit::{ClusterKit, Options, Profile, StartError};
+use clusterkit::{ClusterKit, Options};
 use futures_util::future::join_all;
 use tempfile::TempDir;
 use tracing_subscriber::EnvFilter;

@@ -2,8 +2,11 @@
 
 use std::time::Duration;
 
+use clusterkit::Options;
+use clusterkit::error::GuardError;
+use clusterkit::options::Profile;
+use clusterkit::ownership::NoToken;
 use clusterkit::testing::TestCluster;
-use clusterkit::{GuardError, NoToken, Options, Profile};
 
 use crate::stepped_clock::SteppedClock;
 use crate::support::wait_until;

@@ -1,7 +1,9 @@
 //! The cluster that applications use in their own tests.
 
+use clusterkit::ClusterKit;
+use clusterkit::cluster::Instant;
+use clusterkit::options::{Clock, SystemClock};
 use clusterkit::testing::TestCluster;
-use clusterkit::{Clock, ClusterKit, Instant, SystemClock};
 
 use crate::support::{steady_cluster, wait_until};
 

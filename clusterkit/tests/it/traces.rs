@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::routing::get;
-use clusterkit::{OwnedKey, OwnerLayer};
+use clusterkit::routing::{OwnedKey, OwnerLayer};
 use clusterkit_client::Client;
 use clusterkit_client::http::{HttpClient, HttpRequest};
 use opentelemetry::trace::{SpanId, TracerProvider as _};

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use clusterkit::RaftId;
+use clusterkit::id::RaftId;
 use clusterkit::testing::check_transport;
 use clusterkit::transport::{
     CustomTransport, Inbox, PeerAddress, PeerTransport, RpcKind, TransportError,

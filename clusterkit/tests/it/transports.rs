@@ -7,12 +7,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use clusterkit::admin::{Grant, Token};
+use clusterkit::error::describe;
+use clusterkit::id::RaftId;
 use clusterkit::net::{BoxStream, Destination, Listener, Network, Proof, TcpNetwork};
+use clusterkit::options::{Answerer, Environment, Profile};
 use clusterkit::testing::TestCluster;
 use clusterkit::transport::PeerTransport;
-use clusterkit::{
-    Answerer, ClusterKit, Environment, Grant, Options, Profile, RaftId, Token, describe,
-};
+use clusterkit::{ClusterKit, Options};
 use tokio_util::io::InspectWriter;
 
 use crate::bus::Bus;

@@ -4,7 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use clusterkit::{ClusterKit, GuardError, NoToken, PartitionId};
+use clusterkit::ClusterKit;
+use clusterkit::error::GuardError;
+use clusterkit::id::PartitionId;
+use clusterkit::ownership::NoToken;
 use tokio::task::JoinSet;
 
 use crate::support::{LIMIT, Nodes, wait_until, work_for};

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use clusterkit::{Environment, Execution, Options};
+use clusterkit::options::{Environment, Execution};
+use clusterkit::Options;
 use tempfile::TempDir;
 use tokio::io::{AsyncWriteExt, DuplexStream};
 use tokio::runtime::{Builder, Runtime};

@@ -17,7 +17,7 @@ const LAYERS: [(&str, &str); 3] = [
     (
         "clusterkit/src/",
         "error telemetry rt hooks config member security ownership discovery peers planning node \
-         admin driver service lifecycle testing deprecated lib",
+         admin driver service lifecycle testing lib",
     ),
     (
         "clusterkit-replica/src/",

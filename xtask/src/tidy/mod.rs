@@ -1,7 +1,7 @@
 //! `cargo xtask tidy`: checks the rules of the repository that a program can check.
 //!
 //! Each rule is a pure function from text to [`Finding`](finding::Finding)s, with a unit test that breaks it. `layers` and
-//! `features` check the dependency graph, `surface` and `names` the public API, `circles` and `folders` the imports,
+//! `features` check the dependency graph, `surface` the public API, `circles` and `folders` the imports,
 //! `source` each Rust file, and `links` and `text` the documentation. What the compiler or clippy checks is not repeated.
 
 mod circles;
@@ -10,7 +10,6 @@ mod finding;
 mod folders;
 mod layers;
 mod links;
-mod names;
 mod source;
 mod surface;
 mod text;
@@ -63,7 +62,6 @@ pub(crate) fn run(cli: &clap::Command) -> anyhow::Result<()> {
             sources.insert(path.clone(), content);
         }
     }
-    findings.extend(names::check(&sources));
     findings.extend(circles::check(&sources));
     findings.extend(folders::check(&sources));
     findings.extend(links::check(&pages, |file| root.join(file).exists()));

@@ -21,7 +21,7 @@ pub(super) fn print() -> anyhow::Result<()> {
         let package = packages.find(|package| package["name"] == library);
         let features = package.and_then(|package| package["features"].as_object());
         for (feature, _) in features.into_iter().flatten() {
-            if !["default", "planted"].contains(&feature.as_str()) {
+            if feature != "default" {
                 let (crates, megabytes) = measure(library, feature)?;
                 let added = megabytes - bare_megabytes;
                 println!(

@@ -5,8 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use clusterkit::Options;
+use clusterkit::admin::{Grant, Token};
+use clusterkit::options::Environment;
 use clusterkit::policy::AckMode;
-use clusterkit::{Environment, Grant, Options, Token};
 use clusterkit_examples::kv::Medium;
 use clusterkit_http::api::v1::StatusDocument;
 use clusterkit_http::client::{HttpClient, HttpRequest};
@@ -64,7 +66,7 @@ async fn a_primary_continues_alone_after_the_repair_delay_and_newer_data_is_set_
     site.start(&[0, 2]).await;
     site.status(|status| status.text.contains("waits for node-1, for at most 300 s"))
         .await;
-    let change = clusterkit::ConfigChange {
+    let change = clusterkit::admin::ConfigChange {
         repair_delay_ms: Some(1_000),
         ..Default::default()
     };

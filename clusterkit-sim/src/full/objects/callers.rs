@@ -4,7 +4,7 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clusterkit::{Epoch, PartitionId};
+use clusterkit::id::{Epoch, PartitionId};
 use clusterkit_objects::model::{
     AlarmChange, Object, ObjectChange, ObjectError, ObjectId, Position, Remembered, VersionSet,
 };

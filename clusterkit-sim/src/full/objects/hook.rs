@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use clusterkit::{Epoch, PartitionId};
+use clusterkit::id::{Epoch, PartitionId};
 use clusterkit_objects::{AlarmHook, DueAlarm, HookEnd, Objects};
 use tokio::sync::watch;
 use tokio::time::sleep;

@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use clusterkit::RaftId;
+use clusterkit::id::RaftId;
 
 use crate::coverage::Checker;
 use crate::full::losses::Verdict;

@@ -5,7 +5,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use clusterkit::{Epoch, PartitionId};
+use clusterkit::id::{Epoch, PartitionId};
 use clusterkit_replica::{Ack, Error, Fresh, Position, Replica, State, Write, Written};
 use clusterkit_sim::check::linear::{self, Linear};
 use clusterkit_sim::check::{Answer, ClientCall, Ending, History, Seen, Value, WriteVersion};

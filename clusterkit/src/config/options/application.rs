@@ -36,7 +36,7 @@ impl Options {
 
     /// Sets how many events the cluster keeps for slow hooks and watchers, and how many changes of
     /// partitions in all these events together. Default 8,192; 1 to 65,536. For older events, hooks
-    /// receive the current state of the partitions, and [`EventStream`](crate::EventStream) reports
+    /// receive the current state of the partitions, and [`EventStream`](crate::hooks::EventStream) reports
     /// a gap. Every node keeps all these events in memory. Applies when the cluster is formed.
     pub fn events_kept(mut self, events: u32) -> Self {
         self.config.events_kept = events;

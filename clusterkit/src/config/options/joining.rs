@@ -83,7 +83,7 @@ impl Options {
 
     /// Announces a service of the application on this node: its name, and `host:port` or `:port`.
     ///
-    /// Other nodes and clients find the address with [`Node::service`](crate::Node::service). If
+    /// Other nodes and clients find the address with [`Node::service`](crate::cluster::Node::service). If
     /// the address means every interface (`:9080`, `0.0.0.0:9080`), they receive the host of this
     /// node's own address instead. Port 0 is refused: bind the service first, then announce the
     /// port that it got.

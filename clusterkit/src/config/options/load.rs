@@ -15,7 +15,7 @@ impl Options {
     /// Sets how the cluster balances by load: a [`BalanceMode`](crate::load::BalanceMode), or all settings. Default: off.
     ///
     /// The cluster follows the option of its leader, until an operator
-    /// [sets it at run time](crate::Admin::set_balancing).
+    /// [sets it at run time](crate::admin::Admin::set_balancing).
     pub fn balance(mut self, balancing: impl Into<Balancing>) -> Self {
         self.load.balancing = Some(balancing.into());
         self

@@ -16,7 +16,7 @@ impl Options {
 
     /// Sets the number of replicas of each partition, including the primary: 1 to 7. Default 3. Applies when the cluster is
     /// formed; a node that joins uses the value of the cluster.
-    /// [`Admin::set_replication_factor`](crate::Admin::set_replication_factor) changes it
+    /// [`Admin::set_replication_factor`](crate::admin::Admin::set_replication_factor) changes it
     /// later.
     pub fn replication_factor(mut self, factor: u32) -> Self {
         self.requested.config.replication_factor = Some(factor);
@@ -28,7 +28,7 @@ impl Options {
     ///
     /// With 2, every acknowledged write is on two disks. Where a partition has fewer members, all of them are enough.
     /// Default 1, with which repair always waits; `clusterkit-replica` defaults to 2 from a replication factor of 3 on.
-    /// 1 to the replication factor. Applies when the cluster is formed; [`Admin::configure`](crate::Admin::configure)
+    /// 1 to the replication factor. Applies when the cluster is formed; [`Admin::configure`](crate::admin::Admin::configure)
     /// changes it later.
     pub fn min_in_sync(mut self, copies: u32) -> Self {
         self.requested.config.min_in_sync = Some(copies);
@@ -44,7 +44,7 @@ impl Options {
     }
 
     /// Sets the failure domain of this node, for example a rack. Default none. A member that has a zone keeps it:
-    /// [`Admin::set_zone`](crate::Admin::set_zone) changes it.
+    /// [`Admin::set_zone`](crate::admin::Admin::set_zone) changes it.
     pub fn zone(mut self, zone: impl Into<String>) -> Self {
         self.zone = zone.into();
         self

@@ -65,7 +65,7 @@ impl Options {
     }
 
     /// Sets the join token that all nodes of a secured cluster share. It can be generated before the cluster exists, with
-    /// [`Token::generate`](crate::Token::generate), and lets nodes join until it is revoked.
+    /// [`Token::generate`](crate::admin::Token::generate), and lets nodes join until it is revoked.
     pub fn token(mut self, token: impl Into<String>) -> Self {
         self.token = Some(token.into());
         self

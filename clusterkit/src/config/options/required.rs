@@ -57,8 +57,6 @@ impl Options {
             forget_delay: FORGET_DELAY,
             is_on_kubernetes: None,
             is_in_pod: false,
-            leave_on_shutdown: false,
-            hook_grace: None,
             catch_signals: false,
             delegates_ownership: false,
             stop_limit: None,

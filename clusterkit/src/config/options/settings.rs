@@ -65,8 +65,6 @@ pub struct Settings {
     pub(crate) leave_timeout: Option<Duration>,
     pub(crate) forget_delay: Duration,
     pub(crate) is_on_kubernetes: bool,
-    pub(crate) leave_on_shutdown: bool,
-    pub(crate) hook_grace: Option<Duration>,
     pub(crate) catch_signals: bool,
     pub(crate) delegates_ownership: bool,
     pub(crate) stop_limit: Duration,

@@ -169,7 +169,7 @@ fn outcome(variables: &[(&str, &str)]) -> String {
 
 #[test]
 fn every_variable_ignores_white_space_and_quotes_and_is_unset_when_blank() {
-    let token = crate::Token::generate(crate::Grant::Join)
+    let token = crate::admin::Token::generate(crate::admin::Grant::Join)
         .unwrap()
         .to_string();
     let directory = tempfile::tempdir().unwrap();

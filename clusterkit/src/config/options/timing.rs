@@ -53,7 +53,7 @@ impl Options {
     }
 
     /// Sets how long [`ClusterKit::shutdown`](crate::ClusterKit::shutdown) may take, including
-    /// hooks and requests in progress. Default [`STOP_LIMIT`](crate::STOP_LIMIT), 2 s; 100 ms to 10 minutes. Choose
+    /// hooks and requests in progress. Default [`STOP_LIMIT`](crate::options::STOP_LIMIT), 2 s; 100 ms to 10 minutes. Choose
     /// less than the time after which a supervisor kills the process. A short timeout interrupts
     /// copies and requests that would have finished; with a long one, a hook that hangs delays a
     /// restart.

@@ -176,8 +176,6 @@ impl Options {
             join_timeout: self.join_timeout,
             leave_timeout: self.leave_timeout,
             forget_delay: self.forget_delay,
-            leave_on_shutdown: self.leave_on_shutdown,
-            hook_grace: self.hook_grace,
             catch_signals: self.catch_signals,
             delegates_ownership: self.delegates_ownership,
             stop_limit,
@@ -195,7 +193,7 @@ impl Options {
             legacy_addresses: self.legacy_addresses,
             hooks: Arc::clone(&self.hooks),
             hook_settings: HookSettings {
-                grace: self.hook_grace.unwrap_or_else(|| grace(stop_limit)),
+                grace: grace(stop_limit),
                 ..self.hook_settings.clone()
             },
             strategy: Arc::clone(&self.strategy),

@@ -121,7 +121,7 @@ async fn dropped_events_are_recalled_for_open_stages_and_reported_as_missed_for_
             Ok(())
         }
 
-        async fn on_events_missed(&self, missed: crate::EventsMissed) -> HookResult {
+        async fn on_events_missed(&self, missed: crate::hooks::EventsMissed) -> HookResult {
             self.0
                 .add(format!("missed {} to {}", missed.from, missed.to));
             Ok(())

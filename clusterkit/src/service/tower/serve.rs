@@ -31,7 +31,7 @@ use crate::service::backend::NodeBackend;
 impl Options {
     /// Lets `service` handle all requests to the port of the cluster whose paths are not the cluster's, even while the
     /// node is still looking for its cluster. [`ClusterKit::serve`] has the details. Use that function for a service
-    /// that needs the node, as [`OwnerLayer`](crate::OwnerLayer) does.
+    /// that needs the node, as [`OwnerLayer`](crate::routing::OwnerLayer) does.
     pub fn serve<S, R>(mut self, service: S) -> Self
     where
         S: Service<Request<Full<Bytes>>, Response = Response<R>> + Clone + Send + Sync + 'static,
@@ -56,7 +56,7 @@ impl ClusterKit {
     /// `/consensus` and `/join`.
     ///
     /// In a cluster that is not secured, every client that reaches this port can also remove nodes. So give a public
-    /// service a port of its own, with [`Options::service`] and [`OwnerLayer::service`](crate::OwnerLayer::service).
+    /// service a port of its own, with [`Options::service`] and [`OwnerLayer::service`](crate::routing::OwnerLayer::service).
     /// ClusterKit does not check the origin of requests to the service.
     ///
     /// Until this function is called, these requests go to the service of [`Options::serve`], or get status 503.
@@ -66,7 +66,7 @@ impl ClusterKit {
     /// response and upgrade the connection. For streamed requests, use [`Self::serve_streaming`]. When the node stops,
     /// responses are sent to their end; one that is idle for half a second is aborted, and so are upgraded connections.
     ///
-    /// With the feature `axum`, a `Router` also takes larger bodies that an [`OwnerLayer`](crate::OwnerLayer) forwards from the
+    /// With the feature `axum`, a `Router` also takes larger bodies that an [`OwnerLayer`](crate::routing::OwnerLayer) forwards from the
     /// application's own port. For any other service, the layer applies the limit there too, on every node.
     pub fn serve<S, R>(&self, service: S)
     where

@@ -12,10 +12,11 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::routing::post;
 use axum::{Json, Router};
+use clusterkit::id::NodeId;
 use clusterkit::placement::{
     MinimalMove, PlacementInput, PlacementNode, PlacementStrategy, Rendezvous, verify,
 };
-use clusterkit::{ClusterKit, NodeId, Options};
+use clusterkit::{ClusterKit, Options};
 use clusterkit_examples::kv::{Op, Records};
 use clusterkit_replica::{InMemory, Replica};
 use serde_json::{Value, json};
