@@ -1,6 +1,6 @@
 //! A scheduler for periodic jobs. No job runs on two nodes at once.
 //!
-//! `curl -X PUT 'localhost:8080/jobs/report?every=1000'` adds the job `report`, which runs every 1,000 ms. Each node
+//! `curl -X PUT '127.0.0.1:28001/jobs/report?every=1000'` adds the job `report`, which runs every 1,000 ms. Each node
 //! runs the jobs of the partitions that it owns. When it stops or fails, other nodes take over.
 
 use std::collections::{BTreeMap, VecDeque};

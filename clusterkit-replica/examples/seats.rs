@@ -1,9 +1,9 @@
 //! Seat reservations: conditional writes, request ids, timers, and a background job that runs on one node at a time.
 //!
-//! - `curl -X PUT localhost:8080/events/gala/seats/1 -d Ada` reserves a seat.
-//! - `curl -X POST localhost:8080/events/gala/seats/1/paid` pays for it.
-//! - `curl -X POST localhost:8080/events/gala/waiting -d Bob` joins the waiting list.
-//! - `curl localhost:8080/events/gala` shows all seats.
+//! - `curl -X PUT 127.0.0.1:28001/events/gala/seats/1 -d Ada` reserves a seat.
+//! - `curl -X POST 127.0.0.1:28001/events/gala/seats/1/paid` pays for it.
+//! - `curl -X POST 127.0.0.1:28001/events/gala/waiting -d Bob` joins the waiting list.
+//! - `curl 127.0.0.1:28001/events/gala` shows all seats.
 //!
 //! A seat that is not paid within a minute becomes free, and the node that owns the event calls the next waiting guest.
 
