@@ -173,7 +173,7 @@ async fn no_job_runs_on_two_nodes_while_nodes_stop_and_fail() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_queue_is_handled_in_its_order_while_nodes_fail() {
     const QUEUES: usize = 4;
-    let mut fleet = start("queue");
+    let mut fleet = start("consumer");
     let messages = 30;
     for message in 0..messages {
         if message % 10 == 5 {

@@ -7,7 +7,7 @@ use clusterkit_sim::{SimClient, Simulation, Violation};
 
 use crate::seeds::seeds;
 
-mod queue;
+mod consumer;
 mod registers;
 mod resp;
 mod retirement;

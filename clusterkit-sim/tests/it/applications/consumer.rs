@@ -1,4 +1,4 @@
-//! The example `queue`: every message is handled, in the order in which they were added.
+//! The example `consumer`: every message is handled, in the order in which they were added.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,7 +16,7 @@ use super::{Outcome, await_progress, check, pace, send};
     dead_code,
     reason = "a program of its own, whose `main` does not run here"
 )]
-#[path = "../../../../clusterkit-replica/examples/queue.rs"]
+#[path = "../../../../clusterkit-replica/examples/consumer.rs"]
 mod example;
 
 const PARTITIONS: u32 = 4;
