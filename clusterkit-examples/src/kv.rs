@@ -264,7 +264,7 @@ async fn stats<S: KvStore>(replica: extract::State<Replica<S>>) -> Result<Json<V
     Ok(Json(json!({
         "node_id": replica.cluster().node_id(),
         "keys": keys,
-        "mode": "sync-quorum",
+        "mode": format!("sync-{}", replica.cluster().ack_mode().as_str()),
         // The number of tombstones. A deletion leaves none.
         "deleted": 0,
         "bytes": bytes,

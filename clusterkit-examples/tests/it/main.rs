@@ -33,6 +33,7 @@ use std::time::Duration;
 use clusterkit::Options;
 use clusterkit::cluster::NodeStatus;
 use clusterkit::id::Epoch;
+use clusterkit::policy::{AckMode, WritePolicy};
 use clusterkit_examples::kv::{KvNode, Medium, VALUE_MAX_BYTES};
 use clusterkit_http::Method;
 use clusterkit_http::api::v1::StatusDocument;
@@ -216,7 +217,7 @@ async fn the_answers_have_the_shapes_of_earlier_releases() {
     fields((200, written), ok);
     let found = serde_json::json!({"key": "user:1", "value": "Jane"});
     fields(get("/kv/get?key=user:1").await, found);
-    let stats = serde_json::json!({"node_id": "node-1", "keys": 1, "mode": "sync-quorum"});
+    let stats = serde_json::json!({"node_id": "node-1", "keys": 1, "mode": "sync-all"});
     let local = serde_json::json!({"value": "Jane", "role": "primary", "node_id": "node-1"});
     fields(get("/kv/get?key=user:1&local=1").await, local);
     let partitions = serde_json::json!({"stored": 1, "primary": PARTITIONS, "replica": 0});
@@ -237,6 +238,13 @@ async fn the_answers_have_the_shapes_of_earlier_releases() {
         )
     );
     fields(get("/kv/stats").await, stats);
+    let mut policy = WritePolicy::default();
+    policy.ack = Some(AckMode::Quorum);
+    let admin = node.cluster().admin();
+    admin.set_write_policy(policy).await.unwrap();
+    node.cluster().read_barrier().await.unwrap();
+    let quorum = serde_json::json!({"mode": "sync-quorum"});
+    fields(get("/kv/stats").await, quorum);
     let partition = format!("partition-{}", node.cluster().partition(b"user:1"));
     let copy =
         serde_json::json!({"partition_id": partition, "count": 1, "keys": {"user:1": "Jane"}});

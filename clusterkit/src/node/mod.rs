@@ -19,6 +19,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use clusterkit_core::command::Command;
+use clusterkit_core::config::AckMode;
 use clusterkit_core::control::{ControlStats, View};
 use clusterkit_core::health::{Health, HealthReport};
 use clusterkit_core::id::{Epoch, Incarnation, LogIndex, NodeId, PartitionId, RaftId};
@@ -225,6 +226,13 @@ impl ClusterKit {
         state
             .partition(partition)
             .map_or(1, |record| state.replicas_needed(record).max(1))
+    }
+
+    /// Returns the cluster's setting [`ack`](crate::Options::ack): whether a replicated write waits for all in-sync
+    /// replicas or for a majority.
+    #[must_use]
+    pub fn ack_mode(&self) -> AckMode {
+        self.view().state.ack_mode()
     }
 
     /// Returns the members of the cluster, in order of joining.
