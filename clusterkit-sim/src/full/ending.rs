@@ -212,8 +212,11 @@ impl World {
             match node.probe.cluster() {
                 None => return Some(format!("node-{number} has not started")),
                 // If the operator left no node that takes data, no node can become ready.
-                Some(cluster) if !cluster.is_ready() && takers(&cluster.log_view().state) > 0 => {
-                    return Some(format!("node-{number} is not ready: {cluster:?}"));
+                Some(cluster)
+                    if let Some(reason) = cluster.unready_reason()
+                        && takers(&cluster.log_view().state) > 0 =>
+                {
+                    return Some(format!("node-{number} is not ready: {reason}"));
                 }
                 Some(_) => {}
             }

@@ -34,6 +34,12 @@ impl ClusterKit {
         self.inner.unready().is_none()
     }
 
+    /// Returns why this node is not [ready](Self::is_ready), as `GET /v1/ready` does, or `None` if it is ready.
+    #[must_use]
+    pub fn unready_reason(&self) -> Option<String> {
+        self.inner.unready()
+    }
+
     /// Returns whether `GET /v1/ready?synced=true` would succeed.
     ///
     /// Unstable: only for the crates of ClusterKit.
