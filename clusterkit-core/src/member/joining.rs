@@ -95,7 +95,7 @@ pub enum Next {
     /// Stop: the cluster has continued without this node, according to this member.
     GivenUp(Peer),
     /// Join as a new node: the cluster has seen a later process of this node than the data
-    /// directory has.
+    /// directory has, or has abandoned the history in which it admitted this node.
     Outdated,
 }
 
@@ -141,6 +141,8 @@ pub struct ClusterSearch {
     copy: Option<Peer>,
     /// A member of a later generation of the cluster, to which this node does not belong.
     successor: Option<Peer>,
+    /// A member which says that this node was admitted in a history that the cluster has abandoned.
+    disowned_by: Option<Peer>,
     /// The last known address of another process of this node, from its data directory or from
     /// other nodes.
     elsewhere: Option<Peer>,
@@ -208,6 +210,7 @@ impl ClusterSearch {
             settled_members: BTreeMap::new(),
             copy: None,
             successor: None,
+            disowned_by: None,
             elsewhere: None,
             was_later: false,
             looked_at: BTreeSet::new(),
@@ -333,6 +336,7 @@ impl ClusterSearch {
                 .map(|contact| contact.greeting.from.clone())
                 .take(KNOWN_MAX)
                 .collect(),
+            disowns: false,
             generation: 0,
         }
     }
@@ -402,6 +406,9 @@ impl ClusterSearch {
         if asked_at.is_some() && known.is_none() && is_older && greeting.cluster == self.cluster {
             self.successor = Some(from.clone());
         }
+        if asked_at.is_some() && greeting.disowns && greeting.cluster == self.cluster {
+            self.disowned_by = Some(from.clone());
+        }
         if let Some(known) = known.filter(|it| it.incarnation != self.me.incarnation)
             && (known.incarnation > self.last || known.address != self.me.address)
         {
@@ -442,6 +449,12 @@ impl ClusterSearch {
         self.contacts.insert(from.disk, contact);
     }
 
+    /// Returns a member whose response has shown that the cluster continues without this running node, and forgets it.
+    pub fn take_exclusion(&mut self) -> Option<Peer> {
+        let successor = self.successor.take();
+        self.disowned_by.take().or(successor)
+    }
+
     /// Records that a node has rejected the request of this round, for example because a token is missing.
     pub fn handle_refusal(&mut self, reason: String) {
         self.refusal = Some(reason);
@@ -455,6 +468,11 @@ impl ClusterSearch {
             && let Some(copy) = self.copy.take()
         {
             return Next::Copy(copy);
+        }
+        if !self.takes_part && self.disowned_by.take().is_some() {
+            // No operator has given this node up, although the later generation lacks it.
+            self.successor = None;
+            return Next::Outdated;
         }
         if !self.takes_part
             && let Some(successor) = self.successor.take()

@@ -45,6 +45,7 @@ fn greeting(spec: NodeSpec) -> PeerReply {
         is_seed: false,
         is_stopping: false,
         knows: Vec::new(),
+        disowns: false,
         generation: 0,
     }))
 }

@@ -290,6 +290,7 @@ impl Discovery {
                 view.leadership.leader.is_some() && self.local.phase() >= Phase::Member;
             if !has_leader {
                 self.greet_all(IDENTIFY_LIMIT, &BTreeSet::new()).await;
+                self.stop_if_excluded();
                 tokio::time::sleep(backoff).await;
                 backoff = (backoff * 2).min(ROUND_PAUSE.1);
                 continue;
@@ -308,9 +309,14 @@ impl Discovery {
                 let address = |node: &Arc<Node>| self.transport.peer(node).address;
                 let known = members.iter().copied().take(KNOWN_MAX).map(address);
                 self.search().look_at(known.collect());
-                let live = members.into_iter().filter(|node| node.status.is_live());
+                // A node without a vote never forgets its leader. Without a lease, its state may be that of an abandoned history.
+                let is_current = self.has_lease();
+                let live = members
+                    .into_iter()
+                    .filter(|node| is_current && node.status.is_live());
                 self.greet_all(IDENTIFY_LIMIT, &live.map(address).collect_tree())
                     .await;
+                self.stop_if_excluded();
                 greets_at = self.clock.now() + GREET_EVERY;
             }
         }

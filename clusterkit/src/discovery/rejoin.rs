@@ -59,6 +59,10 @@ impl Discovery {
             self.rejoin_state().members.insert(address);
             return;
         };
+        if greeting.generation < control.view().state.generation() {
+            // A recovery has chosen this directory over whatever the sender remembers.
+            return;
+        }
         let me = (self.local.spec.disk, Some(control.raft_id()));
         let known = greeting.knows.iter().find(|it| (it.disk, it.raft_id) == me);
         if let Some(known) = known {
@@ -92,6 +96,47 @@ impl Discovery {
         if let Some((named, logged)) = named.zip(logged) {
             named.incarnation = logged;
         }
+    }
+
+    /// Returns whether the member `requester` was admitted in a history that this cluster has abandoned. Raft refuses all
+    /// its requests, so it cannot find that out from the log.
+    pub(crate) fn disowns(&self, requester: &Greeting) -> bool {
+        let Some((control, id)) = self.raft.try_control().zip(requester.from.raft_id) else {
+            return false;
+        };
+        let state = &control.view().state;
+        requester.cluster == state.cluster()
+            && match state.node_record(id) {
+                None => id.0 < state.generation(),
+                // Both histories have admitted a node at that index. The lease shows which of them has a quorum.
+                Some(record) => record.disk != requester.from.disk && self.has_lease(),
+            }
+    }
+
+    /// Ends this process if a response has shown that the cluster continues without it. The next start finds out whether the
+    /// node may join as a new one.
+    pub(super) fn stop_if_excluded(&self) {
+        let excluded_by = self.search().take_exclusion();
+        // An external log tells its members itself. With a lease, this node is on the side that has a quorum.
+        if let Some(peer) = excluded_by
+            && self.raft.control().raft().is_some()
+            && !self.has_lease()
+            && !self.local.is_over()
+        {
+            let reason = format!(
+                "the cluster was recovered or restored without this member, says node `{}`: start this node again",
+                peer.node
+            );
+            tracing::error!("{reason}");
+            self.local.fail(reason);
+        }
+    }
+
+    pub(super) fn has_lease(&self) -> bool {
+        let member = self.member.published.load();
+        member
+            .as_ref()
+            .is_some_and(|member| member.lease.is_live(self.clock.now()))
     }
 
     /// Decides how the member `me` rejoins. Returns `None` unless its data directory is known to be stale, from a mark

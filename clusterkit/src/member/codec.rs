@@ -202,6 +202,7 @@ mod tests {
             is_seed: true,
             is_stopping: false,
             knows: vec![from.clone()],
+            disowns: false,
             generation: 0,
         });
         check("greeting", &greetings);

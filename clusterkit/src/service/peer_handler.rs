@@ -55,6 +55,7 @@ impl PeerHandler for Peers {
                     self.0
                         .discovery
                         .name_logged_process(&mut response, &request.from);
+                    response.disowns = self.0.discovery.disowns(request);
                     if self.holds_join_token(proof) {
                         self.0.discovery.check_second_cluster(request, &body);
                     }

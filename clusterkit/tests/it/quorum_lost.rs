@@ -115,3 +115,36 @@ async fn rule_13_routing_works_without_a_quorum_and_after_a_restart_without_one(
 async fn with_keep_serving_primaries_serve_after_a_restart_without_a_quorum() {
     through_the_loss_of_the_quorum_and_a_restart(false).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_running_node_that_a_recovered_cluster_never_admitted_ends_and_joins_as_a_new_one() {
+    let mut cluster = Nodes::form_with(2, |options| options.partitions(8).max_voters(1)).await;
+    let leader = cluster.nodes[0].topology().this_node().unwrap().raft_id;
+    let address = cluster.nodes[1].address().to_owned();
+    cluster.nodes[1].shutdown().await;
+    cluster.add("node-3", |options| options).await.unwrap();
+
+    // The log of node-2 lacks node-3, which has no vote and keeps running.
+    cluster.nodes[0].shutdown().await;
+    let storage = clusterkit_raft::storage::RedbStorage::open(cluster.dir(1)).unwrap();
+    clusterkit_raft::order_recovery(&storage, &[leader], clusterkit_core::time::UnixMillis(1))
+        .unwrap();
+    clusterkit_raft::storage::Storage::close(&storage);
+    drop(storage);
+    let recovered = cluster.restart(1).await;
+
+    let third = cluster.nodes.remove(2);
+    let ended = tokio::time::timeout(LIMIT, third.run_until_signal()).await;
+    let error = clusterkit::describe(&ended.expect("it notices").unwrap_err());
+    assert!(
+        error.contains("without this member, says node `node-2`"),
+        "{error}"
+    );
+    let options = Options::new("node-3", "127.0.0.1:0")
+        .data_dir(cluster.dir(2))
+        .join(&address);
+    let third = ClusterKit::start(options).await.unwrap();
+    third.wait_ready(LIMIT).await.unwrap();
+    assert_eq!(recovered.nodes().len(), 2);
+    tokio::join!(third.shutdown(), recovered.shutdown());
+}

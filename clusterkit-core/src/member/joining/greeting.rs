@@ -49,6 +49,9 @@ pub struct Greeting {
     /// Other nodes that it knows, at most [`KNOWN_MAX`](super::KNOWN_MAX). A member's response to another member
     /// includes the requester.
     pub knows: Vec<Peer>,
+    /// In a response: whether the requester was admitted in a history that the cluster has abandoned.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub disowns: bool,
     /// The log index at which the generation of the cluster began: see [`crate::state::ClusterState::generation`].
     #[serde(default, skip_serializing_if = "is_first")]
     pub generation: u64,

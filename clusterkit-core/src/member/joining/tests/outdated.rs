@@ -13,7 +13,7 @@ fn a_member_that_was_given_up_does_not_return() {
         address: address(usize::from(number)),
     };
     let now = Instant::from_millis(1);
-    let next = |joined_at, knows: Vec<Peer>| {
+    let search = |joined_at, knows: Vec<Peer>, disowns| {
         let (last, rules) = (Incarnation::first(1), Rules::default());
         let me = peer(1, joined_at);
         let mut joining = ClusterSearch::new(me, last, cluster, true, rules, now);
@@ -22,16 +22,31 @@ fn a_member_that_was_given_up_does_not_return() {
             from: peer(2, 2),
             standing: SearchState::Member { settled: true },
             knows,
+            disowns,
             generation: 1_000,
             ..joining.greet(None, now)
         };
         joining.handle_answer(&address(2), &greeting, now, now);
-        joining.decide(false, now)
+        joining
     };
+    let next = |joined_at, knows| search(joined_at, knows, false).decide(false, now);
     assert_eq!(next(9, vec![]), Next::GivenUp(peer(2, 2)));
     assert_eq!(next(9, vec![peer(1, 9)]), Next::Return);
     // The other node may not know yet that this one has joined.
     assert_eq!(next(1_009, vec![]), Next::Return);
+
+    // A node of an abandoned history joins as a new one, also if the cluster has its disk under another id.
+    for knows in [vec![], vec![peer(1, 5)]] {
+        assert_eq!(search(9, knows, true).decide(false, now), Next::Outdated);
+    }
+    // A running node learns of both.
+    for disowns in [false, true] {
+        assert_eq!(
+            search(9, vec![], disowns).take_exclusion(),
+            Some(peer(2, 2))
+        );
+    }
+    assert_eq!(search(9, vec![peer(1, 9)], false).take_exclusion(), None);
 }
 
 #[test]
