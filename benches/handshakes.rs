@@ -19,7 +19,8 @@ use clusterkit_core::security::{Authority, Claim, KeyProof};
 use clusterkit_core::time::UnixMillis;
 use clusterkit_http::net::{Arrival, BoxStream, Destination, Expect, Listener, Network, Proof};
 use clusterkit_tls::{
-    Anchors, Authenticator, AuthorityKey, Keyring, MemberCertificate, NodeKey, Secured, Shown,
+    Authenticator, CaKey, CertificateChain, Keyring, MemberCertificate, NodeKey, TlsNetwork,
+    TrustAnchors,
 };
 use criterion::{Criterion, criterion_group, criterion_main};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
@@ -64,7 +65,7 @@ impl Listener for Memory {
         let stream: BoxStream = Box::new(stream);
         Ok(Arrival {
             address: self.local_addr()?,
-            greet: Box::pin(ready(Ok((stream, Proof::Plain)))),
+            handshake: Box::pin(ready(Ok((stream, Proof::Plain)))),
         })
     }
 }
@@ -74,8 +75,8 @@ impl Listener for Memory {
 struct FixedAnchors(Authority);
 
 impl Authenticator for FixedAnchors {
-    fn anchors(&self) -> Anchors {
-        Anchors {
+    fn anchors(&self) -> TrustAnchors {
+        TrustAnchors {
             authorities: vec![self.0.clone()],
             tokens: Vec::new(),
         }
@@ -88,15 +89,15 @@ impl Authenticator for FixedAnchors {
     fn introduced(&self, _: Authority) {}
 
     fn accept(&self, proof: &KeyProof, _: Expect) -> Result<(), String> {
-        let signer = proof.signer.map(drop);
-        signer.ok_or_else(|| String::from("untrusted issuer"))
+        let issuer = proof.issuer.map(drop);
+        issuer.ok_or_else(|| String::from("untrusted issuer"))
     }
 }
 
 /// Returns the network of a member.
-fn secured() -> Secured {
+fn secured() -> TlsNetwork {
     let cluster = ClusterId::from_bytes([3; 16]);
-    let authority = AuthorityKey::new(NodeKey::generate().unwrap(), cluster);
+    let authority = CaKey::new(NodeKey::generate().unwrap(), cluster);
     let key = NodeKey::generate().unwrap();
     let claim = Claim {
         cluster,
@@ -108,16 +109,16 @@ fn secured() -> Secured {
         claim,
         hosts: &["127.0.0.1"],
     };
-    let shown = Shown {
+    let chain = CertificateChain {
         certificate: authority.issue(&certificate, NOW).unwrap(),
-        ..Shown::default()
+        ..CertificateChain::default()
     };
     let record = Authority {
         key: authority.key().id(),
         certificate: authority.certificate(NOW).unwrap().into(),
     };
-    let keyring = Arc::new(Keyring::new(&key, &shown).unwrap());
-    Secured::over(
+    let keyring = Arc::new(Keyring::new(&key, &chain).unwrap());
+    TlsNetwork::over(
         Arc::new(Memory::default()),
         keyring,
         Arc::new(FixedAnchors(record)),
@@ -133,7 +134,7 @@ async fn connect_once(network: &dyn Network) -> io::Result<()> {
         expect: Expect::Any,
     };
     let serving = async {
-        let (mut stream, _) = listener.accept().await?.greet.await?;
+        let (mut stream, _) = listener.accept().await?.handshake.await?;
         stream.read_u8().await
     };
     let connecting = async {

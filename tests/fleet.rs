@@ -105,7 +105,7 @@ impl Fleet {
 
     /// Sends `request` to `node`, as [`send_to_any`] does.
     pub(crate) async fn send(&self, node: usize, request: &HttpRequest) -> (u16, String) {
-        let request = request.clone().within(LIMIT);
+        let request = request.clone().timeout(LIMIT);
         send_to_any(&self.client, &[self.ports[node].address()], &request).await
     }
 }

@@ -12,7 +12,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, Request};
 use axum::response::{IntoResponse, Response};
 use clusterkit::cluster::Node;
-use clusterkit::error::{AskError, GuardError};
+use clusterkit::error::{GuardError, RpcError};
 use clusterkit::id::{Epoch, PartitionId, RaftId};
 use clusterkit::options::Answerer;
 use serde::de::DeserializeOwned;
@@ -71,7 +71,7 @@ pub(crate) async fn send(
         .node
         .ask_or_relay(to.raft_id, PROTOCOL, encode(&request, body), TIMEOUT);
     let answer = asked.await.map_err(|error| match error {
-        AskError::NotDelivered(_) => Problem::unavailable(format!("{}: {error}", to.id)),
+        RpcError::NotDelivered(_) => Problem::unavailable(format!("{}: {error}", to.id)),
         _ => Problem::unknown(format!("{}: {error}", to.id)),
     })?;
     let (head, body) = decode::<ResponseHead>(&answer).map_err(Problem::unknown)?;

@@ -51,7 +51,7 @@ pub(crate) struct Cluster {
 /// Returns the first default address at which a node responds.
 async fn find(http: &HttpClient) -> Result<String, Failure> {
     for address in USUAL {
-        let request = HttpRequest::get("/v1/status").within(PROBE_TIMEOUT);
+        let request = HttpRequest::get("/v1/status").timeout(PROBE_TIMEOUT);
         let response = http.send(address, request).await;
         // Another service may listen there. A node sends one of these documents, even if it rejects the request.
         let is_node = response.is_ok_and(|response| {
@@ -174,7 +174,7 @@ impl Cluster {
         let (http, nodes) = (self.http(), self.nodes.borrow().clone());
         let mut newest = None;
         for node in nodes {
-            let request = HttpRequest::get("/consensus/stats").within(self.request_timeout);
+            let request = HttpRequest::get("/consensus/stats").timeout(self.request_timeout);
             let response = http.send(&node, request).await;
             let response = response.and_then(|response| response.require_success(&node));
             let log: ConsensusStatsDocument =
@@ -190,7 +190,7 @@ impl Cluster {
     pub(crate) async fn node_without_outage(&self) -> Option<(String, String)> {
         let (http, nodes) = (self.http(), self.nodes.borrow().clone());
         for node in nodes {
-            let request = HttpRequest::get("/v1/status").within(self.request_timeout);
+            let request = HttpRequest::get("/v1/status").timeout(self.request_timeout);
             let status = http.json::<StatusDocument>(&node, request).await;
             if let Ok(plane) = status.map(|it| it.control_plane)
                 && !plane.is_raft()
@@ -246,7 +246,7 @@ impl Cluster {
     /// Returns whether no connection to the first node can be made. A node that responds with an error still runs.
     pub(crate) async fn is_gone(&self) -> bool {
         let node = self.nodes.borrow().first().cloned().unwrap_or_default();
-        let request = HttpRequest::get("/v1/live").within(self.request_timeout);
+        let request = HttpRequest::get("/v1/live").timeout(self.request_timeout);
         matches!(
             self.http().send(&node, request).await,
             Err(HttpError::Unreachable { .. })
@@ -256,7 +256,7 @@ impl Cluster {
     /// Checks the readiness of the first node at `path`. Readiness is per node, so there is no fallback.
     pub(crate) async fn ready(&self, path: &str) -> Result<Document<ReadyDocument>, Failure> {
         let node = self.nodes.borrow().first().cloned().unwrap_or_default();
-        let request = HttpRequest::get(path).within(self.request_timeout);
+        let request = HttpRequest::get(path).timeout(self.request_timeout);
         let response = self.http().send(&node, request).await;
         response
             .map_err(|error| read_failure(self.explain(error)))
@@ -266,7 +266,7 @@ impl Cluster {
     /// Fetches `node`'s own view of itself. Returns `None` if the request fails or times out.
     pub(crate) async fn node_detail(&self, node: &MemberDocument) -> Option<NodeDetailDocument> {
         let path = format!("/v1/nodes/{}", escape(node.id.as_str()));
-        let request = HttpRequest::get(path).within(PROBE_TIMEOUT.min(self.request_timeout));
+        let request = HttpRequest::get(path).timeout(PROBE_TIMEOUT.min(self.request_timeout));
         let response = self.http().send(&node.address, request).await.ok()?;
         response
             .require_success(&node.address)
@@ -356,7 +356,7 @@ impl Cluster {
     async fn prefer_quorum(&self) {
         let (http, nodes) = (self.http(), self.nodes.borrow().clone());
         for node in nodes.iter().filter(|_| nodes.len() > 1) {
-            let request = HttpRequest::get("/v1/status").within(PROBE_TIMEOUT);
+            let request = HttpRequest::get("/v1/status").timeout(PROBE_TIMEOUT);
             let response = http.send(node, request).await;
             if response.is_ok_and(|response| response.header(STALE).is_none()) {
                 return self.prefer(node);
@@ -378,7 +378,7 @@ impl Cluster {
         let (mut failed, mut stale) = (None, None);
         let (http, nodes) = (self.http(), self.nodes.borrow().clone());
         for node in &nodes {
-            let mut request = build(HttpRequest::new(method, path).within(self.request_timeout));
+            let mut request = build(HttpRequest::new(method, path).timeout(self.request_timeout));
             if let Some(operator) = &self.operator {
                 request = request.header(OPERATOR, operator);
             }
@@ -428,7 +428,7 @@ impl Cluster {
         let mut failed = Failure::Usage(String::from("--connect names no node"));
         let nodes = self.nodes.borrow().clone();
         for node in &nodes {
-            let request = HttpRequest::get(path).within(self.request_timeout);
+            let request = HttpRequest::get(path).timeout(self.request_timeout);
             match self.http().events(node, request, silence).await {
                 Ok(events) => return Ok(Some(events)),
                 Err(error)

@@ -124,7 +124,7 @@ impl Workload {
         );
         let request = HttpRequest::get(path)
             .header("authorization", format!("Bearer {}", file("token")?.trim()))
-            .within(REQUEST_TIMEOUT);
+            .timeout(REQUEST_TIMEOUT);
         let response = HttpClient::over(Arc::new(tls), ClientLimits::default())
             .send(&address, request)
             .await?;

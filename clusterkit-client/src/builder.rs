@@ -15,7 +15,7 @@ use crate::follow::{Intervals, follow};
 use crate::shared::{Shared, ask, with_key_hasher};
 use crate::tasks::OwnedTask;
 use crate::{
-    Client, ConnectError, DefaultRouting, ExponentialRetry, HttpSource, HttpSourceLimits,
+    Client, ConnectError, DefaultRouting, ExponentialBackoff, HttpSource, HttpSourceTimeouts,
     RetryBudget, RetryPolicy, RoutingPolicy, SourceError, TopologySource, ZoneRouting, clock,
 };
 
@@ -46,7 +46,7 @@ impl ClientBuilder {
             source: Arc::new(HttpSource::default()),
             http: None,
             routing: Arc::new(DefaultRouting),
-            retry: Arc::new(ExponentialRetry::default()),
+            retry: Arc::new(ExponentialBackoff::default()),
             budget: RetryBudget::default(),
             defaults: CallDefaults {
                 deadline: Duration::from_secs(5),
@@ -96,7 +96,7 @@ impl ClientBuilder {
     }
 
     /// Sets the source of the topology. Default: HTTP with the timeouts of
-    /// [`HttpSourceLimits`](crate::HttpSourceLimits).
+    /// [`HttpSourceTimeouts`](crate::HttpSourceTimeouts).
     pub fn source(mut self, source: impl TopologySource) -> Self {
         self.source = Arc::new(source);
         self
@@ -108,7 +108,7 @@ impl ClientBuilder {
     /// # Errors
     /// [`ConfigError`] if `token` is malformed.
     pub fn token(self, token: &str) -> Result<Self, ConfigError> {
-        let source = HttpSource::with_token(token, HttpSourceLimits::default())?;
+        let source = HttpSource::with_token(token, HttpSourceTimeouts::default())?;
         let http = source.http();
         Ok(Self {
             http,
@@ -141,7 +141,7 @@ impl ClientBuilder {
         self.routing(ZoneRouting::new(zone))
     }
 
-    /// Sets the policy for retries. Default [`ExponentialRetry`].
+    /// Sets the policy for retries. Default [`ExponentialBackoff`].
     pub fn retry(mut self, retry: impl RetryPolicy) -> Self {
         self.retry = Arc::new(retry);
         self

@@ -442,12 +442,12 @@ impl<'a> Run<'a> {
                 Ok(done) => done.map_err(Some),
                 Err(_) => Err(None),
             };
-            let is_silence = match &done {
+            let is_unreachable = match &done {
                 Ok(_) => false,
                 Err(None) => true,
-                Err(Some(error)) => error.is_silence() && sent.elapsed() >= SILENCE_MIN,
+                Err(Some(error)) => error.is_unreachable() && sent.elapsed() >= SILENCE_MIN,
             };
-            match is_silence {
+            match is_unreachable {
                 true => client.breaker().record_no_response(node, sent),
                 false => client.breaker().record_response(node),
             }

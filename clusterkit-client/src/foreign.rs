@@ -61,7 +61,7 @@ mod of_reqwest {
             }
         }
 
-        fn is_silence(&self) -> bool {
+        fn is_unreachable(&self) -> bool {
             self.is_connect() || self.is_timeout()
         }
     }
@@ -106,7 +106,7 @@ mod of_tonic {
             }
         }
 
-        fn is_silence(&self) -> bool {
+        fn is_unreachable(&self) -> bool {
             self.code() == Code::DeadlineExceeded
                 || is_caused_by::<ConnectError>(self)
                 || is_caused_by::<TimeoutExpired>(self)

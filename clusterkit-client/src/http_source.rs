@@ -11,32 +11,30 @@ use clusterkit_core::topology::Topology;
 use clusterkit_http::api::{TopologyDelta, TopologyDocument};
 use clusterkit_http::client::{ClientLimits, HttpClient, HttpError, HttpRequest, ServerEvents};
 use clusterkit_http::net::{DnsCache, Network, TcpNetwork};
-use clusterkit_tls::{Secured, Token};
+use clusterkit_tls::{TlsNetwork, Token};
 
 use crate::{SourceError, TopologyFeed, TopologySource};
 
 /// The timeouts of [`HttpSource`].
-#[doc(alias = "HttpSourceTimeouts")]
 #[derive(Clone, Copy, Debug)]
 #[allow(
     clippy::exhaustive_structs,
     reason = "built with struct update syntax from the default"
 )]
-pub struct HttpSourceLimits {
+pub struct HttpSourceTimeouts {
     /// Timeout of one request, including connecting. Default 2 s.
     pub request: Duration,
     /// Idle timeout of a watch: how long the node may send nothing, not even a keep-alive. Default 30 s.
     /// It must be longer than the server's keep-alive interval, otherwise clients of an idle cluster
     /// keep moving from node to node.
-    #[doc(alias = "idle_timeout")]
-    pub silence: Duration,
+    pub idle_timeout: Duration,
 }
 
-impl Default for HttpSourceLimits {
+impl Default for HttpSourceTimeouts {
     fn default() -> Self {
         Self {
             request: Duration::from_secs(2),
-            silence: Duration::from_secs(30),
+            idle_timeout: Duration::from_secs(30),
         }
     }
 }
@@ -64,7 +62,7 @@ pub fn secured_http(token: &str) -> Result<HttpClient, ConfigError> {
     };
     let token: Token = token.parse().map_err(|error| refused(&error))?;
     let network = Arc::new(DnsCache::over(TcpNetwork::shared()));
-    let network = Secured::with_token(network, &token);
+    let network = TlsNetwork::with_token(network, &token);
     let network = network.map_err(|error| refused(&error))?;
     Ok(HttpClient::over(Arc::new(network), ClientLimits::default()))
 }
@@ -73,13 +71,13 @@ pub fn secured_http(token: &str) -> Result<HttpClient, ConfigError> {
 #[derive(Clone, Debug, Default)]
 pub struct HttpSource {
     http: HttpClient,
-    limits: HttpSourceLimits,
+    limits: HttpSourceTimeouts,
 }
 
 impl HttpSource {
     /// Returns a source with its own connections.
     #[must_use]
-    pub fn new(limits: HttpSourceLimits) -> Self {
+    pub fn new(limits: HttpSourceTimeouts) -> Self {
         Self {
             http: HttpClient::default(),
             limits,
@@ -90,14 +88,14 @@ impl HttpSource {
     ///
     /// # Errors
     /// [`ConfigError`] if `token` is malformed.
-    pub fn with_token(token: &str, limits: HttpSourceLimits) -> Result<Self, ConfigError> {
+    pub fn with_token(token: &str, limits: HttpSourceTimeouts) -> Result<Self, ConfigError> {
         let http = secured_http(token)?;
         Ok(Self { http, limits })
     }
 
     /// Returns a source that connects over `network`.
     #[must_use]
-    pub fn over(network: Arc<dyn Network>, limits: HttpSourceLimits) -> Self {
+    pub fn over(network: Arc<dyn Network>, limits: HttpSourceTimeouts) -> Self {
         Self {
             http: HttpClient::over(network, ClientLimits::default()),
             limits,
@@ -116,7 +114,7 @@ impl TopologySource for HttpSource {
         address: &str,
         known: Option<&Arc<Topology>>,
     ) -> Result<Option<Arc<Topology>>, SourceError> {
-        let mut request = HttpRequest::get("/v1/topology").within(self.limits.request);
+        let mut request = HttpRequest::get("/v1/topology").timeout(self.limits.request);
         if let Some(known) = known {
             request = request.header("if-none-match", format!("\"{}\"", known.epoch()));
         }
@@ -136,12 +134,12 @@ impl TopologySource for HttpSource {
         base: Arc<Topology>,
     ) -> Result<Box<dyn TopologyFeed>, SourceError> {
         let target = format!("/v1/watch?after={}", base.epoch());
-        let request = HttpRequest::get(target).within(self.limits.request);
+        let request = HttpRequest::get(target).timeout(self.limits.request);
         // An older node ignores this header, and sends whole topologies.
         let request = request.header("prefer", "deltas");
         match self
             .http
-            .events(address, request, self.limits.silence)
+            .events(address, request, self.limits.idle_timeout)
             .await
         {
             Ok(events) => Ok(Box::new(HttpFeed {

@@ -56,9 +56,9 @@ mod http_source;
 pub mod lock;
 mod request_id;
 mod retry;
+mod round_robin;
 mod routing;
 mod shared;
-mod simple;
 mod source;
 mod target;
 mod tasks;
@@ -84,10 +84,12 @@ pub use clusterkit_http::client as http;
 pub use clusterkit_http::net;
 pub use clusterkit_tls::{Token, TokenError};
 pub use error::{CallError, ConnectError, NodeFailure, RefreshError};
-pub use http_source::{HttpSource, HttpSourceLimits, secured_http};
-pub use retry::{CallFailure, CallOutcome, Decision, ExponentialRetry, FailedAttempt, RetryPolicy};
+pub use http_source::{HttpSource, HttpSourceTimeouts, secured_http};
+pub use retry::{
+    CallFailure, CallOutcome, Decision, ExponentialBackoff, FailedAttempt, RetryPolicy,
+};
+pub use round_robin::RoundRobinClient;
 pub use routing::{Candidate, DefaultRouting, ReadFrom, RouteRequest, RoutingPolicy, ZoneRouting};
-pub use simple::SimpleClient;
 pub use source::{SourceError, TopologyFeed, TopologySource};
 pub use target::{Target, TargetRole};
 #[doc(hidden)]

@@ -167,7 +167,7 @@ impl Lock {
             call = call.service(service);
         }
         let call = call.attempt_timeout(timeout).deadline(timeout + POLL * 2);
-        let request = || HttpRequest::post(target()).within(timeout);
+        let request = || HttpRequest::post(target()).timeout(timeout);
         match call.send_http_with(http, request).await {
             Ok(response) => {
                 let grant = serde_json::from_slice::<serde_json::Value>(response.body());

@@ -76,8 +76,7 @@ pub trait CallFailure: std::error::Error + Send + Sync + 'static {
 
     /// Returns whether the node did not respond at all. If such an attempt was also slow, other calls avoid the node
     /// for a while. Default false.
-    #[doc(alias = "is_unreachable")]
-    fn is_silence(&self) -> bool {
+    fn is_unreachable(&self) -> bool {
         false
     }
 }
@@ -110,7 +109,7 @@ impl CallFailure for HttpError {
         }
     }
 
-    fn is_silence(&self) -> bool {
+    fn is_unreachable(&self) -> bool {
         matches!(self, Self::Unreachable { .. } | Self::Timeout { .. })
     }
 }
@@ -162,13 +161,12 @@ pub trait RetryPolicy: fmt::Debug + Send + Sync + 'static {
 
 /// The default retry policy: tries the next replica at once, refreshes at once when the key has moved,
 /// and otherwise uses exponential backoff with jitter until the deadline.
-#[doc(alias = "ExponentialBackoff")]
 #[derive(Clone, Copy, Debug)]
 #[allow(
     clippy::exhaustive_structs,
     reason = "built with struct update syntax from the default by applications that tune it"
 )]
-pub struct ExponentialRetry {
+pub struct ExponentialBackoff {
     /// Maximum attempts per call. Default 64; 1 means no retry.
     pub attempts_max: u32,
     /// The initial backoff. Default 10 ms; jitter adds up to the same amount.
@@ -177,7 +175,7 @@ pub struct ExponentialRetry {
     pub pause_max: Duration,
 }
 
-impl Default for ExponentialRetry {
+impl Default for ExponentialBackoff {
     fn default() -> Self {
         Self {
             attempts_max: 64,
@@ -187,7 +185,7 @@ impl Default for ExponentialRetry {
     }
 }
 
-impl RetryPolicy for ExponentialRetry {
+impl RetryPolicy for ExponentialBackoff {
     fn decide(&self, failed: &FailedAttempt) -> Decision {
         if failed.number >= self.attempts_max {
             return Decision::GiveUp;
@@ -219,7 +217,7 @@ mod tests {
     use super::*;
 
     fn check(outcome: CallOutcome, number: u32, moved: u32, alternatives: usize) -> Decision {
-        ExponentialRetry::default().decide(&FailedAttempt {
+        ExponentialBackoff::default().decide(&FailedAttempt {
             number,
             outcome,
             moved_in_a_row: moved,
@@ -242,7 +240,7 @@ mod tests {
 
     #[test]
     fn pauses_grow_to_their_limit_and_do_not_end() {
-        let pauses: Vec<Duration> = ExponentialRetry::default().pauses().take(100).collect();
+        let pauses: Vec<Duration> = ExponentialBackoff::default().pauses().take(100).collect();
         assert_eq!(pauses.len(), 100);
         assert!(pauses[0] >= Duration::from_millis(10) && pauses[0] <= Duration::from_millis(20));
         assert!(pauses[99] <= Duration::from_secs(1), "{:?}", pauses[99]);

@@ -1,6 +1,6 @@
 //! Changes that an operator makes to a running cluster, and dry runs of them.
 //!
-//! An [`Adjustment`] names nodes by the operator's ids and is converted to a [`Command`]. [`what_if`]
+//! An [`Adjustment`] names nodes by the operator's ids and is converted to a [`Command`]. [`dry_run`]
 //! applies a command to a clone of the state; [`may_stop`] checks whether nodes can be stopped safely.
 //! [`ClusterState::apply`] decides whether a command is allowed.
 
@@ -194,8 +194,7 @@ impl Adjustment {
 ///
 /// # Errors
 /// [`Rejected`] when [`ClusterState::apply`] rejects the command.
-#[doc(alias = "dry_run")]
-pub fn what_if(state: &ClusterState, command: &Command) -> Result<ClusterState, Rejected> {
+pub fn dry_run(state: &ClusterState, command: &Command) -> Result<ClusterState, Rejected> {
     let mut then = state.clone();
     then.apply(LogIndex(state.applied().0 + 1), command)?;
     Ok(then)

@@ -23,7 +23,7 @@ use crate::id::{
 use crate::intent::Intent;
 use crate::level::OPERATORS_NAMED;
 use crate::model::balancing::{Balancing, LoadStep};
-use crate::model::credentials::{Authority, Succession, TokenRecord};
+use crate::model::credentials::{Authority, CaRotation, TokenRecord};
 use crate::model::lease_terms::LeaseTerms;
 use crate::model::slow_node::Resource;
 use crate::node::NodeSpec;
@@ -389,7 +389,7 @@ pub enum Command {
         /// The new CA.
         authority: Authority,
         /// The overlap period in which the previous CA stays trusted. `None` distrusts it at once.
-        succession: Option<Succession>,
+        succession: Option<CaRotation>,
         /// Wall-clock time.
         at: UnixMillis,
         /// The operator who requested the command: see [`Self::by`].

@@ -35,11 +35,11 @@ use core::time::Duration;
 
 use crate::command::Command;
 use crate::config::ConfigError;
-use crate::copying::{CopyBook, CopyReport};
+use crate::copying::{CopyReport, ProgressTracker};
 use crate::detector::{Detector, DetectorConfig, Heard, Liveness};
 use crate::health::HealthReport;
 use crate::id::{Epoch, Incarnation, LogIndex, PartitionId, RaftId, StageId};
-use crate::lease::{Farewell, LeadershipProof, LeaseBook};
+use crate::lease::{Farewell, LeadershipProof, LeaseTable};
 use crate::node::{Node, NodeStatus};
 use crate::partition::{Partition, Stage};
 use crate::pause::Work;
@@ -118,13 +118,13 @@ pub struct Coordinator {
     deadlines: Deadlines,
     /// The last health report of each node.
     reports: BTreeMap<RaftId, Reported>,
-    leases: LeaseBook,
+    leases: LeaseTable,
     /// The new process of each node that asked to be announced in the log.
     returned: BTreeMap<RaftId, Incarnation>,
     /// The process of each node that is proven dead, and when that was noticed. Outlives a leadership.
     deaths: BTreeMap<RaftId, (Incarnation, Instant)>,
     /// Progress of the copies, as last reported.
-    copies: Arc<CopyBook>,
+    copies: Arc<ProgressTracker>,
     /// When this process last asked to hand leadership over because other members hear more nodes.
     silence_handover_at: Option<Instant>,
     /// For which nodes it has done so, until it hears them again.
@@ -167,7 +167,7 @@ impl Coordinator {
             windows: Windows::default(),
             deadlines: Deadlines::default(),
             reports: BTreeMap::new(),
-            leases: LeaseBook::new(config.lease_timing()),
+            leases: LeaseTable::new(config.lease_timing()),
             returned: BTreeMap::new(),
             deaths: BTreeMap::new(),
             copies: Arc::default(),
@@ -320,7 +320,7 @@ impl Coordinator {
 
     /// Returns the progress of all transfers, as reported to this leader.
     #[must_use]
-    pub const fn copies(&self) -> &Arc<CopyBook> {
+    pub const fn copies(&self) -> &Arc<ProgressTracker> {
         &self.copies
     }
 
@@ -338,7 +338,7 @@ impl Coordinator {
     }
 
     /// Returns the lease book, which handles lease requests and issues grants.
-    pub const fn leases(&mut self) -> &mut LeaseBook {
+    pub const fn leases(&mut self) -> &mut LeaseTable {
         &mut self.leases
     }
 

@@ -1,7 +1,7 @@
 //! Progress reports of partition transfers, sent by the receiving node to the leader and from there to all nodes.
 //!
 //! Reports are not part of the replicated state, because each one supersedes the one before. They have one effect:
-//! a transfer that makes progress does not time out ([`crate::coordinator`]). Every node keeps a [`CopyBook`]: the
+//! a transfer that makes progress does not time out ([`crate::coordinator`]). Every node keeps a [`ProgressTracker`]: the
 //! receiving node with its own reports, the leader with those of all nodes, and the others with the reports that
 //! the leader forwards.
 
@@ -122,9 +122,8 @@ impl CopyReport {
 }
 
 /// The latest progress report of each transfer, in the order of arrival.
-#[doc(alias = "ProgressTracker")]
 #[derive(Clone, Debug, Default)]
-pub struct CopyBook {
+pub struct ProgressTracker {
     newest: u64,
     reports: BTreeMap<(PartitionId, StageId, RaftId), Entry>,
 }
@@ -138,7 +137,7 @@ struct Entry {
     report: CopyReport,
 }
 
-impl CopyBook {
+impl ProgressTracker {
     /// Returns whether there are no reports.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -228,8 +227,8 @@ mod tests {
 
     #[test]
     fn a_copy_advances_only_when_more_is_done() {
-        let mut book = CopyBook::default();
-        let advanced_at = |book: &CopyBook| {
+        let mut book = ProgressTracker::default();
+        let advanced_at = |book: &ProgressTracker| {
             let found = book.find(RaftId(2), PartitionId(1), StageId(7));
             found.unwrap().advanced_at
         };
@@ -249,7 +248,7 @@ mod tests {
 
     #[test]
     fn each_report_is_passed_on_once_and_many_in_several_messages() {
-        let mut book = CopyBook::default();
+        let mut book = ProgressTracker::default();
         for partition in 0..300 {
             book.record(report(partition, 1, ""));
         }

@@ -39,7 +39,6 @@ use crate::time::UnixMillis;
 const AHEAD_MAX: Duration = Duration::from_secs(60);
 
 /// The hybrid logical timestamp of a write. Timestamps are totally ordered and unique.
-#[doc(alias = "Timestamp")]
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -47,7 +46,7 @@ const AHEAD_MAX: Duration = Duration::from_secs(60);
     clippy::exhaustive_structs,
     reason = "applications store it in formats of their own"
 )]
-pub struct Stamp {
+pub struct Timestamp {
     /// The wall-clock time of the writer, or the latest time that it has seen.
     pub at: UnixMillis,
     /// The logical counter, which orders writes with the same time.
@@ -56,12 +55,12 @@ pub struct Stamp {
     pub writer: u64,
 }
 
-/// A hybrid logical clock: it gives every write a later [`Stamp`] than all writes that the writer has seen, even if the
+/// A hybrid logical clock: it gives every write a later [`Timestamp`] than all writes that the writer has seen, even if the
 /// writers' wall clocks are skewed.
 #[doc(alias = "HLC")]
 #[derive(Clone, Debug)]
 pub struct HybridClock {
-    last: Stamp,
+    last: Timestamp,
 }
 
 impl HybridClock {
@@ -69,7 +68,7 @@ impl HybridClock {
     /// its Raft id.
     #[must_use]
     pub const fn new(writer: u64) -> Self {
-        let last = Stamp {
+        let last = Timestamp {
             at: UnixMillis(0),
             count: 0,
             writer,
@@ -78,7 +77,7 @@ impl HybridClock {
     }
 
     /// Returns the timestamp of a new write. `wall` is the current wall-clock time.
-    pub fn stamp(&mut self, wall: UnixMillis) -> Stamp {
+    pub fn stamp(&mut self, wall: UnixMillis) -> Timestamp {
         let last = &mut self.last;
         (last.at, last.count) = match last.count.checked_add(1) {
             _ if wall > last.at => (wall, 0),
@@ -108,9 +107,8 @@ impl HybridClock {
 
     /// Advances the clock to the timestamp of another writer. Returns false, and ignores it, if it is more than a
     /// minute ahead of `wall`: that writer's clock is wrong, and its write would win against all others for that long.
-    #[doc(alias = "observe")]
     #[must_use]
-    pub fn see(&mut self, stamp: Stamp, wall: UnixMillis) -> bool {
+    pub fn observe(&mut self, stamp: Timestamp, wall: UnixMillis) -> bool {
         let ahead_max = u64::try_from(AHEAD_MAX.as_millis()).unwrap_or(u64::MAX);
         let is_plausible = stamp.at.0 <= wall.0.saturating_add(ahead_max);
         if is_plausible && (stamp.at, stamp.count) > (self.last.at, self.last.count) {
@@ -130,7 +128,7 @@ pub struct Version<V> {
     /// A version number that the application chooses, for [`highest_version`].
     pub number: u64,
     /// When the value was written.
-    pub stamp: Stamp,
+    pub stamp: Timestamp,
     /// The value, or `None` if the key was deleted.
     pub value: Option<V>,
 }
@@ -247,10 +245,10 @@ mod tests {
         assert!(second > first, "also if the wall clock goes back");
         let mut ahead = HybridClock::new(2);
         let other = ahead.stamp(UnixMillis(2_000));
-        assert!(clock.see(other, WALL));
+        assert!(clock.observe(other, WALL));
         assert!(clock.stamp(WALL) > other);
         let wrong = ahead.stamp(UnixMillis(61_001));
-        assert!(!clock.see(wrong, WALL), "a clock that is wrong");
+        assert!(!clock.observe(wrong, WALL), "a clock that is wrong");
         assert!(clock.stamp(WALL) < wrong);
         clock.last.count = u32::MAX;
         let last = clock.last;

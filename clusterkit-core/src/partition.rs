@@ -13,9 +13,8 @@ use crate::row::row;
 use crate::time::UnixMillis;
 
 /// An out-of-sync member: it lacks writes, and cannot become primary until it is in sync.
-#[doc(alias = "OutOfSync")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Behind {
+pub struct OutOfSync {
     /// The member.
     pub node: RaftId,
     /// The epoch of the partition during which the member fell behind: it has every write of earlier epochs
@@ -110,7 +109,7 @@ pub struct Partition {
     pub replicas: Vec<RaftId>,
     /// Members that are not in sync, in the order in which they fell behind. Invariant: distinct members, and not all
     /// members.
-    pub behind: Vec<Behind>,
+    pub behind: Vec<OutOfSync>,
     /// The stage of the partition.
     pub stage: Stage,
     /// The epoch of the last ownership change.
@@ -248,7 +247,7 @@ impl Partition {
     #[must_use]
     pub fn is_syncing(&self, node: RaftId, stage: StageId) -> bool {
         let joins = |joining: &Joining| joining.node == node && joining.stage == stage;
-        let catches_up = |behind: &Behind| behind.node == node && behind.stage == Some(stage);
+        let catches_up = |behind: &OutOfSync| behind.node == node && behind.stage == Some(stage);
         self.joining().iter().any(joins) || self.behind.iter().any(catches_up)
     }
 
@@ -299,7 +298,7 @@ impl Partition {
         {
             return Some("the primary is in sync");
         }
-        let is_invalid = |(at, behind): (usize, &Behind)| {
+        let is_invalid = |(at, behind): (usize, &OutOfSync)| {
             let duplicate = self.behind[..at].iter().any(|it| it.node == behind.node);
             duplicate || !self.is_member(behind.node)
         };
@@ -358,7 +357,7 @@ mod tests {
         let good = Partition {
             primary: Some(RaftId(1)),
             replicas: vec![RaftId(2), RaftId(3)],
-            behind: vec![Behind {
+            behind: vec![OutOfSync {
                 node: RaftId(3),
                 since: Epoch(4),
                 diverged: false,

@@ -24,7 +24,7 @@ use alloc::vec::Vec;
 
 use crate::alarm::Alarm;
 use crate::collections::CollectTree as _;
-use crate::copying::CopyBook;
+use crate::copying::ProgressTracker;
 /// Unstable: only for the crates of ClusterKit.
 #[doc(hidden)]
 pub use crate::model::codes;
@@ -154,7 +154,7 @@ impl Status {
     #[must_use]
     pub fn of(state: &ClusterState, votes: &Votes, now: UnixMillis) -> Self {
         let local = LocalFacts {
-            operations: operations(state, None, &CopyBook::default(), now),
+            operations: operations(state, None, &ProgressTracker::default(), now),
             max_voters: votes.voters.len(),
             ..LocalFacts::default()
         };
@@ -171,7 +171,7 @@ impl Status {
         now: UnixMillis,
     ) -> Self {
         let facts = Facts::new(state, votes, local, now);
-        let with_quorum = WITH_QUORUM.iter().filter(|_| votes.have_majority);
+        let with_quorum = WITH_QUORUM.iter().filter(|_| votes.has_quorum);
         let findings = with_quorum.chain(ALWAYS).flat_map(|rule| rule(&facts));
         let findings = finding::ranked(findings.collect());
         let worst = findings.first();

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use clusterkit_core::config::ConfigError;
 use clusterkit_http::input;
 use clusterkit_http::net::{DnsCache, Network, TcpNetwork};
-use clusterkit_tls::{KeyError, OwnCertificate, TlsClient};
+use clusterkit_tls::{ExternalCertificate, KeyError, TlsClient};
 
 use crate::client::{Credentials, Endpoint, EtcdClient};
 
@@ -18,7 +18,7 @@ const ENDPOINTS_MAX: usize = 64;
 const PREFIX_MAX_BYTES: usize = 512;
 
 /// Returns the current client certificate, if it can be read.
-type Renewal = Arc<dyn Fn() -> Option<OwnCertificate> + Send + Sync>;
+type Renewal = Arc<dyn Fn() -> Option<ExternalCertificate> + Send + Sync>;
 
 /// The endpoints of an etcd cluster, the credentials for it, and the prefix of the keys.
 ///
@@ -38,7 +38,7 @@ pub struct Etcd {
     endpoints: Result<Vec<Url>, ConfigError>,
     prefix: Option<String>,
     ca: Option<Vec<u8>>,
-    certificate: Option<Result<OwnCertificate, KeyError>>,
+    certificate: Option<Result<ExternalCertificate, KeyError>>,
     renewal: Option<Renewal>,
     credentials: Option<Credentials>,
     network: Arc<dyn Network>,
@@ -86,7 +86,7 @@ impl Etcd {
 
     /// Sets the client certificate chain and its private key, both in PEM. One text that has both can be passed twice.
     pub fn client_certificate(mut self, chain: impl AsRef<[u8]>, key: impl AsRef<[u8]>) -> Self {
-        self.certificate = Some(OwnCertificate::read(chain.as_ref(), key.as_ref()));
+        self.certificate = Some(ExternalCertificate::read(chain.as_ref(), key.as_ref()));
         self
     }
 
@@ -98,7 +98,7 @@ impl Etcd {
     ) -> Self {
         self.renewal = Some(Arc::new(move || {
             let (chain, key) = read()?;
-            OwnCertificate::read(&chain, &key).ok()
+            ExternalCertificate::read(&chain, &key).ok()
         }));
         self
     }

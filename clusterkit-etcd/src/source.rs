@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use clusterkit_client::{
-    ClientBuilder, HttpSource, HttpSourceLimits, SourceError, TopologyFeed, TopologySource,
+    ClientBuilder, HttpSource, HttpSourceTimeouts, SourceError, TopologyFeed, TopologySource,
 };
 use clusterkit_core::config::ConfigError;
 use clusterkit_core::text::escaped;
@@ -84,7 +84,10 @@ impl EtcdSource {
     /// # Errors
     /// [`ConfigError`] if `token` is malformed.
     pub fn token(self, token: &str) -> Result<Self, ConfigError> {
-        Ok(self.nodes(HttpSource::with_token(token, HttpSourceLimits::default())?))
+        Ok(self.nodes(HttpSource::with_token(
+            token,
+            HttpSourceTimeouts::default(),
+        )?))
     }
 
     /// Sets the source for requests to the nodes. Default: [`HttpSource`] without a token.

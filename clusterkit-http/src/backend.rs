@@ -17,12 +17,12 @@ use clusterkit_core::lease::DeathNotice;
 use clusterkit_core::load::{Balancing, LoadStep};
 use clusterkit_core::operation::Operation;
 use clusterkit_core::platform::DesiredSize;
-use clusterkit_core::security::Standing;
+use clusterkit_core::security::Principal;
 use clusterkit_core::state::ClusterState;
 use clusterkit_core::time::UnixMillis;
 use clusterkit_raft::transport::PeerHandler;
 
-use crate::Durations;
+use crate::DurationHistogram;
 use crate::api::compat::{JoinDocument, JoinReplyDocument};
 use crate::api::load::{LoadDocument, LoadPlanDocument};
 use crate::api::v1::{
@@ -71,20 +71,19 @@ pub struct NodeInfo {
     clippy::exhaustive_structs,
     reason = "built by the embedding crate for every response"
 )]
-#[doc(alias = "Metric")]
-pub struct Figure {
+pub struct MetricValue {
     /// The name of the metric, without the prefix `clusterkit_` and without `_total` at its end.
     pub name: &'static str,
     /// The help text in the output of `GET /metrics`.
     pub help: &'static str,
     /// The value.
-    pub value: FigureValue,
+    pub value: MetricData,
 }
 
-/// The value of a [`Figure`].
+/// The value of a [`MetricValue`].
 #[derive(Clone, Copy, Debug)]
 #[allow(clippy::exhaustive_enums, reason = "the endpoint handles every case")]
-pub enum FigureValue {
+pub enum MetricData {
     /// A counter, which starts at 0 with the process.
     Counter(u64),
     /// A gauge: the current value.
@@ -108,12 +107,11 @@ pub enum Access {
         may_read: bool,
     },
     /// The caller's credentials were rejected, for this reason.
-    #[doc(alias = "unauthenticated")]
-    Unproven(String),
+    Unauthenticated(String),
     /// The caller's token may be too new for this node to know. The caller should retry.
     Later(String),
     /// The authenticated principal.
-    Known(Standing),
+    Known(Principal),
 }
 
 /// The replicated partitions of the whole cluster, for backups. `clusterkit-replica` implements it.
@@ -195,8 +193,7 @@ pub trait Balancer: Send + Sync + 'static {
 #[async_trait]
 pub trait Backend: Send + Sync + 'static {
     /// Returns the application's handler for all paths that are not the cluster's, if there is one.
-    #[doc(alias = "application")]
-    fn program(&self) -> Option<Arc<dyn Handler>> {
+    fn application(&self) -> Option<Arc<dyn Handler>> {
         None
     }
 
@@ -283,8 +280,7 @@ pub trait Backend: Send + Sync + 'static {
     fn unsettled_because(&self) -> Option<String>;
 
     /// Returns whether this node is in contact with a quorum. Without one, the leader that it knows may be stale.
-    #[doc(alias = "has_quorum")]
-    fn has_majority(&self) -> bool;
+    fn has_quorum(&self) -> bool;
 
     /// Returns whether this node has had no contact with a quorum for longer than an election takes.
     ///
@@ -314,12 +310,12 @@ pub trait Backend: Send + Sync + 'static {
     fn status(&self, view: &View) -> StatusDocument;
 
     /// Returns additional metrics for `GET /metrics`; none by default.
-    fn figures(&self) -> Vec<Figure> {
+    fn figures(&self) -> Vec<MetricValue> {
         Vec::new()
     }
 
     /// Returns the durations that the embedding crate measures for `GET /metrics`; none by default.
-    fn durations(&self) -> Vec<Durations> {
+    fn durations(&self) -> Vec<DurationHistogram> {
         Vec::new()
     }
 
@@ -415,8 +411,7 @@ pub trait Backend: Send + Sync + 'static {
 
     /// Schedules recovery from a permanent loss of quorum: at its next start, this node continues without the nodes
     /// `lost`. Returns the partitions whose latest writes are lost as a result. With `dry_run`, schedules nothing.
-    #[doc(alias = "recover")]
-    async fn give_up(&self, lost: &[NodeId], dry_run: bool) -> Result<Vec<PartitionId>, Problem>;
+    async fn recover(&self, lost: &[NodeId], dry_run: bool) -> Result<Vec<PartitionId>, Problem>;
 
     /// Returns whether `nodes` may be stopped at the same time.
     async fn may_stop(&self, nodes: &[NodeId]) -> Result<MayStop, Problem>;

@@ -1,4 +1,4 @@
-//! [`Durations`]: latency histograms for `GET /metrics`.
+//! [`DurationHistogram`]: latency histograms for `GET /metrics`.
 
 use std::time::Duration;
 
@@ -24,14 +24,13 @@ impl MetricConstructor<Histogram> for Bounds {
 
 /// A histogram of durations for `GET /metrics`. Clones share their counts.
 #[derive(Clone, Debug)]
-#[doc(alias = "Histogram")]
-pub struct Durations {
+pub struct DurationHistogram {
     name: &'static str,
     help: &'static str,
     series: Family<Labels, Histogram, Bounds>,
 }
 
-impl Durations {
+impl DurationHistogram {
     /// Creates the histogram `clusterkit_NAME_seconds`. `bounds` are the upper bounds of its buckets in seconds.
     #[must_use]
     pub fn new(name: &'static str, help: &'static str, bounds: &'static [f64]) -> Self {
@@ -76,7 +75,7 @@ impl Durations {
     }
 }
 
-/// One series of [`Durations`].
+/// One series of [`DurationHistogram`].
 ///
 /// Unstable: only for the crates of ClusterKit.
 #[doc(hidden)]

@@ -91,5 +91,5 @@ pub mod transport;
 mod wire;
 
 #[cfg(feature = "server")]
-pub use durations::{DurationSeries, Durations};
+pub use durations::{DurationHistogram, DurationSeries};
 pub use method::Method;

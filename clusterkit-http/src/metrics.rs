@@ -5,7 +5,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-use crate::durations::{Durations, Labels, owned};
+use crate::durations::{DurationHistogram, Labels, owned};
 
 /// One family of series.
 #[derive(Clone, Debug)]
@@ -16,7 +16,7 @@ pub enum Metric {
     /// Gauges.
     Gauges(Gauges),
     /// Histograms of durations.
-    Durations(Durations),
+    DurationHistogram(DurationHistogram),
 }
 
 impl Metric {
@@ -24,7 +24,7 @@ impl Metric {
         match self {
             Self::Counters(it) => registry.register(it.name, it.help, it.series.clone()),
             Self::Gauges(it) => registry.register(it.name, it.help, it.series.clone()),
-            Self::Durations(it) => it.register(registry),
+            Self::DurationHistogram(it) => it.register(registry),
         }
     }
 }

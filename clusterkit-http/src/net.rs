@@ -107,8 +107,7 @@ pub struct Arrival {
     /// Performs the handshake, if the network has one, and returns the connection with the proof of the caller's
     /// identity. The caller may never respond, so the server must apply a timeout. Dropping the future closes the
     /// connection.
-    #[doc(alias = "handshake")]
-    pub greet: BoxFuture<'static, io::Result<(BoxStream, Proof)>>,
+    pub handshake: BoxFuture<'static, io::Result<(BoxStream, Proof)>>,
 }
 
 impl Debug for Arrival {
@@ -235,7 +234,7 @@ pub trait Listener: Debug + Send + Sync + 'static {
     /// The error of the system.
     fn local_addr(&self) -> io::Result<SocketAddr>;
 
-    /// Waits for the next connection. Must not wait for messages of the caller: [`Arrival::greet`] does that, so
+    /// Waits for the next connection. Must not wait for messages of the caller: [`Arrival::handshake`] does that, so
     /// that a slow caller delays no other one.
     ///
     /// # Errors
@@ -361,7 +360,7 @@ impl Listener for TcpListener {
         let stream: BoxStream = Box::new(socket::Accepted(Some(stream)));
         Ok(Arrival {
             address,
-            greet: Box::pin(ready(Ok((stream, Proof::Plain)))),
+            handshake: Box::pin(ready(Ok((stream, Proof::Plain)))),
         })
     }
 }

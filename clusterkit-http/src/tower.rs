@@ -418,7 +418,7 @@ pub async fn forward_until(
         .map_or("/", |target| target.as_str());
     let mut request = HttpRequest::new(Method::from_hyper(&head.method), target)
         .body(body)
-        .within(limit);
+        .timeout(limit);
     request.forwarded_headers = without_hop_by_hop(head.headers.clone());
     for (name, value) in marks {
         request = request.header(name, value);

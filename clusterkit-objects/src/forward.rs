@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use clusterkit::ClusterKit;
 use clusterkit::cluster::Node;
-use clusterkit::error::AskError;
+use clusterkit::error::RpcError;
 use clusterkit::id::{PartitionId, RaftId};
 use clusterkit::options::Answerer;
 use clusterkit_raft::codec;
@@ -82,12 +82,12 @@ impl Forwarder {
         let response = tokio::select! {
             biased;
             response = asking => response,
-            () = self.deposed(primary, partition) => Some(Err(AskError::Unanswered(String::from("it is no longer the primary")))),
+            () = self.deposed(primary, partition) => Some(Err(RpcError::Unanswered(String::from("it is no longer the primary")))),
         };
         let may_have_written = is_sent && matches!(request, Request::Write { .. });
         match response {
             Some(Ok(response)) => codec::decode("response", &response).map_err(|_| unexpected())?,
-            Some(Err(error)) if may_have_written && !matches!(error, AskError::NotDelivered(_)) => {
+            Some(Err(error)) if may_have_written && !matches!(error, RpcError::NotDelivered(_)) => {
                 Err(ObjectError::Unknown(format!("{id}: {error}")))
             }
             Some(Err(error)) => Err(ObjectError::NoPrimary(format!("{id}: {error}"))),

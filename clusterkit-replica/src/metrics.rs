@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use clusterkit::cluster::Instant;
 use clusterkit::id::NodeId;
-use clusterkit::metrics::{Counters, Durations, Gauges, Metric};
+use clusterkit::metrics::{Counters, DurationHistogram, Gauges, Metric};
 use clusterkit_http::DurationSeries;
 
 use crate::error::Error;
@@ -38,11 +38,11 @@ const WARN_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
 pub(crate) struct Metrics {
-    writes: Durations,
+    writes: DurationHistogram,
     /// The series of `writes` for those that are acknowledged.
     acknowledged: DurationSeries,
     refused: Counters,
-    fsyncs: Durations,
+    fsyncs: DurationHistogram,
     wal: Gauges,
     logs: Gauges,
     full: Gauges,
@@ -51,7 +51,7 @@ pub(crate) struct Metrics {
     lag: Gauges,
     applied: Counters,
     timers: Counters,
-    timer_lag: Durations,
+    timer_lag: DurationHistogram,
     repeats: Counters,
     ids: Gauges,
     ids_full: Gauges,
@@ -79,12 +79,12 @@ impl Warning {
 impl Metrics {
     pub(crate) fn new() -> Self {
         let help = "Time until a write was acknowledged, or ended with an unknown outcome";
-        let writes = Durations::new("replica_write_duration", help, BOUNDS);
+        let writes = DurationHistogram::new("replica_write_duration", help, BOUNDS);
         let metrics = Self {
             acknowledged: writes.series(&[("result", "ok")]),
             writes: writes.with(&[("result", "unknown")]),
             refused: Counters::new("replica_writes_refused", "Writes that were not written"),
-            fsyncs: Durations::new(
+            fsyncs: DurationHistogram::new(
                 "replica_wal_fsync_duration",
                 "Time to write and fsync one record of the WAL",
                 BOUNDS,
@@ -113,7 +113,7 @@ impl Metrics {
                 "replica_timers_fired",
                 "Operations that timers have submitted",
             ),
-            timer_lag: Durations::new(
+            timer_lag: DurationHistogram::new(
                 "replica_timer_lag",
                 "Time by which a timer, or the first one of a batch, was overdue when it fired",
                 LAG_BOUNDS,
@@ -149,9 +149,9 @@ impl Metrics {
 
     pub(crate) fn all(&self) -> [Metric; 16] {
         [
-            Metric::Durations(self.writes.clone()),
+            Metric::DurationHistogram(self.writes.clone()),
             Metric::Counters(self.refused.clone()),
-            Metric::Durations(self.fsyncs.clone()),
+            Metric::DurationHistogram(self.fsyncs.clone()),
             Metric::Gauges(self.wal.clone()),
             Metric::Gauges(self.logs.clone()),
             Metric::Gauges(self.full.clone()),
@@ -160,7 +160,7 @@ impl Metrics {
             Metric::Gauges(self.lag.clone()),
             Metric::Counters(self.applied.clone()),
             Metric::Counters(self.timers.clone()),
-            Metric::Durations(self.timer_lag.clone()),
+            Metric::DurationHistogram(self.timer_lag.clone()),
             Metric::Counters(self.repeats.clone()),
             Metric::Gauges(self.ids.clone()),
             Metric::Gauges(self.ids_full.clone()),

@@ -51,7 +51,7 @@ impl NodeKey {
         Self(ed25519(seed))
     }
 
-    /// Parses a private key that [`Self::secret`] returned.
+    /// Parses a private key that [`Self::private_key`] returned.
     ///
     /// # Errors
     /// [`KeyError::Damaged`].
@@ -67,9 +67,8 @@ impl NodeKey {
     }
 
     /// Returns the private key, in PKCS #8 DER.
-    #[doc(alias = "private_key")]
     #[must_use]
-    pub fn secret(&self) -> Vec<u8> {
+    pub fn private_key(&self) -> Vec<u8> {
         self.0.serialize_der()
     }
 
@@ -163,14 +162,13 @@ pub struct MemberCertificate<'a> {
 }
 
 /// The signing key of the cluster's certificate authority (CA).
-#[doc(alias("CA", "CaKey"))]
 #[derive(Debug)]
-pub struct AuthorityKey {
+pub struct CaKey {
     key: NodeKey,
     name: String,
 }
 
-impl AuthorityKey {
+impl CaKey {
     /// Creates a CA for `cluster` with this key.
     #[must_use]
     pub fn new(key: NodeKey, cluster: ClusterId) -> Self {
@@ -212,8 +210,7 @@ impl AuthorityKey {
     ///
     /// # Errors
     /// [`KeyError::Certificate`].
-    #[doc(alias = "cross_sign")]
-    pub fn signed_by(
+    pub fn cross_sign(
         &self,
         other: &Self,
         now: UnixMillis,

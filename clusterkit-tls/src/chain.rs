@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clusterkit_core::id::{KeyId, TokenId};
-use clusterkit_core::security::{Authority, Claim, KeyProof, Signer};
+use clusterkit_core::security::{Authority, Claim, Issuer, KeyProof};
 use clusterkit_core::time::UnixMillis;
 use rustls_pki_types::{
     CertificateDer, Der, SignatureVerificationAlgorithm, TrustAnchor, UnixTime,
@@ -26,13 +26,12 @@ pub(crate) const P256_KEY_BYTES: usize = 65;
 const ED25519_KEY_BYTES: usize = 32;
 
 /// The trust anchors against which a certificate chain is verified.
-#[doc(alias("TrustAnchors", "TrustStore"))]
 #[derive(Clone, Debug, Default)]
 #[allow(
     clippy::exhaustive_structs,
     reason = "nodes build it for each connection"
 )]
-pub struct Anchors {
+pub struct TrustAnchors {
     /// The trusted CAs of the cluster.
     pub authorities: Vec<Authority>,
     /// The public keys of the trusted tokens.
@@ -43,7 +42,7 @@ pub struct Anchors {
 /// signer. Returns `None` if the leaf cannot be parsed.
 pub(crate) fn verify(
     chain: &[CertificateDer<'_>],
-    anchors: &Anchors,
+    anchors: &TrustAnchors,
     now: UnixMillis,
 ) -> Option<KeyProof> {
     let (first, intermediates) = chain.split_first()?;
@@ -73,11 +72,11 @@ pub(crate) fn verify(
         let mut tokens = anchors.tokens.iter().filter(is_named);
         tokens.find(|token| chains_to(token_anchor(token), intermediates))
     };
-    let signer = match authority {
-        Some(authority) => Some(Signer::Authority(authority.key)),
-        None => token().map(|token| Signer::Token(*token)),
+    let issuer = match authority {
+        Some(authority) => Some(Issuer::Authority(authority.key)),
+        None => token().map(|token| Issuer::Token(*token)),
     };
-    Some(KeyProof { key, claim, signer })
+    Some(KeyProof { key, claim, issuer })
 }
 
 /// Returns the CA record for `certificate`.
@@ -189,15 +188,15 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::certificate::{AuthorityKey, MemberCertificate, NodeKey, introduce};
+    use crate::certificate::{CaKey, MemberCertificate, NodeKey, introduce};
     use crate::token::Token;
 
     const NOW: UnixMillis = UnixMillis(1_800_000_000_000);
 
     const CLUSTER: ClusterId = ClusterId::from_bytes([3; 16]);
 
-    fn authority() -> (AuthorityKey, Authority) {
-        let authority = AuthorityKey::new(NodeKey::generate().unwrap(), CLUSTER);
+    fn authority() -> (CaKey, Authority) {
+        let authority = CaKey::new(NodeKey::generate().unwrap(), CLUSTER);
         let record = Authority {
             key: authority.key().id(),
             certificate: authority.certificate(NOW).unwrap().into(),
@@ -206,7 +205,7 @@ mod tests {
     }
 
     /// Returns a member's certificate, and anchors that include its CA.
-    fn signed() -> (Vec<u8>, Anchors) {
+    fn signed() -> (Vec<u8>, TrustAnchors) {
         let (authority, record) = authority();
         let claim = Claim {
             cluster: CLUSTER,
@@ -218,7 +217,7 @@ mod tests {
             claim,
             hosts: &["127.0.0.1"],
         };
-        let anchors = Anchors {
+        let anchors = TrustAnchors {
             authorities: vec![record],
             tokens: vec![Token::generate(Grant::Join).unwrap().id()],
         };
@@ -239,13 +238,13 @@ mod tests {
         };
         let days = |days: u64| NOW + Duration::from_secs(days * 86_400);
         let certificate = authority.issue_at(&member, (NOW, days(100))).unwrap();
-        let anchors = Anchors {
+        let anchors = TrustAnchors {
             authorities: vec![record],
             tokens: Vec::new(),
         };
         let is_valid = |now| {
             let proof = verify(&[certificate.clone().into()], &anchors, now);
-            proof.unwrap().signer.is_some()
+            proof.unwrap().issuer.is_some()
         };
         assert_eq!(
             [0, 100, 129, 131].map(|it| is_valid(days(it))),
@@ -269,7 +268,7 @@ mod tests {
         let operator = Token::generate(Grant::Use(Permission::Operate)).unwrap();
         let introduction = introduce(&record, &operator, NOW).unwrap();
         // A stolen disk has both the CA key and, in the Raft log, the introduction.
-        let signer = rcgen::KeyPair::try_from(authority.key().secret()).unwrap();
+        let signer = rcgen::KeyPair::try_from(authority.key().private_key()).unwrap();
         let mut issuer = rcgen::CertificateParams::default();
         issuer.distinguished_name = rcgen::DistinguishedName::new();
         let name = common_name(&record.certificate).unwrap();
@@ -282,18 +281,18 @@ mod tests {
         let key = rcgen::KeyPair::generate().unwrap();
         let thief = thief.signed_by(&key, &issuer).unwrap();
         let chain = [thief.der().clone(), introduction.into()];
-        let anchors = Anchors {
+        let anchors = TrustAnchors {
             authorities: Vec::new(),
             tokens: vec![operator.id()],
         };
-        assert_eq!(verify(&chain, &anchors, NOW).unwrap().signer, None);
+        assert_eq!(verify(&chain, &anchors, NOW).unwrap().issuer, None);
         // The chain is well-formed: a cluster that still trusts the CA accepts it.
-        let anchors = Anchors {
+        let anchors = TrustAnchors {
             authorities: vec![record.clone()],
             tokens: Vec::new(),
         };
-        let found = verify(&chain, &anchors, NOW).unwrap().signer;
-        assert_eq!(found, Some(Signer::Authority(record.key)));
+        let found = verify(&chain, &anchors, NOW).unwrap().issuer;
+        assert_eq!(found, Some(Issuer::Authority(record.key)));
     }
 
     proptest! {
@@ -308,15 +307,15 @@ mod tests {
             bit in 0..8_u8,
             uri in "clusterkit://[0-9a-f/-]{0,80}",
         ) {
-            static SIGNED: std::sync::LazyLock<(Vec<u8>, Anchors)> = std::sync::LazyLock::new(signed);
+            static SIGNED: std::sync::LazyLock<(Vec<u8>, TrustAnchors)> = std::sync::LazyLock::new(signed);
             let (certificate, anchors) = &*SIGNED;
             let check = |bytes: &[u8]| verify(&[CertificateDer::from(bytes)], anchors, NOW);
-            prop_assert!(check(certificate).unwrap().signer.is_some());
+            prop_assert!(check(certificate).unwrap().issuer.is_some());
             let _ = check(&noise);
             let mut changed = certificate.clone();
             changed[at.index(certificate.len())] ^= 1 << bit;
-            let signer = check(&changed).and_then(|proof| proof.signer);
-            prop_assert_eq!(signer, None);
+            let issuer = check(&changed).and_then(|proof| proof.issuer);
+            prop_assert_eq!(issuer, None);
             let _ = claim(&uri);
         }
     }

@@ -1,4 +1,4 @@
-//! [`OwnCertificate`]: an operator-supplied certificate, loaded from PEM.
+//! [`ExternalCertificate`]: an operator-supplied certificate, loaded from PEM.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,17 +13,16 @@ use crate::error::KeyError;
 
 /// An operator-supplied certificate chain and private key, which browsers and other external clients trust. A node
 /// presents it to them after [`Keyring::show_to_clients`](crate::Keyring::show_to_clients).
-#[doc(alias = "ExternalCertificate")]
 #[derive(Clone)]
-pub struct OwnCertificate(pub(crate) Arc<CertifiedKey>);
+pub struct ExternalCertificate(pub(crate) Arc<CertifiedKey>);
 
-impl fmt::Debug for OwnCertificate {
+impl fmt::Debug for ExternalCertificate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("OwnCertificate").finish_non_exhaustive()
     }
 }
 
-impl OwnCertificate {
+impl ExternalCertificate {
     /// Parses a certificate chain and its private key, both in PEM. The chain may be in any order.
     ///
     /// # Errors
@@ -82,7 +81,7 @@ mod tests {
 
     #[test]
     fn a_chain_is_read_in_any_order() {
-        let keys = [(); 3].map(|()| NodeKey::generate().unwrap().secret());
+        let keys = [(); 3].map(|()| NodeKey::generate().unwrap().private_key());
         let certificates = keys.each_ref().map(|key| {
             let pair = rcgen::KeyPair::try_from(&key[..]).unwrap();
             let certificate = rcgen::CertificateParams::default().self_signed(&pair);
@@ -91,7 +90,7 @@ mod tests {
         let key = pem(&keys[0]).replace("CERTIFICATE", "PRIVATE KEY");
         let read = |order: &[usize]| {
             let chain: Vec<_> = order.iter().map(|&at| pem(&certificates[at])).collect();
-            OwnCertificate::read(chain.concat().as_bytes(), key.as_bytes())
+            ExternalCertificate::read(chain.concat().as_bytes(), key.as_bytes())
         };
         for order in [[0, 1, 2], [2, 1, 0], [1, 0, 2]] {
             assert_eq!(read(&order).unwrap().0.cert, certificates, "{order:?}");
@@ -101,7 +100,7 @@ mod tests {
 
     #[test]
     fn pem_is_read_as_saved() {
-        let key = NodeKey::generate().unwrap().secret();
+        let key = NodeKey::generate().unwrap().private_key();
         let pair = rcgen::KeyPair::try_from(&key[..]).unwrap();
         let certificate = rcgen::CertificateParams::default().self_signed(&pair);
         let one = pem(certificate.unwrap().der());
@@ -115,7 +114,7 @@ mod tests {
         ];
         for save in forms {
             let chain = save(&one).repeat(2);
-            let read = OwnCertificate::read(chain.as_bytes(), save(&key).as_bytes());
+            let read = ExternalCertificate::read(chain.as_bytes(), save(&key).as_bytes());
             assert_eq!(read.unwrap().0.cert.len(), 2, "{chain:?}");
         }
         for (key, cause) in [
@@ -129,7 +128,7 @@ mod tests {
             ),
             (String::new(), "the file has none"),
         ] {
-            let refused = OwnCertificate::read(one.as_bytes(), key.as_bytes()).unwrap_err();
+            let refused = ExternalCertificate::read(one.as_bytes(), key.as_bytes()).unwrap_err();
             assert!(refused.to_string().contains(cause), "{refused}");
         }
     }

@@ -1,7 +1,7 @@
 //! Mutual TLS between nodes, and the keys with which nodes, clients and operators authenticate.
 //!
-//! [`Secured`] runs TLS 1.3 over any [`Network`](clusterkit_http::net::Network). The handshake proves which key the
-//! peer holds; `clusterkit_core::security` maps that key to a principal. [`NodeKey`] and [`AuthorityKey`] (the key of
+//! [`TlsNetwork`] runs TLS 1.3 over any [`Network`](clusterkit_http::net::Network). The handshake proves which key the
+//! peer holds; `clusterkit_core::security` maps that key to a principal. [`NodeKey`] and [`CaKey`] (the key of
 //! the cluster's CA) issue X.509 certificates. A [`Token`] is the secret that an operator gives to a new node or a
 //! client.
 //!
@@ -37,19 +37,18 @@ mod config;
 mod digest;
 mod error;
 mod external_cert;
+mod network;
 mod rate_limit;
-mod secured;
 mod tls_client;
 mod token;
 mod token_client;
 
 pub use certificate::{
-    AuthorityKey, MEMBER_LIFETIME, MemberCertificate, NodeKey, introduce, key_id, pem,
-    verify_signature,
+    CaKey, MEMBER_LIFETIME, MemberCertificate, NodeKey, introduce, key_id, pem, verify_signature,
 };
-pub use chain::{Anchors, certified_key, needs_reissue};
+pub use chain::{TrustAnchors, certified_key, needs_reissue};
 pub use error::KeyError;
-pub use external_cert::OwnCertificate;
-pub use secured::{Authenticator, Keyring, Secured, Shown};
+pub use external_cert::ExternalCertificate;
+pub use network::{Authenticator, CertificateChain, Keyring, TlsNetwork};
 pub use tls_client::TlsClient;
 pub use token::{Token, TokenError};

@@ -1,4 +1,4 @@
-//! [`TlsClient`]: TLS to servers outside the cluster, verified by host name. Nodes use `secured.rs` among themselves.
+//! [`TlsClient`]: TLS to servers outside the cluster, verified by host name. Nodes use `network.rs` among themselves.
 
 use std::fmt::{self, Debug};
 use std::io;
@@ -16,7 +16,7 @@ use tokio_rustls::TlsConnector;
 
 use crate::config;
 use crate::error::KeyError;
-use crate::external_cert::{OwnCertificate, normalised};
+use crate::external_cert::{ExternalCertificate, normalised};
 
 /// A [`Network`] that connects with TLS, and verifies the server's certificate chain and host name against given CAs.
 ///
@@ -43,7 +43,7 @@ impl TlsClient {
     pub fn over(
         network: Arc<dyn Network>,
         ca: &[u8],
-        certificate: Option<OwnCertificate>,
+        certificate: Option<ExternalCertificate>,
     ) -> Result<Self, KeyError> {
         let unusable = |cause: &dyn fmt::Display| {
             KeyError::Unusable(format!("the CA cannot be used: {cause}"))
@@ -83,7 +83,7 @@ impl TlsClient {
     #[must_use]
     pub fn renewing(
         mut self,
-        renewed: impl Fn() -> Option<OwnCertificate> + Send + Sync + 'static,
+        renewed: impl Fn() -> Option<ExternalCertificate> + Send + Sync + 'static,
     ) -> Self {
         let first = Arc::clone(&self.connector.config().client_auth_cert_resolver);
         let resolver: Arc<dyn ResolvesClientCert> = Arc::new(Renewing { first, renewed });
@@ -159,7 +159,7 @@ impl<F> Debug for Renewing<F> {
     }
 }
 
-impl<F: Fn() -> Option<OwnCertificate> + Send + Sync> ResolvesClientCert for Renewing<F> {
+impl<F: Fn() -> Option<ExternalCertificate> + Send + Sync> ResolvesClientCert for Renewing<F> {
     fn resolve(&self, issuers: &[&[u8]], schemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         (self.renewed)()
             .map(|own| own.0)

@@ -3,15 +3,15 @@
 use std::sync::Arc;
 
 use clusterkit_core::id::TokenId;
-use clusterkit_core::security::{Authority, KeyProof, Signer};
+use clusterkit_core::security::{Authority, Issuer, KeyProof};
 use clusterkit_core::time::UnixMillis;
 use clusterkit_http::net::{Expect, Network};
 
 use crate::certificate::NodeKey;
-use crate::chain::Anchors;
+use crate::chain::TrustAnchors;
 use crate::clock;
 use crate::error::KeyError;
-use crate::secured::{Authenticator, Keyring, Secured, Shown};
+use crate::network::{Authenticator, CertificateChain, Keyring, TlsNetwork};
 use crate::token::Token;
 
 /// Trusts every node whose certificate chain leads to one token.
@@ -23,8 +23,8 @@ struct TokenAuthenticator {
 }
 
 impl Authenticator for TokenAuthenticator {
-    fn anchors(&self) -> Anchors {
-        Anchors {
+    fn anchors(&self) -> TrustAnchors {
+        TrustAnchors {
             authorities: Vec::new(),
             tokens: vec![self.token],
         }
@@ -37,7 +37,7 @@ impl Authenticator for TokenAuthenticator {
     fn introduced(&self, _: Authority) {}
 
     fn accept(&self, proof: &KeyProof, _: Expect) -> Result<(), String> {
-        match proof.signer == Some(Signer::Token(self.token)) {
+        match proof.issuer == Some(Issuer::Token(self.token)) {
             true => Ok(()),
             false => Err(String::from(
                 "the node at this address does not know the token, or this machine's clock is wrong. The token in a \
@@ -47,7 +47,7 @@ impl Authenticator for TokenAuthenticator {
     }
 }
 
-impl Secured {
+impl TlsNetwork {
     /// Returns TLS over `network` for a client that holds `token`. It connects only to a cluster that knows the token,
     /// and never sends the secret.
     ///
@@ -78,12 +78,12 @@ impl Secured {
         simulated: Option<UnixMillis>,
     ) -> Result<Self, KeyError> {
         let id = token.id();
-        let shown = Shown {
+        let chain = CertificateChain {
             certificate: key.certificate_by(token, simulated.unwrap_or_else(clock::wall))?,
             token: Some(id),
-            ..Shown::default()
+            ..CertificateChain::default()
         };
-        let keyring = Arc::new(Keyring::new(key, &shown)?);
+        let keyring = Arc::new(Keyring::new(key, &chain)?);
         let holder = TokenAuthenticator {
             token: id,
             simulated,

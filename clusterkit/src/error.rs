@@ -17,7 +17,7 @@ pub use clusterkit_core::topology::LookupError;
 pub use clusterkit_http::tower::BodyError;
 pub use clusterkit_tls::TokenError;
 
-pub use crate::peers::messenger::AskError;
+pub use crate::peers::messenger::RpcError;
 
 /// An error that prevented a node from starting. The node holds no port and no file, and is not a
 /// member. Only after [`JoinError::Timeout`] may it be a member, because a response may have been

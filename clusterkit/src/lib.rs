@@ -206,7 +206,7 @@ pub mod metrics {
     //! letters, digits and `_`.
 
     pub use clusterkit_core::control::ControlStats;
-    pub use clusterkit_http::Durations;
+    pub use clusterkit_http::DurationHistogram;
     pub use clusterkit_http::metrics::{Counters, Gauges, Metric};
 
     pub use crate::node::NodeMetrics;

@@ -5,16 +5,16 @@ use std::sync::LazyLock;
 
 use clusterkit_core::id::ClusterId;
 use clusterkit_core::member::joining::Greeting;
-use clusterkit_core::member::message::{JoinReply, JoinRequest, Probe, Report};
+use clusterkit_core::member::message::{Heartbeat, JoinReply, JoinRequest, Probe};
 use clusterkit_core::time::UnixMillis;
 use clusterkit_http::input;
 use clusterkit_http::query::{Query, escape_bytes, unescape};
 use clusterkit_raft::codec;
-use clusterkit_tls::{AuthorityKey, NodeKey, Token, certified_key};
+use clusterkit_tls::{CaKey, NodeKey, Token, certified_key};
 
 static CERTIFICATE: LazyLock<Vec<u8>> = LazyLock::new(|| {
     let key = NodeKey::generate().expect("a key");
-    let authority = AuthorityKey::new(key, ClusterId::from_bytes([3; 16]));
+    let authority = CaKey::new(key, ClusterId::from_bytes([3; 16]));
     let certificate = authority.certificate(UnixMillis(1_800_000_000_000));
     certificate.expect("a certificate")
 });
@@ -61,6 +61,6 @@ fn messages(bytes: &[u8]) {
     let _ = codec::decode::<Vec<Greeting>>("greeting", bytes);
     let _ = codec::decode::<Vec<JoinRequest>>("join", bytes);
     let _ = codec::decode::<Vec<JoinReply>>("join", bytes);
-    let _ = codec::decode::<Vec<Report>>("heartbeat", bytes);
+    let _ = codec::decode::<Vec<Heartbeat>>("heartbeat", bytes);
     let _ = codec::decode::<Vec<Probe>>("probe", bytes);
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use clap::{Args, ValueEnum};
-use clusterkit_client::SimpleClient;
+use clusterkit_client::RoundRobinClient;
 use clusterkit_client::http::{HttpClient, HttpError, HttpRequest};
 use futures_util::StreamExt;
 use futures_util::stream;
@@ -194,7 +194,7 @@ enum Service {
     Copies(CopiesClient),
     /// Of `kv`.
     Any {
-        client: SimpleClient,
+        client: RoundRobinClient,
         http: HttpClient,
     },
 }
@@ -204,7 +204,7 @@ impl Service {
         let http = HttpClient::default();
         if strategy == Strategy::ServerSide {
             let addresses = cluster.members().map(|member| member.kv_address());
-            let client = SimpleClient::new(addresses)?;
+            let client = RoundRobinClient::new(addresses)?;
             return Ok(Self::Any { client, http });
         }
         let mode = if strategy == Strategy::Sync {
@@ -252,7 +252,9 @@ impl Service {
                 let send = client.send(|address| {
                     let request = HttpRequest::post("/kv/set").json_body(&document);
                     async move {
-                        let response = http.send(&address, request.within(ATTEMPT_TIMEOUT)).await?;
+                        let response = http
+                            .send(&address, request.timeout(ATTEMPT_TIMEOUT))
+                            .await?;
                         response.require_success(&address).map(drop)
                     }
                 });
@@ -268,7 +270,7 @@ impl Service {
             Self::Any { client, http } => {
                 let path = format!("/kv/get?key={key}");
                 let send = client.send(|address| {
-                    let request = HttpRequest::get(path.clone()).within(ATTEMPT_TIMEOUT);
+                    let request = HttpRequest::get(path.clone()).timeout(ATTEMPT_TIMEOUT);
                     async move {
                         let response = http.send(&address, request).await?;
                         if response.status() == 404 {

@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use clusterkit_client::{Client, HttpSource, HttpSourceLimits, Target, Token};
+use clusterkit_client::{Client, HttpSource, HttpSourceTimeouts, Target, Token};
 use clusterkit_http::client::{ClientLimits, HttpClient, HttpError, HttpRequest, HttpResponse};
 use clusterkit_http::headers;
 use clusterkit_http::net::Network;
 use clusterkit_http::query::escape;
-use clusterkit_tls::Secured;
+use clusterkit_tls::TlsNetwork;
 use serde_json::{Value, json};
 
 /// Timeout for one attempt, after which the client tries another node.
@@ -71,8 +71,8 @@ impl Records {
         token: &Token,
         seeds: &[String],
     ) -> anyhow::Result<Self> {
-        let network: Arc<dyn Network> = Arc::new(Secured::with_token(network, token)?);
-        let source = HttpSource::over(Arc::clone(&network), HttpSourceLimits::default());
+        let network: Arc<dyn Network> = Arc::new(TlsNetwork::with_token(network, token)?);
+        let source = HttpSource::over(Arc::clone(&network), HttpSourceTimeouts::default());
         let client = Client::builder(seeds.iter().map(String::as_str)).source(source);
         Ok(Self {
             client: client.connect().await?,
@@ -167,7 +167,7 @@ impl Records {
     async fn send(&self, target: &Target, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let address = target.service("kv").unwrap_or_else(|| target.address());
         self.http
-            .send(address, request.within(ATTEMPT_TIMEOUT))
+            .send(address, request.timeout(ATTEMPT_TIMEOUT))
             .await
     }
 

@@ -8,8 +8,8 @@ use clusterkit_client::{Grant, Token};
 use clusterkit_core::config::DATA_VALUE_MAX_BYTES;
 use clusterkit_http::Method;
 use clusterkit_http::api::v1::{
-    ChangedDocument, DataListDocument, RotationDocument, RotationRequest, TokenMade, TokenRequest,
-    TokensDocument,
+    ChangedDocument, CreatedToken, DataListDocument, RotationDocument, RotationRequest,
+    TokenRequest, TokensDocument,
 };
 use clusterkit_http::headers::REVISION;
 use clusterkit_http::input::escaped;
@@ -148,7 +148,7 @@ pub(crate) async fn token(cluster: &Cluster, command: TokenCommand) -> Result<An
             let made = cluster
                 .change(Method::Post, "/v1/tokens", Some(&wanted))
                 .await?;
-            cluster.show(&made, |made: &TokenMade| made.token.clone());
+            cluster.show(&made, |made: &CreatedToken| made.token.clone());
             if joins {
                 let limit = lifetime.map_or_else(|| String::from("one day"), human);
                 tell(format_args!(

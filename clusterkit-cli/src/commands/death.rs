@@ -31,7 +31,7 @@ pub(super) async fn report(directory: &Path) {
     // The notice is signed and no longer a secret, so a secured node takes it without TLS.
     let client = HttpClient::default();
     let request = || HttpRequest::post("/peer/v1/death").json_body(notice);
-    let send = |peer| client.send(peer, request().within(TIMEOUT));
+    let send = |peer| client.send(peer, request().timeout(TIMEOUT));
     join_all(record.peers.iter().map(String::as_str).map(send)).await;
 }
 

@@ -100,7 +100,7 @@ impl<'a> Nodes<'a> {
             value: String::new(),
             limit: "at least one node",
         })?];
-        let mut request = request.within(REQUEST_TIMEOUT);
+        let mut request = request.timeout(REQUEST_TIMEOUT);
         if let Some(operator) = self.operator {
             request = request.header(OPERATOR, operator);
         }

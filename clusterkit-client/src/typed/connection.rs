@@ -234,7 +234,7 @@ impl State {
                     if silent_checks >= CHECKS {
                         let timeout = self.attempt_timeout;
                         return Failure {
-                            is_silence: true,
+                            is_unreachable: true,
                             ..Failure::unknown(format_args!(
                                 "{node} did not respond within {timeout:?}"
                             ))

@@ -84,7 +84,7 @@ pub(super) struct Failure {
     /// The epoch that the node knows, or 0.
     pub(super) epoch: Epoch,
     /// Whether the node has not responded at all.
-    pub(super) is_silence: bool,
+    pub(super) is_unreachable: bool,
 }
 
 impl Failure {
@@ -102,14 +102,14 @@ impl Failure {
         Self {
             refusal,
             epoch,
-            is_silence: false,
+            is_unreachable: false,
         }
     }
 
     /// No connection could be opened.
     pub(super) fn unopened(error: &HttpError) -> Self {
         let mut failure = Self::unsent(describe(error));
-        failure.is_silence = error.is_silence();
+        failure.is_unreachable = error.is_unreachable();
         // Another cluster may have reused the address of a node, which the next topology no longer has.
         let is_foreign = error
             .problem()
@@ -146,7 +146,7 @@ impl CallFailure for Failure {
         }
     }
 
-    fn is_silence(&self) -> bool {
-        self.is_silence
+    fn is_unreachable(&self) -> bool {
+        self.is_unreachable
     }
 }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use clusterkit_client::{
-    CallError, CallFailure, CallOutcome, Client, ExponentialRetry, ReadFrom, RetryBudget, Target,
+    CallError, CallFailure, CallOutcome, Client, ExponentialBackoff, ReadFrom, RetryBudget, Target,
     TargetRole,
 };
 use clusterkit_core::id::{Epoch, PartitionId};
@@ -321,9 +321,9 @@ async fn retries_end_where_the_policy_says() {
     node.publish(&Cluster::of(&[&node]).topology());
     let client = soon(
         Client::builder([node.address.as_str()])
-            .retry(ExponentialRetry {
+            .retry(ExponentialBackoff {
                 attempts_max: 3,
-                ..ExponentialRetry::default()
+                ..ExponentialBackoff::default()
             })
             .connect(),
     )
@@ -376,10 +376,10 @@ async fn a_failover_ends_the_pause_early() {
     // With pauses of a minute only the pushed change can make this call succeed in time.
     let client = soon(
         Client::builder([nodes[0].address.as_str()])
-            .retry(ExponentialRetry {
+            .retry(ExponentialBackoff {
                 pause_min: Duration::from_secs(60),
                 pause_max: Duration::from_secs(60),
-                ..ExponentialRetry::default()
+                ..ExponentialBackoff::default()
             })
             .connect(),
     )
@@ -408,9 +408,9 @@ async fn many_failing_calls_share_their_refreshes() {
     // The policy ends the calls, not a deadline: a slow machine makes as many attempts as a fast one.
     let client = soon(
         Client::builder([nodes[0].address.as_str()])
-            .retry(ExponentialRetry {
+            .retry(ExponentialBackoff {
                 attempts_max: 4,
-                ..ExponentialRetry::default()
+                ..ExponentialBackoff::default()
             })
             .retry_budget(RetryBudget {
                 percent: 300,

@@ -12,7 +12,7 @@ use async_trait::async_trait;
 use clusterkit_client::http::{HttpClient, HttpRequest};
 use clusterkit_client::{
     CallError, CallFailure, CallOutcome, Client, DefaultRouting, Epoch, HttpSource,
-    HttpSourceLimits, ReadFrom, RouteRequest, RoutingPolicy, SourceError, Topology, TopologyFeed,
+    HttpSourceTimeouts, ReadFrom, RouteRequest, RoutingPolicy, SourceError, Topology, TopologyFeed,
     TopologySource,
 };
 use clusterkit_http::api::TopologyDocument;
@@ -174,9 +174,9 @@ impl TopologySource for Nodes {
         let Some((address, reads)) = stream else {
             return pending().await;
         };
-        let source = HttpSource::new(HttpSourceLimits {
+        let source = HttpSource::new(HttpSourceTimeouts {
             request: NEVER,
-            silence: NEVER,
+            idle_timeout: NEVER,
         });
         let feed = source.watch(&address, base).await?;
         Ok(Box::new(ObservedFeed { feed, reads }))
@@ -293,7 +293,7 @@ async fn statuses_have_the_expected_outcomes() {
         let response =
             format!("HTTP/1.1 {status} \r\n{headers}content-length: {length}\r\n\r\n{body}");
         let (address, _server) = respond_once(response).await;
-        let (http, request) = (HttpClient::default(), HttpRequest::get("/").within(NEVER));
+        let (http, request) = (HttpClient::default(), HttpRequest::get("/").timeout(NEVER));
         let response = soon(http.send(&address, request)).await.unwrap();
         let error = response.require_success(&address).unwrap_err();
         assert_eq!(error.outcome(), outcome(case), "{case}");

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use clusterkit_client::{Client, ConnectError, HttpSource, HttpSourceLimits};
+use clusterkit_client::{Client, ConnectError, HttpSource, HttpSourceTimeouts};
 use clusterkit_core::id::Epoch;
 use clusterkit_http::api::TopologyDocument;
 
@@ -25,9 +25,9 @@ async fn a_dead_and_a_hanging_seed_do_not_delay_a_live_one() {
         node.address.clone(),
     ];
     // A client that waited for the hanging seed would not connect within the test.
-    let patient = HttpSourceLimits {
+    let patient = HttpSourceTimeouts {
         request: Duration::from_secs(3_600),
-        ..HttpSourceLimits::default()
+        ..HttpSourceTimeouts::default()
     };
     let builder = Client::builder(seeds).source(HttpSource::new(patient));
     let client = soon(builder.connect()).await.unwrap();

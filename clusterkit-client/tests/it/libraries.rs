@@ -1,9 +1,9 @@
-//! `CallFailure` for the errors of reqwest and tonic, and `SimpleClient`.
+//! `CallFailure` for the errors of reqwest and tonic, and `RoundRobinClient`.
 
 use std::sync::Mutex;
 use std::time::Duration;
 
-use clusterkit_client::{CallFailure, CallOutcome, SimpleClient};
+use clusterkit_client::{CallFailure, CallOutcome, RoundRobinClient};
 use clusterkit_core::id::Epoch;
 use tonic::{Code, Status};
 
@@ -28,14 +28,14 @@ async fn errors_of_reqwest_have_an_outcome() {
     let ask = |address: &str| client.get(format!("http://{address}/v1/topology"));
     let refused = soon(ask(&dead_address()).send()).await.unwrap_err();
     assert_eq!(refused.outcome(), CallOutcome::Unavailable);
-    assert!(refused.is_silence());
+    assert!(refused.is_unreachable());
     let hanging = FakeNode::start(Manner::Hangs).await;
     let brief = Duration::from_millis(50);
     let late = soon(ask(&hanging.address).timeout(brief).send())
         .await
         .unwrap_err();
     assert_eq!(late.outcome(), CallOutcome::Unknown);
-    assert!(late.is_silence());
+    assert!(late.is_unreachable());
 }
 
 #[test]
@@ -64,7 +64,7 @@ fn errors_of_tonic_have_an_outcome() {
 
 #[tokio::test]
 async fn a_simple_client_asks_the_nodes_in_turn() {
-    let client = SimpleClient::new(["a:1", "b:2", "c:3"]).unwrap();
+    let client = RoundRobinClient::new(["a:1", "b:2", "c:3"]).unwrap();
     let asked = Mutex::new(String::new());
     let from_node = |code| {
         let mut status = Status::new(code, "");
@@ -91,7 +91,7 @@ async fn a_simple_client_asks_the_nodes_in_turn() {
     );
     assert_eq!(ask(None).await, "b");
     for (bad, value) in [(vec![], "0"), (vec!["a"], "a")] {
-        let error = SimpleClient::new(bad).unwrap_err().to_string();
+        let error = RoundRobinClient::new(bad).unwrap_err().to_string();
         assert!(
             error.starts_with(&format!("addresses is `{value}`")),
             "{error}"

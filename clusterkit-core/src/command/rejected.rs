@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::ConfigError;
 use crate::id::{ClusterId, Epoch, Incarnation, LogIndex, NodeId, PartitionId, PlanId, RaftId};
-use crate::model::credentials::TokenFlaw;
+use crate::model::credentials::InvalidToken;
 use crate::model::stop_risk::{MayStop, Named, TooFew};
 use crate::node::NodeStatus;
 use crate::time::UnixMillis;
@@ -224,7 +224,7 @@ pub enum Rejected {
         /// The node.
         id: NodeId,
         /// Why its token is invalid.
-        flaw: TokenFlaw,
+        flaw: InvalidToken,
     },
     /// The process has a different key than the member. A new key needs a new membership.
     #[error("member {node} has a different key on record")]

@@ -1,4 +1,4 @@
-//! The heartbeat of a member and the leader's response. `report.rs` handles it, and `member/report.rs` sends it.
+//! The heartbeat of a member and the leader's response. `report.rs` handles it, and `member/heartbeat.rs` sends it.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -11,9 +11,8 @@ use crate::id::{Incarnation, LogIndex, RaftId};
 use crate::lease::{LeaseGrant, LeaseRequest};
 
 /// The heartbeat that a node sends to the leader periodically.
-#[doc(alias = "heartbeat")]
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Report {
+pub struct Heartbeat {
     /// The node.
     pub node: RaftId,
     /// Its process.
@@ -47,10 +46,10 @@ pub struct Sighting {
     pub age: Duration,
 }
 
-/// The response to a [`Report`].
+/// The response to a [`Heartbeat`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(clippy::exhaustive_enums, reason = "released as exhaustive")]
-pub enum ReportReply {
+pub enum HeartbeatReply {
     /// The heartbeat was accepted.
     Counted {
         /// The renewed lease, if the leader can prove its leadership at the moment.

@@ -1,7 +1,7 @@
 //! The leader's handling of a heartbeat message: health, liveness, sightings, transfers and lease, in this order.
 
 use super::Coordinator;
-use super::heartbeat::{CopiesSeen, CopyNews, Report, ReportReply};
+use super::heartbeat::{CopiesSeen, CopyNews, Heartbeat, HeartbeatReply};
 use crate::detector::Heard;
 use crate::health::{Health, HealthReport, UnhealthyReport};
 use crate::lease::{LeaseGrant, LeaseRequest};
@@ -17,45 +17,45 @@ impl Coordinator {
     /// Call [`Self::handle_proof`] first: only a confirmed leader renews leases.
     pub fn handle_report(
         &mut self,
-        report: &Report,
+        heartbeat: &Heartbeat,
         state: &ClusterState,
         time: Time,
-    ) -> (ReportReply, bool) {
-        let Some(record) = state.node(report.node) else {
-            let is_removed = state.applied().0 >= report.node.0;
+    ) -> (HeartbeatReply, bool) {
+        let Some(record) = state.node(heartbeat.node) else {
+            let is_removed = state.applied().0 >= heartbeat.node.0;
             return match is_removed {
-                true => (ReportReply::Removed, false),
-                false => (ReportReply::Unknown, false),
+                true => (HeartbeatReply::Removed, false),
+                false => (HeartbeatReply::Unknown, false),
             };
         };
-        let (node, process, now) = (report.node, report.incarnation, time.now);
-        let counts = self.handle_health(node, process, &report.health, report.late, now);
+        let (node, process, now) = (heartbeat.node, heartbeat.incarnation, time.now);
+        let counts = self.handle_health(node, process, &heartbeat.health, heartbeat.late, now);
         let is_own = self.detector.leading() == Some(node);
         let heard = match counts && !is_own {
-            true => self.handle_heartbeat(node, process, report.applied, now),
+            true => self.handle_heartbeat(node, process, heartbeat.applied, now),
             false => Heard::Counted,
         };
         let waits = matches!(record.status, NodeStatus::Joining | NodeStatus::Down);
-        let is_news = waits || differs(state.unhealthy_report(node), &report.health);
+        let is_news = waits || differs(state.unhealthy_report(node), &heartbeat.health);
         match heard {
             Heard::Counted => {}
-            Heard::Stale => return (ReportReply::Superseded, is_news),
-            _ => return (ReportReply::Unknown, is_news),
+            Heard::Stale => return (HeartbeatReply::Superseded, is_news),
+            _ => return (HeartbeatReply::Unknown, is_news),
         }
-        for seen in report.sightings.iter().filter(|_| counts) {
+        for seen in heartbeat.sightings.iter().filter(|_| counts) {
             // Sightings of unknown nodes or of earlier processes do not count.
             let _ = self.handle_sighting(node, seen.node, seen.incarnation, seen.age, now);
         }
-        for copy in report.copies.iter().filter(|copy| copy.node == node) {
+        for copy in heartbeat.copies.iter().filter(|copy| copy.node == node) {
             self.handle_copy(copy.clone(), now, time.wall);
         }
         // A node whose program reports it as down gets no lease, nor does one that would hold it for too long.
-        let may_hold = counts && report.applied >= state.lease_shortened_at();
+        let may_hold = counts && heartbeat.applied >= state.lease_shortened_at();
         let grant = may_hold
-            .then(|| self.renew(&report.lease, state, now))
+            .then(|| self.renew(&heartbeat.lease, state, now))
             .flatten();
-        let copies = self.copy_news(report.copies_seen);
-        (ReportReply::Counted { grant, copies }, is_news)
+        let copies = self.copy_news(heartbeat.copies_seen);
+        (HeartbeatReply::Counted { grant, copies }, is_news)
     }
 
     /// Renews a lease, as far as a quorum has confirmed this leader.

@@ -6,7 +6,7 @@ use alloc::{format, vec};
 use super::*;
 use crate::command::Command;
 use crate::config::ClusterConfig;
-use crate::copying::CopyBook;
+use crate::copying::ProgressTracker;
 use crate::event::PlanTrigger;
 use crate::id::{ClusterId, DiskId, Incarnation, LogIndex, NodeId, PartitionId, RaftId};
 use crate::node::NodeSpec;
@@ -219,7 +219,7 @@ fn only_a_handover_and_a_drain_outlast_a_restart() {
 
 fn status(state: &ClusterState, now: UnixMillis) -> Status {
     let votes = Votes {
-        have_majority: true,
+        has_quorum: true,
         ..Votes::default()
     };
     Status::of(state, &votes, now)
@@ -290,7 +290,7 @@ fn the_announced_time_of_a_repair_follows_a_restart_unless_the_node_is_leaving()
         let state = flags.set(placed(4));
         let next = status(&state, AT).next.unwrap();
         assert!(next.ends_with(ending), "{next}");
-        let all = operations(&state, None, &CopyBook::default(), AT);
+        let all = operations(&state, None, &ProgressTracker::default(), AT);
         let repair = all
             .iter()
             .find(|operation| operation.kind == OperationKind::Repair);

@@ -136,8 +136,8 @@ impl Change {
 
     /// Returns the stage that stays open until this node acknowledges it, and the meaning of that acknowledgement.
     #[must_use]
-    pub fn asks_for(&self) -> Option<(OpenStage, HookAnswer)> {
-        let answer = HookAnswer::to(self.change.stage).filter(|_| self.local)?;
+    pub fn asks_for(&self) -> Option<(OpenStage, HookAck)> {
+        let answer = HookAck::to(self.change.stage).filter(|_| self.local)?;
         Some(((self.change.partition, self.change.stage_id), answer))
     }
 
@@ -179,10 +179,9 @@ impl DueCall {
 }
 
 /// The acknowledgement that `Ok` from a hook of this node stands for.
-#[doc(alias = "ack")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(clippy::exhaustive_enums, reason = "the driver proposes every answer")]
-pub enum HookAnswer {
+pub enum HookAck {
     /// This node has every write of the partition.
     Synced,
     /// This node has deleted its replica.
@@ -191,7 +190,7 @@ pub enum HookAnswer {
     WorkEnded,
 }
 
-impl HookAnswer {
+impl HookAck {
     /// Returns the acknowledgement that `stage` requires.
     #[must_use]
     pub const fn to(stage: ChangeStage) -> Option<Self> {
@@ -235,10 +234,9 @@ impl HookAnswer {
 }
 
 /// The acknowledgements of this node that the cluster has not applied yet. Proposing them is idempotent.
-#[doc(alias = "acks")]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[allow(clippy::exhaustive_structs, reason = "the driver proposes both")]
-pub struct Answers {
+pub struct HookAcks {
     /// The stages in which this node has copied the partition.
     pub synced: Vec<OpenStage>,
     /// The stages in which a primary has admitted the replica, each with the primary's epoch.
@@ -247,7 +245,7 @@ pub struct Answers {
     pub released: Vec<OpenStage>,
 }
 
-impl Answers {
+impl HookAcks {
     /// Returns the commands that carry these acknowledgements of `node`, at the time `at`.
     #[must_use]
     pub fn commands(self, node: RaftId, at: UnixMillis) -> Vec<Command> {

@@ -30,13 +30,12 @@ pub enum End {
 }
 
 /// Statistics of the hooks. Counters start with the process.
-#[doc(alias = "metrics", alias = "stats")]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[allow(
     clippy::exhaustive_structs,
     reason = "the driver publishes every figure"
 )]
-pub struct Figures {
+pub struct DispatchCounts {
     /// Events that wait for their hook, or whose hook runs.
     pub queued: u64,
     /// Hooks that run.

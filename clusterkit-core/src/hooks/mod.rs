@@ -1,7 +1,7 @@
 //! [`HookOrder`]: schedules the application's hooks, and tracks the acknowledgements that the cluster still needs.
 //!
 //! Sans-IO. The driver passes every new state, makes the calls that [`HookOrder::poll`] returns, reports their
-//! outcomes, and proposes the acknowledgements ([`Answers`]). The embedded node and the simulator run the same state
+//! outcomes, and proposes the acknowledgements ([`HookAcks`]). The embedded node and the simulator run the same state
 //! machine.
 //!
 //! Events wait in FIFO queues (*lanes*): one for each partition, and one for nodes and the cluster. Only the hook for
@@ -30,11 +30,11 @@ use crate::id::{Epoch, EventSeq, LogIndex, PartitionId, RaftId};
 use crate::state::{ClusterState, Dropped};
 use crate::time::{Instant, UnixMillis};
 
-pub use call::{Answers, Change, DueCall, EventsMissed, HookAnswer, HookKind, OpenStage};
-pub use io::{End, Figures, Limits};
+pub use call::{Change, DueCall, EventsMissed, HookAck, HookAcks, HookKind, OpenStage};
+pub use io::{End, HookCounters, Limits};
 use stale::StaleReplicas;
 
-/// The maximum number of acknowledgements of all kinds in one [`Answers`].
+/// The maximum number of acknowledgements of all kinds in one [`HookAcks`].
 const ANSWERS_MAX: usize = 4_096;
 
 /// The interval at which an acknowledgement is proposed again until the cluster has applied it.
@@ -123,7 +123,7 @@ struct Item {
 }
 
 impl Item {
-    fn asks_for(&self) -> Option<(OpenStage, HookAnswer)> {
+    fn asks_for(&self) -> Option<(OpenStage, HookAck)> {
         match &self.call {
             DueCall::Change(change) => change.asks_for(),
             _ => None,
@@ -142,7 +142,7 @@ struct Rejoin {
 /// An answer that the cluster has not applied yet.
 #[derive(Debug)]
 struct Given {
-    answer: HookAnswer,
+    answer: HookAck,
     /// The epoch of the primary that has admitted the copy, if one has.
     admitted_in: Option<Epoch>,
     /// When it was last returned to the driver.
@@ -185,13 +185,13 @@ pub struct HookOrder {
     /// The answers returned to the driver, in order of time.
     sent: VecDeque<(Instant, OpenStage)>,
     outputs: VecDeque<HookOutput>,
-    figures: Figures,
+    figures: HookCounters,
 }
 
 impl HookOrder {
     /// Returns the scheduler for the member `me`, which skips events up to `cursor`. `handles` has the hooks that
     /// the application has registered. An application without [`HookKind::PartitionChange`] has nothing to copy, so
-    /// every stage is acknowledged immediately. Only [`HookAnswer::WorkEnded`] always needs a call.
+    /// every stage is acknowledged immediately. Only [`HookAck::WorkEnded`] always needs a call.
     #[must_use]
     pub fn new(me: RaftId, cursor: EventSeq, handles: BTreeSet<HookKind>, limits: Limits) -> Self {
         Self {
@@ -217,7 +217,7 @@ impl HookOrder {
             due: BTreeSet::new(),
             sent: VecDeque::new(),
             outputs: VecDeque::new(),
-            figures: Figures::default(),
+            figures: HookCounters::default(),
         }
     }
 
@@ -339,8 +339,8 @@ impl HookOrder {
     }
 
     /// Returns the acknowledgements to propose now. They are returned again every second until they are applied.
-    pub fn answers(&mut self, now: Instant) -> Answers {
-        let mut answers = Answers::default();
+    pub fn answers(&mut self, now: Instant) -> HookAcks {
+        let mut answers = HookAcks::default();
         for _ in 0..ANSWERS_MAX {
             let Some(open) = self.due.pop_first() else {
                 break;
@@ -351,11 +351,11 @@ impl HookOrder {
             given.sent_at = Some(now);
             self.sent.push_back((now, open));
             match given.answer {
-                HookAnswer::Synced => match given.admitted_in {
+                HookAck::Synced => match given.admitted_in {
                     Some(epoch) => answers.admitted.push((open.0, open.1, epoch)),
                     None => answers.synced.push(open),
                 },
-                HookAnswer::Released | HookAnswer::WorkEnded => answers.released.push(open),
+                HookAck::Released | HookAck::WorkEnded => answers.released.push(open),
             }
         }
         answers
@@ -383,7 +383,7 @@ impl HookOrder {
 
     /// Returns the counters.
     #[must_use]
-    pub const fn figures(&self) -> Figures {
+    pub const fn figures(&self) -> HookCounters {
         self.figures
     }
 
@@ -571,10 +571,10 @@ impl HookOrder {
         state: &ClusterState,
     ) {
         let hook = HookKind::PartitionChange;
-        match HookAnswer::to(change.stage).filter(|_| change.target == self.me) {
+        match HookAck::to(change.stage).filter(|_| change.target == self.me) {
             None if !self.observes => return,
             // Only the driver knows whether the application has work in flight.
-            Some(answer) if answer != HookAnswer::WorkEnded && !self.handles.contains(&hook) => {
+            Some(answer) if answer != HookAck::WorkEnded && !self.handles.contains(&hook) => {
                 let open = (change.partition, change.stage_id);
                 return self.give(open, answer, None);
             }
@@ -684,7 +684,7 @@ impl HookOrder {
             }
             self.ready.pop_front();
             if let DueCall::Change(change) = &mut item.call
-                && let Some((_, HookAnswer::Synced)) = change.asks_for()
+                && let Some((_, HookAck::Synced)) = change.asks_for()
             {
                 change.refresh(&self.state);
             }
@@ -728,7 +728,7 @@ impl HookOrder {
     }
 
     /// Gives the answer, unless the cluster does not wait for it any more.
-    fn give(&mut self, open: OpenStage, answer: HookAnswer, admitted_in: Option<Epoch>) {
+    fn give(&mut self, open: OpenStage, answer: HookAck, admitted_in: Option<Epoch>) {
         if answer.is_awaited(&self.state, self.me, open) {
             let given = Given {
                 answer,

@@ -5,7 +5,7 @@
 
 use alloc::collections::BTreeSet;
 
-use super::{HookAnswer, HookOrder, OpenStage};
+use super::{HookAck, HookOrder, OpenStage};
 use crate::event::{
     ChangeReason, ChangeStage, CopyState, Event, EventKind, PartitionChanged, Role,
 };
@@ -18,11 +18,11 @@ use crate::state::ClusterState;
 pub(super) struct StaleReplicas(BTreeSet<OpenStage>);
 
 impl StaleReplicas {
-    /// As [`HookAnswer::is_wanted`]. A returning node often gets its partitions back at once, so a derived cleanup also
+    /// As [`HookAck::is_wanted`]. A returning node often gets its partitions back at once, so a derived cleanup also
     /// runs before such a copy, which would otherwise merge into the stale data.
     pub(super) fn is_wanted(
         &self,
-        answer: HookAnswer,
+        answer: HookAck,
         state: &ClusterState,
         me: RaftId,
         open: OpenStage,

@@ -25,9 +25,8 @@ const UNPROVEN_MAX: usize = 64;
 const FIRST_TERM: u64 = 1;
 
 /// The leases that a leader has granted. Empty while this process is not the leader.
-#[doc(alias = "lease table", alias = "lessor")]
 #[derive(Clone, Debug)]
-pub struct LeaseBook {
+pub struct LeaseTable {
     timing: LeaseTiming,
     /// The wait for the longest lease that any process may hold, if that is not one of `timing`.
     agreed_wait: Duration,
@@ -45,12 +44,12 @@ struct Era {
     /// Whether every lease of an earlier leader that can still give tokens is covered by `holders`.
     inherits_none: bool,
     /// The processes that may hold a lease of an earlier leader. `None` until
-    /// [`LeaseBook::observe`] has seen a state in this leadership.
+    /// [`LeaseTable::observe`] has seen a state in this leadership.
     inherited: Option<Inherited>,
     /// The highest fence that an earlier leader is known to have sent.
     earlier_fence: Epoch,
     /// The epoch that a process must have applied to get a lease: the highest fence that any leader
-    /// has sent. `None` until [`LeaseBook::observe`] has seen a state in this leadership.
+    /// has sent. `None` until [`LeaseTable::observe`] has seen a state in this leadership.
     floor: Option<Epoch>,
     /// The epoch that this process had applied when the last round began that proved its
     /// leadership. Later epochs may come from the next leader.
@@ -60,7 +59,7 @@ struct Era {
     /// The latest moment at which this leadership is proven.
     proven_at: Option<Instant>,
     /// The processes that may hold a live lease of this leader. Invariant: contains every process
-    /// that asked successfully within [`LeaseBook::wait`].
+    /// that asked successfully within [`LeaseTable::wait`].
     holders: BTreeMap<(RaftId, Incarnation), Holder>,
     /// When the first lease in `holders` ends, or earlier. No entry is dropped before.
     sweep_at: Instant,
@@ -229,7 +228,7 @@ pub enum LeaseRefused {
     },
 }
 
-impl LeaseBook {
+impl LeaseTable {
     /// Returns an empty book, for a process that is not the leader.
     #[must_use]
     pub const fn new(timing: LeaseTiming) -> Self {
@@ -253,8 +252,7 @@ impl LeaseBook {
     /// Records that this process has just bootstrapped the cluster. Its first leadership has no earlier
     /// leader, so it waits for no old leases. A restarted process must not call this: the previous
     /// process may have been the leader in the same term.
-    #[doc(alias = "bootstrap")]
-    pub const fn found(&mut self) {
+    pub const fn bootstrap(&mut self) {
         self.founds = true;
     }
 

@@ -112,8 +112,7 @@ pub enum NoToken {
     /// The lease has expired or was not granted yet: the leader is unreachable, or this node has not
     /// caught up with the Raft log. A retry can succeed.
     #[error("the lease of this node has expired or was not granted yet")]
-    #[doc(alias = "LeaseExpired")]
-    LeaseOver,
+    LeaseExpired,
     /// The previous primary may still act, because the ownership changed recently. A retry can
     /// succeed.
     #[error(
@@ -414,7 +413,7 @@ impl LeaseView {
             return Err(NoToken::CopyLost { partition });
         }
         let valid_until = self.until.filter(|&until| now < until && !self.ended);
-        let valid_until = valid_until.ok_or(NoToken::LeaseOver)?;
+        let valid_until = valid_until.ok_or(NoToken::LeaseExpired)?;
         debug_assert!(self.begun > 0, "only a grant begins a lease");
         let is_released = record.epoch <= self.fence;
         planted!(IgnoreFence => let is_released = true);
@@ -446,7 +445,7 @@ impl LeaseView {
     ) -> Result<OwnershipToken, NoToken> {
         let newer = self.same_ownership(state, token, now)?;
         let is_same_lease = newer.lease == token.lease;
-        is_same_lease.then_some(newer).ok_or(NoToken::LeaseOver)
+        is_same_lease.then_some(newer).ok_or(NoToken::LeaseExpired)
     }
 
     /// Checks that `token` is still valid in `state`.
@@ -463,7 +462,7 @@ impl LeaseView {
         if now < token.valid_until {
             Ok(())
         } else {
-            Err(NoToken::LeaseOver)
+            Err(NoToken::LeaseExpired)
         }
     }
 

@@ -1,7 +1,7 @@
 //! Provable partition ownership: leases, the fence, and the ownership tokens that need both.
 //!
 //! Sans-IO, for the node and for the leader. A node's [`Lease`] creates requests and handles grants.
-//! The leader's [`LeaseBook`] issues grants and knows how long each granted lease may still be live.
+//! The leader's [`LeaseTable`] issues grants and knows how long each granted lease may still be live.
 //! The embedding node transports the messages; [`crate::detector`] finds unreachable nodes.
 //!
 //! # Guarantee
@@ -124,7 +124,7 @@ use crate::time::Instant;
 #[doc(hidden)]
 pub use crate::model::lease_terms::LeaseTerms;
 pub use crate::model::lease_terms::LeaseTiming;
-pub use book::{LeaseBook, LeaseRefused};
+pub use book::{LeaseRefused, LeaseTable};
 pub use death::{DeathNotice, LockId, ProcessRecord};
 pub use holder::{Lease, LeaseView, NoToken, Ownership, OwnershipToken};
 

@@ -1,4 +1,4 @@
-//! Tests of [`Lease`] and [`LeaseBook`]: small cases by hand, and the [`model`] of a whole cluster.
+//! Tests of [`Lease`] and [`LeaseTable`]: small cases by hand, and the [`model`] of a whole cluster.
 
 mod model;
 
@@ -9,7 +9,7 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use super::{
-    Farewell, LeadershipProof, Lease, LeaseBook, LeaseRefused, LeaseRequest, LeaseTiming, NoToken,
+    Farewell, LeadershipProof, Lease, LeaseRefused, LeaseRequest, LeaseTable, LeaseTiming, NoToken,
 };
 use crate::command::Command;
 use crate::event::LeaveReason;
@@ -86,9 +86,9 @@ fn at(ms: u64) -> Instant {
 }
 
 /// A formed cluster, the lease book of its leader, and the lease of the leader's node.
-fn led() -> (Log, LeaseBook, Lease) {
+fn led() -> (Log, LeaseTable, Lease) {
     let log = Log::formed();
-    let mut book = LeaseBook::new(LeaseTiming::LAN);
+    let mut book = LeaseTable::new(LeaseTiming::LAN);
     book.lead(1, at(0));
     book.observe(log.last(), at(0));
     let mut lease = Lease::new(RaftId(1), Incarnation::first(0), LEASE);
@@ -175,7 +175,7 @@ fn a_lease_counts_from_the_request_that_a_proof_covers() {
         (at(3_100), log.last().epoch())
     );
     assert_eq!(lease.check(&token, at(3_099)), Ok(()));
-    assert_eq!(lease.check(&token, at(3_100)), Err(NoToken::LeaseOver));
+    assert_eq!(lease.check(&token, at(3_100)), Err(NoToken::LeaseExpired));
     lease.handle_grant(grant, at(3_200));
     assert!(!lease.is_live(at(3_200)), "a late grant renews nothing");
 }
@@ -186,9 +186,9 @@ fn only_the_first_leader_of_a_new_cluster_does_not_wait_for_old_leases() {
     // Checks the fence right after the process led in `terms`, one after the other. `founds`:
     // whether it formed the cluster.
     let check = |founds: bool, terms: &[u64], expected: Epoch| {
-        let (log, mut book) = (Log::formed(), LeaseBook::new(LeaseTiming::LAN));
+        let (log, mut book) = (Log::formed(), LeaseTable::new(LeaseTiming::LAN));
         if founds {
-            book.found();
+            book.bootstrap();
         }
         for &term in terms {
             book.follow();
@@ -210,7 +210,7 @@ fn a_leader_does_not_wait_for_old_leases_once_every_old_process_has_left_a_farew
     // Returns the fence right after a new leadership, when the nodes in `left` sent farewells with
     // `fence`.
     let check = |log: &Log, left: &[RaftId], fence: Epoch| {
-        let mut book = LeaseBook::new(LeaseTiming::LAN);
+        let mut book = LeaseTable::new(LeaseTiming::LAN);
         book.lead(2, at(5));
         for &node in left {
             let incarnation = log.last().node(node).unwrap().incarnation;
@@ -314,7 +314,7 @@ fn a_node_may_be_marked_down_only_after_lease_and_margin() {
 fn a_node_gets_leases_again_when_the_log_refused_to_mark_it_down() {
     let (log, mut book, mut lease) = led();
     let node = RaftId(1);
-    let mut ask = |book: &mut LeaseBook, ms: u64| {
+    let mut ask = |book: &mut LeaseTable, ms: u64| {
         let request = lease.request(at(ms));
         book.handle_request(&request, log.last(), at(ms))
     };
@@ -343,7 +343,7 @@ fn a_new_primary_gets_no_token_before_the_old_one_has_applied_the_change_and_end
     let mut new = Lease::new(members[1], Incarnation::first(0), LEASE);
     let lost = new.observe(log.last());
     new.work_ended(&lost);
-    let renew = |book: &mut LeaseBook, lease: &mut Lease, log: &Log, ms: u64| {
+    let renew = |book: &mut LeaseTable, lease: &mut Lease, log: &Log, ms: u64| {
         let request = lease.request(at(ms));
         book.handle_request(&request, log.last(), at(ms)).unwrap();
         book.handle_proof(proof(1, ms));
@@ -448,7 +448,7 @@ fn a_timing_with_a_value_out_of_range_is_refused() {
 }
 
 /// Lets the process that the log names for `node` request a lease, having applied `released`.
-fn request_as(book: &mut LeaseBook, log: &Log, node: RaftId, released: Epoch, ms: u64) {
+fn request_as(book: &mut LeaseTable, log: &Log, node: RaftId, released: Epoch, ms: u64) {
     let request = LeaseRequest {
         node,
         incarnation: log.last().node(node).unwrap().incarnation,
@@ -483,7 +483,7 @@ fn the_fence_does_not_wait_for_a_dead_process_but_for_every_other_one_of_its_nod
 #[test]
 fn a_new_leader_waits_only_for_old_leases_whose_holders_it_has_not_heard_from() {
     let check = |log: &Log, heard: &[RaftId], earlier_fence: Epoch| {
-        let mut book = LeaseBook::new(LeaseTiming::LAN);
+        let mut book = LeaseTable::new(LeaseTiming::LAN);
         book.lead(2, at(5));
         book.handle_earlier_fence(earlier_fence);
         for &node in heard {

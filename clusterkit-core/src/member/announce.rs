@@ -34,11 +34,11 @@ impl Member {
             return self.announce_as_leader(time);
         }
         self.announcing.since.get_or_insert(time.now);
-        if self.announcing.asking.is_between_rounds() {
+        if self.announcing.client.is_between_rounds() {
             let targets = self.known_addresses();
-            self.announcing.asking.find(targets);
+            self.announcing.client.find(targets);
         }
-        match self.announcing.asking.next(time.now) {
+        match self.announcing.client.next(time.now) {
             Ask::Send(address) => {
                 let request = PeerRequest::Join(Box::new(JoinRequest {
                     spec: self.settings.spec.clone(),
@@ -123,7 +123,7 @@ impl Member {
             Err(error) => Err(error),
         };
         // Once admitted, the process waits until its own state shows that. It asks again if that takes long.
-        if let Some(Err((refusal, reason))) = self.announcing.asking.handle(reply, now) {
+        if let Some(Err((refusal, reason))) = self.announcing.client.handle(reply, now) {
             self.refused(refusal, reason);
         }
     }

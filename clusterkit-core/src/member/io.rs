@@ -9,12 +9,12 @@ use core::time::Duration;
 use super::join_client::NoReply;
 use super::joining::{Greeting, Peer};
 use super::message::{
-    JoinReply, JoinRequest, Probe, ProbeReply, Refusal, Report, ReportReply, Wanted,
+    Heartbeat, HeartbeatReply, JoinReply, JoinRequest, Probe, ProbeReply, Refusal, Wanted,
 };
 use crate::command::{Applied, Command};
 use crate::control::{Leadership, ProposeError};
 use crate::coordinator::PlanRequest;
-use crate::copying::{CopyBook, CopyReport};
+use crate::copying::{CopyReport, ProgressTracker};
 use crate::health::HealthReport;
 use crate::id::{ClusterId, Epoch, KeyId, PartitionId, RaftId};
 use crate::lease::{Farewell, LeadershipProof, LeaseTiming, LeaseView, Ownership};
@@ -56,9 +56,8 @@ pub struct MemberSettings {
 }
 
 /// The correlation id of an outgoing request or proposal, which its response carries.
-#[doc(alias = "correlation id")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Ticket(pub(super) u64);
+pub struct CorrelationId(pub(super) u64);
 
 /// The id of an incoming request, assigned by the driver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -109,27 +108,27 @@ pub enum Input {
     },
     /// A request to another node has completed or failed.
     Replied {
-        /// The ticket of the request.
-        ticket: Ticket,
+        /// The correlation id of the request.
+        correlation_id: CorrelationId,
         /// The response.
         reply: Result<PeerReply, NoReply>,
     },
     /// A Raft proposal has completed or failed.
     Proposed {
-        /// The ticket of the proposal.
-        ticket: Ticket,
+        /// The correlation id of the proposal.
+        correlation_id: CorrelationId,
         /// The result.
         result: Result<Applied, ProposeError>,
     },
     /// A placement was computed. `None`: the strategy has failed.
     Placed {
-        /// The ticket of the request.
-        ticket: Ticket,
+        /// The correlation id of the request.
+        correlation_id: CorrelationId,
         /// The command with the plan.
         plan: Option<Command>,
     },
     /// A transfer of the leadership has ended, successfully or not.
-    Transferred(Ticket),
+    Transferred(CorrelationId),
 }
 
 /// A request between nodes.
@@ -140,7 +139,7 @@ pub enum Input {
 )]
 pub enum PeerRequest {
     /// A heartbeat to the leader.
-    Report(Box<Report>),
+    Heartbeat(Box<Heartbeat>),
     /// A request to join the cluster.
     Join(Box<JoinRequest>),
     /// A liveness probe.
@@ -155,7 +154,7 @@ pub enum PeerRequest {
 #[allow(clippy::exhaustive_enums, reason = "every driver carries every answer")]
 pub enum PeerReply {
     /// The response to a heartbeat.
-    Report(ReportReply),
+    Heartbeat(HeartbeatReply),
     /// The response to a join request.
     Join(JoinReply),
     /// The response to a probe.
@@ -200,8 +199,8 @@ pub enum Output {
     },
     /// A request to another node.
     Send {
-        /// The ticket for the response.
-        ticket: Ticket,
+        /// The correlation id for the response.
+        correlation_id: CorrelationId,
         /// The receiver.
         to: Receiver,
         /// The request.
@@ -211,8 +210,8 @@ pub enum Output {
     },
     /// A command to propose to Raft, decided as the leader of `term`.
     Propose {
-        /// The ticket for the result.
-        ticket: Ticket,
+        /// The correlation id for the result.
+        correlation_id: CorrelationId,
         /// The command.
         command: Command,
         /// The term.
@@ -220,15 +219,15 @@ pub enum Output {
     },
     /// A placement to compute asynchronously.
     Place {
-        /// The ticket for the result.
-        ticket: Ticket,
+        /// The correlation id for the result.
+        correlation_id: CorrelationId,
         /// The input of the strategy.
         request: Box<PlanRequest>,
     },
     /// Transfer the leadership to one of these members, best first; to any if the list is empty.
     Transfer {
-        /// The ticket for the result.
-        ticket: Ticket,
+        /// The correlation id for the result.
+        correlation_id: CorrelationId,
         /// The members.
         to: Vec<RaftId>,
         /// The timeout.
@@ -302,5 +301,5 @@ pub struct MemberView {
     /// Whether protected mode is on, `None` unless this node is the leader.
     pub protected: Option<bool>,
     /// The progress of all transfers, as far as this node knows.
-    pub copies: Arc<CopyBook>,
+    pub copies: Arc<ProgressTracker>,
 }

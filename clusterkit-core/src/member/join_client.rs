@@ -1,4 +1,4 @@
-//! [`Asking`]: the client side of a join, which retries the request until it is admitted or rejected.
+//! [`JoinClient`]: the client side of a join, which retries the request until it is admitted or rejected.
 //!
 //! It tries the known addresses in turn, and follows redirects to the leader, until it gets a final response.
 
@@ -37,11 +37,11 @@ pub enum NoReply {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(clippy::exhaustive_enums, reason = "the driver handles every case")]
 pub enum Ask {
-    /// Send the request to this address, and pass the reply to [`Asking::handle`].
+    /// Send the request to this address, and pass the reply to [`JoinClient::handle`].
     Send(Arc<str>),
     /// The reply to the last request has not arrived yet.
     Await,
-    /// Call [`Asking::next`] again at this time.
+    /// Call [`JoinClient::next`] again at this time.
     Wait(Instant),
 }
 
@@ -49,9 +49,8 @@ pub enum Ask {
 pub type Admission = Result<(ClusterId, RaftId), (Refusal, String)>;
 
 /// The join requests of one node.
-#[doc(alias = "join client")]
 #[derive(Clone, Debug)]
-pub struct Asking {
+pub struct JoinClient {
     targets: Vec<Arc<str>>,
     /// The position in `targets`.
     at: usize,
@@ -70,7 +69,7 @@ pub struct Asking {
     last: BTreeMap<Arc<str>, String>,
 }
 
-impl Asking {
+impl JoinClient {
     /// Returns a client that tries `targets`, with a backoff of at most `longest` between the rounds.
     #[must_use]
     pub fn new(targets: Vec<Arc<str>>, longest: Duration) -> Self {

@@ -79,8 +79,7 @@ pub enum Next {
     /// Begin another round after a delay. The text says what the node waits for.
     Wait(String),
     /// Bootstrap a cluster. The node stays its founder, whatever greetings arrive later.
-    #[doc(alias = "Bootstrap")]
-    Form,
+    Bootstrap,
     /// Send a join request to the members at these addresses.
     Join(Vec<Arc<str>>),
     /// Open the Raft log and rejoin the cluster, as the member that the data directory
@@ -527,7 +526,7 @@ impl ClusterSearch {
         planted!(TwoBootstraps => let is_first = true);
         if is_first {
             self.forms = true;
-            return Next::Form;
+            return Next::Bootstrap;
         }
         if now.saturating_since(self.asked_at) >= ANSWER_VALID {
             // The process was paused. Its seeds may have formed a cluster since they answered.
@@ -603,7 +602,7 @@ impl ClusterSearch {
             }
         }
         self.forms = true;
-        Next::Form
+        Next::Bootstrap
     }
 
     /// Returns the next step of a member that has not opened its log yet.

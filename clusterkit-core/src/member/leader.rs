@@ -9,7 +9,7 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use super::parts::Purpose;
-use super::{Member, Note, Output, Ticket, Time};
+use super::{CorrelationId, Member, Note, Output, Time};
 use crate::command::{Applied, Command};
 use crate::control::ProposeError;
 use crate::id::RaftId;
@@ -31,13 +31,13 @@ impl Member {
         if let Some(first) = lead.or_else(|| self.change_terms(time)) {
             if self.leading.rests_until <= time.now {
                 (self.leading.proposes, self.leading.is_content) = (true, true);
-                let ticket = self.ticket(Purpose::Decision { down: Vec::new() });
-                self.put_to_log(ticket, first);
+                let correlation_id = self.correlation_id(Purpose::Decision { down: Vec::new() });
+                self.put_to_log(correlation_id, first);
             }
             return self.leading.rests_until.max(time.now);
         }
-        for (ticket, command) in core::mem::take(&mut self.leading.held) {
-            self.put_to_log(ticket, command);
+        for (correlation_id, command) in core::mem::take(&mut self.leading.held) {
+            self.put_to_log(correlation_id, command);
         }
         if !self.is_settled {
             return Instant::FAR_FUTURE;
@@ -70,16 +70,16 @@ impl Member {
 
     /// Proposes a command that this node has decided as the leader.
     pub(super) fn propose(&mut self, purpose: Purpose, command: Command) {
-        let ticket = self.ticket(purpose);
+        let correlation_id = self.correlation_id(purpose);
         match self.coordinator.unnamed(&self.state, UnixMillis(0)) {
-            Some(_) => self.leading.held.push((ticket, command)),
-            None => self.put_to_log(ticket, command),
+            Some(_) => self.leading.held.push((correlation_id, command)),
+            None => self.put_to_log(correlation_id, command),
         }
     }
 
-    fn put_to_log(&mut self, ticket: Ticket, command: Command) {
+    fn put_to_log(&mut self, correlation_id: CorrelationId, command: Command) {
         self.outputs.push_back(Output::Propose {
-            ticket,
+            correlation_id,
             command,
             term: self.leadership.term,
         });
@@ -116,9 +116,12 @@ impl Member {
         }
         if let Some(request) = decision.plan.filter(|_| !leading.places) {
             leading.places = true;
-            let ticket = self.ticket(Purpose::Place);
+            let correlation_id = self.correlation_id(Purpose::Place);
             let request = Box::new(request);
-            self.outputs.push_back(Output::Place { ticket, request });
+            self.outputs.push_back(Output::Place {
+                correlation_id,
+                request,
+            });
         }
     }
 
@@ -141,9 +144,13 @@ impl Member {
             own_roles,
             to: to.clone(),
         };
-        let ticket = self.ticket(Purpose::Transfer);
+        let correlation_id = self.correlation_id(Purpose::Transfer);
         let limit = self.settings.timing.wait() * TRANSFER_LEASES;
-        let transfer = Output::Transfer { ticket, to, limit };
+        let transfer = Output::Transfer {
+            correlation_id,
+            to,
+            limit,
+        };
         self.outputs.extend([Output::Note(note), transfer]);
     }
 

@@ -20,7 +20,9 @@ use crate::id::{ClusterId, Incarnation, LogIndex, RaftId};
 use crate::lease::Farewell;
 use crate::node::NodeSpec;
 
-pub use crate::coordinator::heartbeat::{CopiesSeen, CopyNews, Report, ReportReply, Sighting};
+pub use crate::coordinator::heartbeat::{
+    CopiesSeen, CopyNews, Heartbeat, HeartbeatReply, Sighting,
+};
 
 /// Requests membership or, with `member`, announces that a member has restarted.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -5,7 +5,7 @@
 //! simulator run the same state machine.
 //!
 //! [`joining`] runs first: it discovers the cluster. A `Member` starts when the Raft log is open. It announces its
-//! process (`announce`), sends heartbeats to the leader and renews its lease (`report`), and probes other members
+//! process (`announce`), sends heartbeats to the leader and renews its lease (`heartbeat`), and probes other members
 //! (`probe`). As the leader it also decides what to propose (`leader`) and admits nodes (`admission`).
 //! [`departure`] has the steps of a graceful shutdown.
 //!
@@ -27,6 +27,7 @@ mod addresses;
 mod admission;
 mod announce;
 pub mod departure;
+mod heartbeat;
 mod io;
 mod join_client;
 pub mod joining;
@@ -36,7 +37,6 @@ mod pace;
 mod parts;
 mod probe;
 mod reachability;
-mod report;
 mod stragglers;
 mod terms;
 #[cfg(test)]
@@ -57,17 +57,17 @@ use crate::id::{Incarnation, RaftId};
 use crate::lease::Lease;
 use crate::state::ClusterState;
 use crate::time::{Instant, UnixMillis};
-use message::{Probe, ProbeReply, Refusal, Report, ReportReply};
+use message::{Heartbeat, HeartbeatReply, Probe, ProbeReply, Refusal};
 use parts::{Admissions, Announcing, Leading, Probing, Purpose, Reporting};
 use stragglers::LAG_LEASES;
 
 pub use crate::model::clocks::Time;
 pub use addresses::Addresses;
 pub use io::{
-    GREET_EVERY, IDENTIFY_LIMIT, Input, MemberSettings, MemberView, Note, Output, Participation,
-    PeerReply, PeerRequest, RETURN_LIMIT, Receiver, RequestId, Ticket,
+    CorrelationId, GREET_EVERY, IDENTIFY_LIMIT, Input, MemberSettings, MemberView, Note, Output,
+    Participation, PeerReply, PeerRequest, RETURN_LIMIT, Receiver, RequestId,
 };
-pub use join_client::{ANSWER_LIMIT, Admission, Ask, Asking, NoReply, ROUND_PAUSE};
+pub use join_client::{ANSWER_LIMIT, Admission, Ask, JoinClient, NoReply, ROUND_PAUSE};
 
 /// The membership state machine of one process.
 #[derive(Debug)]
@@ -92,8 +92,8 @@ pub struct Member {
     leading: Leading,
     admissions: Admissions,
     /// The open requests, each with the end of its time limit.
-    tickets: BTreeMap<Ticket, (Instant, Purpose)>,
-    next_ticket: u64,
+    correlation_ids: BTreeMap<CorrelationId, (Instant, Purpose)>,
+    next_correlation_id: u64,
     outputs: VecDeque<Output>,
     /// Whether the part that other threads see has changed.
     is_news: bool,
@@ -126,8 +126,8 @@ impl Member {
             probing: Probing::default(),
             leading: Leading::default(),
             admissions: Admissions::default(),
-            tickets: BTreeMap::new(),
-            next_ticket: 0,
+            correlation_ids: BTreeMap::new(),
+            next_correlation_id: 0,
             outputs: VecDeque::new(),
             is_news: true,
             local_health: LocalHealth::default(),
@@ -186,15 +186,24 @@ impl Member {
                 self.is_news = true;
             }
             Input::Request { id, body } => self.take_request(id, body, time),
-            Input::Replied { ticket, reply } => self.take_reply(ticket, reply, time),
-            Input::Proposed { ticket, result } => self.proposed(ticket, result, time),
-            Input::Placed { ticket, plan } => {
-                if self.tickets.remove(&ticket).is_some() {
+            Input::Replied {
+                correlation_id,
+                reply,
+            } => self.take_reply(correlation_id, reply, time),
+            Input::Proposed {
+                correlation_id,
+                result,
+            } => self.proposed(correlation_id, result, time),
+            Input::Placed {
+                correlation_id,
+                plan,
+            } => {
+                if self.correlation_ids.remove(&correlation_id).is_some() {
                     self.leading.placed(plan);
                 }
             }
-            Input::Transferred(ticket) => {
-                if self.tickets.remove(&ticket).is_some() {
+            Input::Transferred(correlation_id) => {
+                if self.correlation_ids.remove(&correlation_id).is_some() {
                     self.leading.transferred();
                 }
             }
@@ -224,7 +233,7 @@ impl Member {
         if self.outputs.is_empty() && self.runs() {
             next = next.min(self.give_up(time));
             next = next.min(self.announce(time));
-            next = next.min(self.report(time));
+            next = next.min(self.heartbeat(time));
             next = next.min(self.probe(time));
             next = next.min(self.admit_waiting(time));
             next = next.min(self.lead(time));
@@ -355,12 +364,12 @@ impl Member {
             let fence = self.lease.fence();
             self.coordinator.leases().handle_earlier_fence(fence);
             let before = core::mem::take(&mut self.leading);
-            for (ticket, _) in before.held {
+            for (correlation_id, _) in before.held {
                 let term = led.unwrap_or_default();
-                self.proposed(ticket, Err(ProposeError::NotLeading { term }), time);
+                self.proposed(correlation_id, Err(ProposeError::NotLeading { term }), time);
             }
             // Late answers to the decisions of another leadership mean nothing.
-            self.tickets
+            self.correlation_ids
                 .retain(|_, (_, purpose)| !purpose.is_decision());
             self.is_news = true;
             let note = leads.map_or(Note::LeadsNoMore, Note::Leads);
@@ -389,7 +398,7 @@ impl Member {
         self.leading.reachability = parts::Reachability::Decided;
         let body = match body {
             PeerRequest::Join(request) => return self.admit(id, *request, time),
-            PeerRequest::Report(report) => PeerReply::Report(self.hear(&report, time)),
+            PeerRequest::Heartbeat(report) => PeerReply::Heartbeat(self.hear(&report, time)),
             PeerRequest::Probe(probe) => match self.answer_probe(&probe, time.now) {
                 Ok(reply) => PeerReply::Probe(reply),
                 Err(reason) => PeerReply::Unavailable(reason),
@@ -402,14 +411,14 @@ impl Member {
     }
 
     /// Handles the report of another node.
-    fn hear(&mut self, report: &Report, time: Time) -> ReportReply {
+    fn hear(&mut self, report: &Heartbeat, time: Time) -> HeartbeatReply {
         if !self.leadership.is_leader {
             let is_removed = self.state.node(report.node).is_none()
                 && self.state.node_record(report.node).is_some();
             return if is_removed {
-                ReportReply::Removed
+                HeartbeatReply::Removed
             } else {
-                ReportReply::NotLeader
+                HeartbeatReply::NotLeader
             };
         }
         let indexes = (report.applied, self.state.applied());
@@ -436,10 +445,20 @@ impl Member {
     }
 
     /// Handles the answer to a request, or its absence.
-    fn take_reply(&mut self, ticket: Ticket, reply: Result<PeerReply, NoReply>, time: Time) {
-        let purpose = self.tickets.remove(&ticket).map(|(_, purpose)| purpose);
+    fn take_reply(
+        &mut self,
+        correlation_id: CorrelationId,
+        reply: Result<PeerReply, NoReply>,
+        time: Time,
+    ) {
+        let purpose = self
+            .correlation_ids
+            .remove(&correlation_id)
+            .map(|(_, purpose)| purpose);
         match purpose {
-            Some(Purpose::Report { copies_upto }) => self.report_answered(copies_upto, reply, time),
+            Some(Purpose::Heartbeat { copies_upto }) => {
+                self.heartbeat_answered(copies_upto, reply, time)
+            }
             Some(Purpose::Probe { target, asked_at }) => {
                 self.probe_answered(target, asked_at, reply, time);
             }
@@ -452,17 +471,28 @@ impl Member {
     /// Stops waiting for answers that are too late. Returns when to do so next.
     fn give_up(&mut self, time: Time) -> Instant {
         let is_late = |(ends_at, _): &(Instant, Purpose)| *ends_at <= time.now;
-        let late = self.tickets.iter().filter(|(_, open)| is_late(open));
-        for ticket in late.map(|(ticket, _)| *ticket).collect::<Vec<_>>() {
+        let late = self
+            .correlation_ids
+            .iter()
+            .filter(|(_, open)| is_late(open));
+        for correlation_id in late
+            .map(|(correlation_id, _)| *correlation_id)
+            .collect::<Vec<_>>()
+        {
             let reply = Err(NoReply::Silent("the request timed out".into()));
-            self.take_reply(ticket, reply, time);
+            self.take_reply(correlation_id, reply, time);
         }
-        let ends = self.tickets.values().map(|(ends_at, _)| *ends_at);
+        let ends = self.correlation_ids.values().map(|(ends_at, _)| *ends_at);
         ends.min().unwrap_or(Instant::FAR_FUTURE)
     }
 
-    fn proposed(&mut self, ticket: Ticket, result: Result<Applied, ProposeError>, time: Time) {
-        let Some((_, purpose)) = self.tickets.remove(&ticket) else {
+    fn proposed(
+        &mut self,
+        correlation_id: CorrelationId,
+        result: Result<Applied, ProposeError>,
+        time: Time,
+    ) {
+        let Some((_, purpose)) = self.correlation_ids.remove(&correlation_id) else {
             return;
         };
         let down = match &purpose {
@@ -483,15 +513,16 @@ impl Member {
         }
     }
 
-    fn ticket(&mut self, purpose: Purpose) -> Ticket {
+    fn correlation_id(&mut self, purpose: Purpose) -> CorrelationId {
         self.ticket_until(Instant::FAR_FUTURE, purpose)
     }
 
-    fn ticket_until(&mut self, ends_at: Instant, purpose: Purpose) -> Ticket {
-        self.next_ticket += 1;
-        let ticket = Ticket(self.next_ticket);
-        self.tickets.insert(ticket, (ends_at, purpose));
-        ticket
+    fn ticket_until(&mut self, ends_at: Instant, purpose: Purpose) -> CorrelationId {
+        self.next_correlation_id += 1;
+        let correlation_id = CorrelationId(self.next_correlation_id);
+        self.correlation_ids
+            .insert(correlation_id, (ends_at, purpose));
+        correlation_id
     }
 
     fn send(
@@ -501,9 +532,9 @@ impl Member {
         body: PeerRequest,
         (now, limit): (Instant, Duration),
     ) {
-        let ticket = self.ticket_until(now + limit, purpose);
+        let correlation_id = self.ticket_until(now + limit, purpose);
         self.outputs.push_back(Output::Send {
-            ticket,
+            correlation_id,
             to,
             body,
             limit,

@@ -6,14 +6,14 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use super::io::{RequestId, Ticket};
-use super::join_client::Asking;
+use super::io::{CorrelationId, RequestId};
+use super::join_client::JoinClient;
 use super::joining::Peer;
 use super::message::{CopiesSeen, JoinRequest};
 use super::pace::Pace;
 use super::stragglers::Stragglers;
 use crate::command::Command;
-use crate::copying::{CopyBook, CopyReport};
+use crate::copying::{CopyReport, ProgressTracker};
 use crate::health::HealthReport;
 use crate::id::{Epoch, Incarnation, LogIndex, RaftId};
 use crate::lease::LeaseTiming;
@@ -21,10 +21,10 @@ use crate::node::Node;
 use crate::state::ClusterState;
 use crate::time::Instant;
 
-/// The purpose of a [`Ticket`](super::Ticket).
+/// The purpose of a [`CorrelationId`](super::CorrelationId).
 #[derive(Clone, Debug)]
 pub(super) enum Purpose {
-    Report { copies_upto: u64 },
+    Heartbeat { copies_upto: u64 },
     Probe { target: RaftId, asked_at: Instant },
     Decision { down: Vec<RaftId> },
     Place,
@@ -43,7 +43,7 @@ impl Purpose {
 /// The announcement of one process.
 #[derive(Debug)]
 pub(super) struct Announcing {
-    pub(super) asking: Asking,
+    pub(super) client: JoinClient,
     /// The last entry of the log that admitted this process.
     pub(super) admitted_at: LogIndex,
     /// Whether the proposal of this leader has no answer yet.
@@ -57,10 +57,10 @@ pub(super) struct Announcing {
 impl Announcing {
     pub(super) fn new(timing: &LeaseTiming) -> Self {
         // A returning member asks often: some of its partitions may take no writes until it is back.
-        let asking = Asking::new(Vec::new(), timing.heartbeat);
+        let client = JoinClient::new(Vec::new(), timing.heartbeat);
         Self {
             since: None,
-            asking,
+            client,
             admitted_at: LogIndex(0),
             proposes: false,
             again_at: Instant::ZERO,
@@ -110,7 +110,7 @@ pub(super) enum Step {
 pub(super) struct Leading {
     pub(super) queue: VecDeque<Command>,
     /// What this leader proposes as soon as the log names it: announcements and admissions.
-    pub(super) held: Vec<(Ticket, Command)>,
+    pub(super) held: Vec<(CorrelationId, Command)>,
     /// Whether a proposal has no answer yet.
     pub(super) proposes: bool,
     /// Whether every proposal of the last decision was carried out.
@@ -199,10 +199,10 @@ pub(super) struct Reporting {
     pub(super) late: bool,
     pub(super) unanswered: usize,
     /// The progress of the copies on this node, and how much of it the leader of a term has received.
-    pub(super) own: CopyBook,
+    pub(super) own: ProgressTracker,
     pub(super) told: CopiesSeen,
     /// The progress of the copies on other nodes.
-    pub(super) others: Arc<CopyBook>,
+    pub(super) others: Arc<ProgressTracker>,
     pub(super) seen: CopiesSeen,
     /// The epoch and the fence for which `Member::awaits_token` was last computed, and its result.
     pub(super) awaited: Option<(Epoch, Epoch, bool)>,
@@ -216,7 +216,7 @@ impl Reporting {
             tried_at: None,
             late: false,
             unanswered: 0,
-            own: CopyBook::default(),
+            own: ProgressTracker::default(),
             told: CopiesSeen::default(),
             others: Arc::default(),
             seen: CopiesSeen::default(),
@@ -224,7 +224,7 @@ impl Reporting {
         }
     }
 
-    pub(super) const fn others_copies(&self) -> &Arc<CopyBook> {
+    pub(super) const fn others_copies(&self) -> &Arc<ProgressTracker> {
         &self.others
     }
 

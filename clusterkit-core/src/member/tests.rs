@@ -196,25 +196,25 @@ impl Node {
     }
 }
 
-fn reports(outputs: &[Output]) -> Vec<Ticket> {
+fn reports(outputs: &[Output]) -> Vec<CorrelationId> {
     let sent = outputs.iter().filter_map(|output| match output {
         Output::Send {
-            ticket,
-            body: PeerRequest::Report(_),
+            correlation_id,
+            body: PeerRequest::Heartbeat(_),
             ..
-        } => Some(*ticket),
+        } => Some(*correlation_id),
         _ => None,
     });
     sent.collect()
 }
 
-fn proposals(outputs: &[Output]) -> Vec<(Ticket, u64, Command)> {
+fn proposals(outputs: &[Output]) -> Vec<(CorrelationId, u64, Command)> {
     let proposals = outputs.iter().filter_map(|output| match output {
         Output::Propose {
-            ticket,
+            correlation_id,
             command,
             term,
-        } => Some((*ticket, *term, command.clone())),
+        } => Some((*correlation_id, *term, command.clone())),
         _ => None,
     });
     proposals.collect()
@@ -228,12 +228,15 @@ fn a_leader_names_itself_in_the_log_before_it_proposes_anything_else() {
     node.apply_down(me);
     let mut outputs = node.see(me, 2);
     let mut order = Vec::new();
-    while let [(ticket, _, command)] = &proposals(&outputs)[..] {
+    while let [(correlation_id, _, command)] = &proposals(&outputs)[..] {
         node.apply(command);
-        let (ticket, result) = (*ticket, Ok(node.applied()));
+        let (correlation_id, result) = (*correlation_id, Ok(node.applied()));
         order.push(command.clone());
         outputs = node.see(me, 2);
-        outputs.extend(node.tell(Input::Proposed { ticket, result }));
+        outputs.extend(node.tell(Input::Proposed {
+            correlation_id,
+            result,
+        }));
         if order.len() == 2 {
             break;
         }
@@ -259,9 +262,12 @@ fn an_announcement_that_waits_for_the_name_of_the_leader_ends_with_the_leadershi
     assert!(matches!(again[..], [(_, 4, Command::Lead { .. })]));
     let lead = again[0].2.clone();
     node.apply(&lead);
-    let (ticket, result) = (again[0].0, Ok(node.applied()));
+    let (correlation_id, result) = (again[0].0, Ok(node.applied()));
     node.see(me, 4);
-    let mut outputs = node.tell(Input::Proposed { ticket, result });
+    let mut outputs = node.tell(Input::Proposed {
+        correlation_id,
+        result,
+    });
     outputs.extend(node.wait(INTERVAL));
     let next = proposals(&outputs);
     assert!(matches!(next[..], [(_, 4, Command::Announce { .. })]));
@@ -271,18 +277,20 @@ fn an_announcement_that_waits_for_the_name_of_the_leader_ends_with_the_leadershi
 fn a_returning_process_asks_the_leader_until_its_own_state_shows_it() {
     let mut node = Node::second_of_three();
     let outputs = node.see(RaftId::BOOTSTRAP, 1);
-    let asks = |outputs: &[Output]| -> Option<(Ticket, Receiver, bool)> {
+    let asks = |outputs: &[Output]| -> Option<(CorrelationId, Receiver, bool)> {
         outputs.iter().find_map(|output| match output {
             Output::Send {
-                ticket,
+                correlation_id,
                 to,
                 body: PeerRequest::Join(request),
                 ..
-            } if request.member.is_some() => Some((*ticket, to.clone(), request.catches_up)),
+            } if request.member.is_some() => {
+                Some((*correlation_id, to.clone(), request.catches_up))
+            }
             _ => None,
         })
     };
-    let (ticket, to, catches_up) = asks(&outputs).unwrap();
+    let (correlation_id, to, catches_up) = asks(&outputs).unwrap();
     assert!(!catches_up);
     assert_eq!(to, Receiver::Address(Arc::from("10.0.0.1:8080")));
     assert_eq!(reports(&outputs), [], "no report before the announcement");
@@ -292,7 +300,13 @@ fn a_returning_process_asks_the_leader_until_its_own_state_shows_it() {
         at: LogIndex(node.state.applied().0 + 1),
     };
     let reply = Ok(PeerReply::Join(admitted));
-    assert!(asks(&node.tell(Input::Replied { ticket, reply })).is_none());
+    assert!(
+        asks(&node.tell(Input::Replied {
+            correlation_id,
+            reply
+        }))
+        .is_none()
+    );
     assert_eq!(*node.member.status(), Participation::Announcing);
     let (.., catches_up) = asks(&node.wait(INTERVAL)).expect("it asks again");
     assert!(catches_up, "the log has its announcement already");
@@ -311,10 +325,16 @@ fn a_copied_data_directory_is_refused_with_another_code_than_an_unreachable_addr
             id: RequestId(1),
             body,
         });
-        let Some(&Output::Send { ticket, .. }) = outputs.first() else {
+        let Some(&Output::Send { correlation_id, .. }) = outputs.first() else {
             panic!("no call back: {outputs:?}");
         };
-        match node.tell(Input::Replied { ticket, reply }).first() {
+        match node
+            .tell(Input::Replied {
+                correlation_id,
+                reply,
+            })
+            .first()
+        {
             Some(Output::Answer {
                 body: PeerReply::Join(JoinReply::Refused { refusal, .. }),
                 ..
@@ -337,8 +357,8 @@ fn a_lost_report_does_not_delay_the_next_one_and_few_wait_for_an_answer() {
     }
     assert_eq!(sent, 10, "the limit of an answer is three intervals");
     // The clock stands still for the requests: none of them ends.
-    let open = node.member.tickets.values();
-    let open = open.filter(|(_, purpose)| matches!(purpose, Purpose::Report { .. }));
+    let open = node.member.correlation_ids.values();
+    let open = open.filter(|(_, purpose)| matches!(purpose, Purpose::Heartbeat { .. }));
     assert!(open.count() <= 4);
 }
 
@@ -359,7 +379,7 @@ fn an_idle_node_sends_its_probes_together_with_its_heartbeat() {
 #[test]
 fn a_grant_for_an_answered_report_makes_the_lease_live() {
     let mut node = Node::announced();
-    let ticket = reports(&node.wait(INTERVAL))[0];
+    let correlation_id = reports(&node.wait(INTERVAL))[0];
     assert!(!node.member.view().lease.is_live(node.now));
     let grant = Some(LeaseGrant {
         incarnation: spec(2, 2).incarnation,
@@ -370,8 +390,14 @@ fn a_grant_for_an_answered_report_makes_the_lease_live() {
         upto: CopiesSeen::default(),
         reports: Vec::new(),
     };
-    let reply = Ok(PeerReply::Report(ReportReply::Counted { grant, copies }));
-    let outputs = node.tell(Input::Replied { ticket, reply });
+    let reply = Ok(PeerReply::Heartbeat(HeartbeatReply::Counted {
+        grant,
+        copies,
+    }));
+    let outputs = node.tell(Input::Replied {
+        correlation_id,
+        reply,
+    });
     assert!(matches!(outputs[..], [Output::Publish, ..]), "{outputs:?}");
     assert!(node.member.view().lease.is_live(node.now));
     node.wait(Duration::from_secs(1));
@@ -429,12 +455,15 @@ fn a_leader_decides_while_a_placement_is_computed_and_only_in_its_own_term() {
         let (term, begun_at) = (2, node.now);
         let proof = LeadershipProof { term, begun_at };
         node.member.handle(Input::Proof(proof), node.time());
-        if let Some((ticket, term, command)) = proposals(&outputs).pop() {
+        if let Some((correlation_id, term, command)) = proposals(&outputs).pop() {
             assert_eq!(term, 2);
             node.apply(&command);
             let result = Ok(node.applied());
             outputs = node.see(me, 2);
-            outputs.extend(node.tell(Input::Proposed { ticket, result }));
+            outputs.extend(node.tell(Input::Proposed {
+                correlation_id,
+                result,
+            }));
         } else {
             outputs = node.wait(INTERVAL);
         }
@@ -489,15 +518,18 @@ fn marked_down_without_heartbeats(sign: Sign, rounds: u64) -> Vec<RaftId> {
         for output in outputs {
             match output {
                 Output::Send {
-                    ticket,
+                    correlation_id,
                     body: PeerRequest::Identify,
                     ..
                 } => {
                     let reply = Ok(greeting(process.clone()));
-                    next.extend(node.tell(Input::Replied { ticket, reply }));
+                    next.extend(node.tell(Input::Replied {
+                        correlation_id,
+                        reply,
+                    }));
                 }
                 Output::Send {
-                    ticket,
+                    correlation_id,
                     body: PeerRequest::Probe(Probe { target }),
                     ..
                 } if target == silent && sign == Sign::AnswersProbes => {
@@ -507,10 +539,15 @@ fn marked_down_without_heartbeats(sign: Sign, rounds: u64) -> Vec<RaftId> {
                         incarnation,
                     };
                     let reply = Ok(PeerReply::Probe(reply));
-                    next.extend(node.tell(Input::Replied { ticket, reply }));
+                    next.extend(node.tell(Input::Replied {
+                        correlation_id,
+                        reply,
+                    }));
                 }
                 Output::Propose {
-                    ticket, command, ..
+                    correlation_id,
+                    command,
+                    ..
                 } => {
                     if let Command::MarkDown { nodes, .. } = &command {
                         down.extend(nodes.clone());
@@ -518,7 +555,10 @@ fn marked_down_without_heartbeats(sign: Sign, rounds: u64) -> Vec<RaftId> {
                     node.apply(&command);
                     let result = Ok(node.applied());
                     next.extend(node.see(me, 2));
-                    next.extend(node.tell(Input::Proposed { ticket, result }));
+                    next.extend(node.tell(Input::Proposed {
+                        correlation_id,
+                        result,
+                    }));
                 }
                 _ => {}
             }
@@ -562,9 +602,9 @@ fn a_leader_that_a_quorum_follows_but_no_request_reaches_transfers_its_leadershi
         for _ in 0..10 {
             let (term, begun_at) = (2, node.now);
             for output in node.tell(Input::Proof(LeadershipProof { term, begun_at })) {
-                if let Output::Transfer { ticket, .. } = output {
+                if let Output::Transfer { correlation_id, .. } = output {
                     transfers += 1;
-                    node.tell(Input::Transferred(ticket));
+                    node.tell(Input::Transferred(correlation_id));
                 }
             }
             node.wait(INTERVAL);
@@ -577,7 +617,7 @@ impl Node {
     /// Lets the first process of `node` send a heartbeat to this leader.
     fn heartbeat_of(&mut self, node: RaftId) -> Vec<Output> {
         let incarnation = spec(0, 1).incarnation;
-        let report = Report {
+        let report = Heartbeat {
             node,
             incarnation,
             applied: self.state.applied(),
@@ -593,19 +633,22 @@ impl Node {
             copies_seen: CopiesSeen::default(),
             sightings: Vec::new(),
         };
-        let (id, body) = (RequestId(1), PeerRequest::Report(Box::new(report)));
+        let (id, body) = (RequestId(1), PeerRequest::Heartbeat(Box::new(report)));
         self.tell(Input::Request { id, body })
     }
 
     /// Commits the proposals in `outputs` and those that follow from them. Returns the commands.
     fn commit(&mut self, mut outputs: Vec<Output>) -> Vec<Command> {
         let mut commands = Vec::new();
-        while let Some((ticket, term, command)) = proposals(&outputs).pop() {
+        while let Some((correlation_id, term, command)) = proposals(&outputs).pop() {
             self.apply(&command);
             commands.push(command);
             let result = Ok(self.applied());
             outputs = self.see(self.me(), term);
-            outputs.extend(self.tell(Input::Proposed { ticket, result }));
+            outputs.extend(self.tell(Input::Proposed {
+                correlation_id,
+                result,
+            }));
         }
         commands
     }

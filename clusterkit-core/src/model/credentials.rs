@@ -31,7 +31,7 @@ pub struct Security {
     pub spent: Vec<TokenId>,
     /// The CA rotation in progress. Invariant: `Some` exactly if there are two CAs.
     #[serde(default)]
-    pub succession: Option<Succession>,
+    pub succession: Option<CaRotation>,
     /// The last 64 CAs that are no longer trusted. A node that was offline may still trust them.
     #[serde(default)]
     pub dropped: Vec<KeyId>,
@@ -71,10 +71,9 @@ pub struct Authority {
 }
 
 /// A CA rotation: the cross-signed certificates, and the overlap period in which both CAs are trusted.
-#[doc(alias = "CaRotation")]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(clippy::exhaustive_structs, reason = "a record of the log")]
-pub struct Succession {
+pub struct CaRotation {
     /// The previous CA.
     pub former: KeyId,
     /// The new CA's certificate, cross-signed by the previous CA: for clients that trust only the previous one.
@@ -183,23 +182,22 @@ pub struct TokenRecord {
 impl TokenRecord {
     /// Returns why the token is invalid at `now`, `None` if it is valid.
     #[must_use]
-    pub fn flaw(&self, now: UnixMillis) -> Option<TokenFlaw> {
+    pub fn flaw(&self, now: UnixMillis) -> Option<InvalidToken> {
         if self.revoked {
-            return Some(TokenFlaw::Revoked);
+            return Some(InvalidToken::Revoked);
         }
         match (self.expires_at, self.uses_left) {
-            (Some(end), _) if end <= now => Some(TokenFlaw::Expired(end)),
-            (_, Some(0)) => Some(TokenFlaw::UsedUp),
+            (Some(end), _) if end <= now => Some(InvalidToken::Expired(end)),
+            (_, Some(0)) => Some(InvalidToken::UsedUp),
             _ => None,
         }
     }
 }
 
 /// The reason why a token is invalid.
-#[doc(alias = "InvalidToken")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
-pub enum TokenFlaw {
+pub enum InvalidToken {
     /// The cluster does not know it.
     #[error("this cluster does not know the token")]
     Unknown,

@@ -6,7 +6,7 @@ use core::time::Duration;
 
 use super::{Blocker, Handle, Operation, OperationKind, OperationState, Progress, id_of};
 use crate::coordinator::retry_delay;
-use crate::copying::{CopyBook, CopyReport};
+use crate::copying::{CopyReport, ProgressTracker};
 use crate::id::{NodeId, PartitionId, RaftId, StageId};
 use crate::intent::Intent;
 use crate::node::{Drain, Node, NodeStatus};
@@ -25,7 +25,7 @@ const JOIN_DEADLINE: Duration = Duration::from_secs(60);
 pub fn operations(
     state: &ClusterState,
     protected: Option<bool>,
-    copies: &CopyBook,
+    copies: &ProgressTracker,
     now: UnixMillis,
 ) -> Vec<Operation> {
     let survey = Survey {
@@ -51,7 +51,7 @@ pub fn operations(
 struct Survey<'a> {
     state: &'a ClusterState,
     protected: bool,
-    copies: &'a CopyBook,
+    copies: &'a ProgressTracker,
     now: UnixMillis,
 }
 

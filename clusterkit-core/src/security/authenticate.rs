@@ -1,17 +1,16 @@
-//! Authentication: [`Trust::judge`] maps a verified key to a principal.
+//! Authentication: [`Trust::authenticate`] maps a verified key to a principal.
 
-use super::{Claim, KeyProof, Signer};
+use super::{Claim, Issuer, KeyProof};
 use crate::id::{KeyId, RaftId, TokenId};
-use crate::model::credentials::{Grant, Permission, TokenFlaw};
+use crate::model::credentials::{Grant, InvalidToken, Permission};
 use crate::planted;
 use crate::state::ClusterState;
 use crate::time::UnixMillis;
 
 /// The authenticated principal of a connection.
-#[doc(alias = "Principal")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(clippy::exhaustive_enums, reason = "every caller is one of these")]
-pub enum Standing {
+pub enum Principal {
     /// A member of the cluster.
     Member(RaftId),
     /// A member that this node's Raft log does not contain yet. It may only replicate the log and request votes.
@@ -25,10 +24,9 @@ pub enum Standing {
 }
 
 /// The reason why a key was rejected.
-#[doc(alias = "AuthError", alias = "Unauthenticated")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum Stranger {
+pub enum AuthError {
     /// The member was removed.
     #[error("member {0} was removed from the cluster")]
     Removed(RaftId),
@@ -37,7 +35,7 @@ pub enum Stranger {
     OtherKey(RaftId),
     /// The token is not valid.
     #[error("{0}")]
-    Token(TokenFlaw),
+    Token(InvalidToken),
     /// No trusted key signed the certificate, or the certificate is outside its validity period.
     #[error(
         "the certificate is from another cluster, or is expired or not yet valid by this machine's clock"
@@ -71,53 +69,54 @@ impl Trust<'_> {
     /// Authenticates the holder of the key in `proof`.
     ///
     /// # Errors
-    /// [`Stranger`] if the key belongs neither to a member nor to a valid token.
-    #[doc(alias = "authenticate")]
-    pub fn judge(&self, proof: &KeyProof, now: UnixMillis) -> Result<Standing, Stranger> {
+    /// [`AuthError`] if the key belongs neither to a member nor to a valid token.
+    pub fn authenticate(&self, proof: &KeyProof, now: UnixMillis) -> Result<Principal, AuthError> {
         if let Some(claim) = proof.claim {
             return self.authenticate_member(proof, claim);
         }
         if let Some(member) = self.state.member_with(&proof.key) {
             // The node has joined, but has no certificate yet.
-            return Ok(Standing::Member(member.raft_id));
+            return Ok(Principal::Member(member.raft_id));
         }
-        match proof.signer {
-            Some(Signer::Token(token)) => self.judge_token(token, now),
-            Some(Signer::Authority(_)) | None => Err(Stranger::Unknown),
+        match proof.issuer {
+            Some(Issuer::Token(token)) => self.authenticate_token(token, now),
+            Some(Issuer::Authority(_)) | None => Err(AuthError::Unknown),
         }
     }
 
-    fn authenticate_member(&self, proof: &KeyProof, claim: Claim) -> Result<Standing, Stranger> {
+    fn authenticate_member(&self, proof: &KeyProof, claim: Claim) -> Result<Principal, AuthError> {
         let Claim { member, since, .. } = claim;
         let is_other = |cluster| cluster != claim.cluster;
         if self.state.cluster().is_some_and(is_other) {
-            return Err(Stranger::Unknown);
+            return Err(AuthError::Unknown);
         }
         if since > self.state.applied() {
-            planted!(RefuseNewerMember => return Err(Stranger::Unknown));
-            return match proof.signer {
+            planted!(RefuseNewerMember => return Err(AuthError::Unknown));
+            return match proof.issuer {
                 // A cached member is accepted even if the CA was rotated while this node was offline. This ends when
                 // the node applies the member's join: from then on the state tells whether the member was removed.
                 _ if member.0 > self.state.applied().0
                     && self.members.contains(&(member, proof.key)) =>
                 {
-                    Ok(Standing::Newer(member))
+                    Ok(Principal::Newer(member))
                 }
-                Some(Signer::Authority(key)) if self.trusts_ca(&key) => Ok(Standing::Newer(member)),
+                Some(Issuer::Authority(key)) if self.trusts_ca(&key) => {
+                    Ok(Principal::Newer(member))
+                }
                 // A joining node authenticates the cluster by its join token.
-                Some(Signer::Token(token)) if self.token == Some(token) && !self.is_certified => {
-                    Ok(Standing::Newer(member))
+                Some(Issuer::Token(token)) if self.token == Some(token) && !self.is_certified => {
+                    Ok(Principal::Newer(member))
                 }
-                _ => Err(Stranger::Unknown),
+                _ => Err(AuthError::Unknown),
             };
         }
-        planted!(AcceptRemovedKey if self.state.node(member).is_none() => return Ok(Standing::Member(member)));
+        planted!(AcceptRemovedKey if self.state.node(member).is_none() => return Ok(Principal::Member(member)));
         match self.state.node(member) {
-            Some(node) if node.key == Some(proof.key) => Ok(Standing::Member(member)),
-            Some(_) => Err(Stranger::OtherKey(member)),
+            Some(node) if node.key == Some(proof.key) => Ok(Principal::Member(member)),
+            Some(_) => Err(AuthError::OtherKey(member)),
             None => match self.state.node_record(member) {
-                Some(node) if node.key == Some(proof.key) => Ok(Standing::Former(member)),
-                _ => Err(Stranger::Removed(member)),
+                Some(node) if node.key == Some(proof.key) => Ok(Principal::Former(member)),
+                _ => Err(AuthError::Removed(member)),
             },
         }
     }
@@ -125,24 +124,27 @@ impl Trust<'_> {
     /// Authenticates the holder of `token`.
     ///
     /// # Errors
-    /// [`Stranger::Token`] if the token is not valid.
-    #[doc(alias = "authenticate_token")]
-    pub fn judge_token(&self, token: TokenId, now: UnixMillis) -> Result<Standing, Stranger> {
+    /// [`AuthError::Token`] if the token is not valid.
+    pub fn authenticate_token(
+        &self,
+        token: TokenId,
+        now: UnixMillis,
+    ) -> Result<Principal, AuthError> {
         if self.operator == Some(token) {
-            return Ok(Standing::Client(Permission::Operate, token));
+            return Ok(Principal::Client(Permission::Operate, token));
         }
         let Some(record) = self.state.security().token(&token) else {
             // Until the cluster is secured, the token is the only secret that its nodes share.
             let is_own = self.token == Some(token) && !self.state.is_secured();
             return match is_own {
-                true => Ok(Standing::Joining(token)),
-                false => Err(Stranger::Token(TokenFlaw::Unknown)),
+                true => Ok(Principal::Joining(token)),
+                false => Err(AuthError::Token(InvalidToken::Unknown)),
             };
         };
         match (record.flaw(now), record.grant) {
-            (Some(flaw), _) => Err(Stranger::Token(flaw)),
-            (None, Grant::Join) => Ok(Standing::Joining(token)),
-            (None, Grant::Use(permission)) => Ok(Standing::Client(permission, token)),
+            (Some(flaw), _) => Err(AuthError::Token(flaw)),
+            (None, Grant::Join) => Ok(Principal::Joining(token)),
+            (None, Grant::Use(permission)) => Ok(Principal::Client(permission, token)),
         }
     }
 

@@ -1,7 +1,7 @@
 //! Authentication of connections, and the replicated CAs and tokens behind it.
 //!
 //! The transport verifies signatures and that the peer holds its private key: the result is a [`Proof`].
-//! [`Trust::judge`] then maps the key to a principal ([`Standing`]), using the replicated state. It reads no clock and
+//! [`Trust::authenticate`] then maps the key to a [`Principal`], using the replicated state. It reads no clock and
 //! does no cryptography, so production and the simulator run the same function.
 //!
 //! Each member's key is pinned in its record. A node that has applied the Raft log up to the index named in a
@@ -15,9 +15,9 @@ use crate::id::{ClusterId, KeyId, LogIndex, RaftId, TokenId};
 use crate::state::ClusterState;
 
 pub use crate::model::credentials::{
-    Authority, Grant, Permission, Security, Succession, TOKENS_MAX, TokenFlaw, TokenRecord,
+    Authority, CaRotation, Grant, InvalidToken, Permission, Security, TOKENS_MAX, TokenRecord,
 };
-pub use authenticate::{Standing, Stranger, Trust};
+pub use authenticate::{AuthError, Principal, Trust};
 
 /// What the peer of a connection has proved about its identity.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,7 +32,7 @@ pub enum Proof {
 }
 
 impl Proof {
-    /// Returns whether the connection may carry a request on behalf of `member`. [`Trust::judge`] must already have
+    /// Returns whether the connection may carry a request on behalf of `member`. [`Trust::authenticate`] must already have
     /// accepted the proof.
     #[must_use]
     pub fn speaks_for(&self, member: RaftId, state: &ClusterState) -> bool {
@@ -59,7 +59,7 @@ pub struct KeyProof {
     /// The member that holds the key, according to the certificate.
     pub claim: Option<Claim>,
     /// The issuer of the certificate. `None` if no trusted key signed it, or if it is outside its validity period.
-    pub signer: Option<Signer>,
+    pub issuer: Option<Issuer>,
 }
 
 /// The identity that a certificate asserts: the member has had this key since the Raft log index `since`.
@@ -75,10 +75,9 @@ pub struct Claim {
 }
 
 /// A trusted issuer of certificates.
-#[doc(alias = "Issuer")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(clippy::exhaustive_enums, reason = "no other key signs certificates")]
-pub enum Signer {
+pub enum Issuer {
     /// A CA of the cluster.
     Authority(KeyId),
     /// A token.

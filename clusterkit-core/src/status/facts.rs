@@ -23,8 +23,7 @@ pub struct Votes {
     /// The voters.
     pub voters: Vec<RaftId>,
     /// Whether a quorum, or the external control plane, currently supports a leader.
-    #[doc(alias = "has_quorum")]
-    pub have_majority: bool,
+    pub has_quorum: bool,
     /// The non-voting members that replicate the Raft log and can replace a lost voter.
     pub standbys: Vec<RaftId>,
 }
@@ -224,7 +223,7 @@ impl<'a> Facts<'a> {
                 .min(appliers.saturating_sub(1))
         });
         let spare_replicas = spare_replicas.min().unwrap_or_default();
-        if !self.votes.have_majority {
+        if !self.votes.has_quorum {
             return (0, self.has_voters());
         }
         let up = voters.iter().copied().filter(stays).count();

@@ -20,7 +20,7 @@ pub(super) fn control_plane(facts: &Facts<'_>) -> Vec<Finding> {
         let name = &outage.control_plane;
         format!("repair {name}: the nodes then continue by themselves")
     };
-    let (severity, since) = if facts.votes.have_majority {
+    let (severity, since) = if facts.votes.has_quorum {
         (Severity::Degraded, None)
     } else {
         (Severity::Unavailable, facts.local.last_contact)
@@ -31,7 +31,7 @@ pub(super) fn control_plane(facts: &Facts<'_>) -> Vec<Finding> {
 
 pub(super) fn missing(facts: &Facts<'_>) -> Vec<Finding> {
     let local = facts.local;
-    if facts.votes.have_majority || local.external_outage.is_some() {
+    if facts.votes.has_quorum || local.external_outage.is_some() {
         return Vec::new();
     }
     let finding = if let Some(reason) = &local.down_reason {

@@ -18,8 +18,8 @@ use clusterkit_core::id::{ClusterId, DiskId, LogIndex, NodeId, PartitionId, Raft
 use clusterkit_core::lease::{LeadershipProof, LeaseTiming};
 use clusterkit_core::member::message::Wanted;
 use clusterkit_core::member::{
-    Input, Member, MemberSettings, MemberView, NoReply, Output, Participation, PeerRequest,
-    Receiver, RequestId, Ticket, Time,
+    CorrelationId, Input, Member, MemberSettings, MemberView, NoReply, Output, Participation,
+    PeerRequest, Receiver, RequestId, Time,
 };
 use clusterkit_core::node::NodeSpec;
 use clusterkit_core::partition::{Partition, Stage};
@@ -82,7 +82,7 @@ pub(crate) struct Cluster {
     /// How many nodes the leader expects, for certain and probably.
     expected: (usize, usize),
     /// The requests without an answer, each with the process that waits for it.
-    asked: BTreeMap<RequestId, (RaftId, Ticket)>,
+    asked: BTreeMap<RequestId, (RaftId, CorrelationId)>,
     requests: u64,
 }
 
@@ -141,7 +141,7 @@ impl Cluster {
         coordinator.expect(self.expected.0);
         coordinator.expect_soon(self.expected.1);
         if self.state.term() == 0 {
-            coordinator.leases().found();
+            coordinator.leases().bootstrap();
         }
         let settings = MemberSettings {
             cluster: CLUSTER,
@@ -509,16 +509,25 @@ impl Cluster {
     fn execute(&mut self, node: RaftId, output: Output) {
         match output {
             Output::Send {
-                ticket, to, body, ..
-            } => self.send(node, ticket, &to, body),
+                correlation_id,
+                to,
+                body,
+                ..
+            } => self.send(node, correlation_id, &to, body),
             Output::Answer { id, body } => {
-                if let Some((asker, ticket)) = self.asked.remove(&id) {
+                if let Some((asker, correlation_id)) = self.asked.remove(&id) {
                     let reply = Ok(body);
-                    self.tell(asker, Input::Replied { ticket, reply });
+                    self.tell(
+                        asker,
+                        Input::Replied {
+                            correlation_id,
+                            reply,
+                        },
+                    );
                 }
             }
             Output::Propose {
-                ticket,
+                correlation_id,
                 command,
                 term,
             } => {
@@ -530,14 +539,31 @@ impl Cluster {
                 if let (Command::Plan { .. }, Ok(_)) = (&command, &result) {
                     self.allowed = self.needed;
                 }
-                self.tell(node, Input::Proposed { ticket, result });
+                self.tell(
+                    node,
+                    Input::Proposed {
+                        correlation_id,
+                        result,
+                    },
+                );
             }
-            Output::Place { ticket, request } => {
+            Output::Place {
+                correlation_id,
+                request,
+            } => {
                 let placement = self.compute(&request);
                 let plan = Some(request.command(&placement));
-                self.tell(node, Input::Placed { ticket, plan });
+                self.tell(
+                    node,
+                    Input::Placed {
+                        correlation_id,
+                        plan,
+                    },
+                );
             }
-            Output::Transfer { ticket, to, .. } => {
+            Output::Transfer {
+                correlation_id, to, ..
+            } => {
                 let mut others = to
                     .iter()
                     .copied()
@@ -547,7 +573,7 @@ impl Cluster {
                     self.yielded.push((self.now, node, successor));
                     self.change_leader(successor);
                 }
-                self.tell(node, Input::Transferred(ticket));
+                self.tell(node, Input::Transferred(correlation_id));
             }
             Output::EndWork(lost) => {
                 // The program runs no jobs.
@@ -558,7 +584,13 @@ impl Cluster {
     }
 
     /// Delivers a request, if the nodes reach each other.
-    fn send(&mut self, from: RaftId, ticket: Ticket, to: &Receiver, body: PeerRequest) {
+    fn send(
+        &mut self,
+        from: RaftId,
+        correlation_id: CorrelationId,
+        to: &Receiver,
+        body: PeerRequest,
+    ) {
         let to = match to {
             Receiver::Member(node) => Some(*node),
             // A node that joins has its log at once, so its reports are enough.
@@ -567,11 +599,17 @@ impl Cluster {
         let to = to.filter(|to| self.reach(from, *to) && self.processes[to].up);
         let Some(to) = to else {
             let reply = Err(NoReply::Silent(String::from("no answer")));
-            return self.tell(from, Input::Replied { ticket, reply });
+            return self.tell(
+                from,
+                Input::Replied {
+                    correlation_id,
+                    reply,
+                },
+            );
         };
         self.requests += 1;
         let id = RequestId(self.requests);
-        self.asked.insert(id, (from, ticket));
+        self.asked.insert(id, (from, correlation_id));
         self.tell(to, Input::Request { id, body });
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clusterkit_core::command::Command;
 use clusterkit_core::config::ClusterConfig;
-use clusterkit_core::copying::{CopyBook, CopyProgress, CopyReport};
+use clusterkit_core::copying::{CopyProgress, CopyReport, ProgressTracker};
 use clusterkit_core::id::{PartitionId, RaftId, StageId};
 use clusterkit_core::member::Input;
 use clusterkit_core::operation::{
@@ -496,7 +496,7 @@ fn begun(node: RaftId, stage: StageId) -> CopyReport {
 fn a_report_that_overtakes_the_log_is_kept_until_its_stage_is_known() {
     let mut world = settled(16);
     let next = world.state.applied().0 + 1;
-    let mut book = CopyBook::default();
+    let mut book = ProgressTracker::default();
     for stage in [next - 1, next] {
         book.record(begun(RaftId(1), StageId(stage)));
     }
@@ -517,7 +517,7 @@ fn of_two_nodes_that_join_in_one_move_only_the_report_of_the_slower_is_kept() {
     let (node, stage) = (RaftId(3), joining[1].stage);
     assert_eq!((joining[1].node, joining[0].stage), (node, stage));
     world.sync(2);
-    let mut book = CopyBook::default();
+    let mut book = ProgressTracker::default();
     for node in [RaftId(2), node] {
         book.record(begun(node, stage));
     }

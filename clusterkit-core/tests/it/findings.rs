@@ -28,7 +28,7 @@ const FULL: &str = "disk full: writes are refused until data is deleted or space
 
 fn status_at(world: &World, now: UnixMillis) -> Status {
     let votes = Votes {
-        have_majority: true,
+        has_quorum: true,
         ..Votes::default()
     };
     Status::of(&world.state, &votes, now)
@@ -252,10 +252,10 @@ fn a_blocked_primary_without_a_successor_is_one_blocker() {
 fn no_node_advises_to_start_itself_or_a_pod() {
     let mut world = three_nodes();
     world.down(&[3]);
-    let advice = |local: &LocalFacts, have_majority| {
+    let advice = |local: &LocalFacts, has_quorum| {
         let votes = Votes {
             voters: ids(&[1, 2, 3]),
-            have_majority,
+            has_quorum,
             ..Votes::default()
         };
         Status::on_node(&world.state, &votes, local, AT)

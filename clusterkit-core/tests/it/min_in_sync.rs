@@ -29,7 +29,7 @@ pub(crate) fn enforcing() -> World {
 
 pub(crate) fn status(state: &ClusterState) -> Status {
     let votes = Votes {
-        have_majority: true,
+        has_quorum: true,
         ..Votes::default()
     };
     Status::of(state, &votes, AT)

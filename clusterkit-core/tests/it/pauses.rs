@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use clusterkit_core::adjust::{Adjustment, what_if};
+use clusterkit_core::adjust::{Adjustment, dry_run};
 use clusterkit_core::command::{Command, Rejected};
 use clusterkit_core::config::ClusterConfig;
 use clusterkit_core::coordinator::plan_request;
@@ -305,7 +305,7 @@ fn explanations_and_previews_name_the_partitions_held_back_by_a_pause() {
         work: Work::Balance,
     };
     let command = resume.command(&world.state, AT).unwrap();
-    let then = what_if(&world.state, &command).unwrap();
+    let then = dry_run(&world.state, &command).unwrap();
     let preview = record(&then).preview().unwrap();
     assert_eq!((preview.moves, preview.limits.len()), (24, 0));
 }

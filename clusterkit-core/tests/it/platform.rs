@@ -370,7 +370,7 @@ fn replicas_spread_over_machines_and_the_status_names_a_crowded_one() {
         let voters = voters.map(|node| world.nth(node)).into();
         let votes = Votes {
             voters,
-            have_majority: true,
+            has_quorum: true,
             ..Votes::default()
         };
         Status::of(&world.state, &votes, world.wall())
@@ -399,7 +399,7 @@ fn the_last_replica_that_applies_entries_stays_and_the_status_says_so() {
     world.run(Duration::from_secs(3));
     assert_eq!(world.state.partitions()[0].primary, Some(canary));
     let votes = Votes {
-        have_majority: true,
+        has_quorum: true,
         ..Votes::default()
     };
     let status = Status::of(&world.state, &votes, world.wall());

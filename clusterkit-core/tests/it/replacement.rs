@@ -31,7 +31,7 @@ fn recommends_ephemeral(world: &Cluster) -> bool {
     let votes = Votes {
         standbys: Vec::new(),
         voters: Vec::new(),
-        have_majority: true,
+        has_quorum: true,
     };
     let warnings = Status::of(&world.state, &votes, world.wall()).warnings;
     warnings

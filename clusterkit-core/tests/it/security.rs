@@ -6,8 +6,8 @@ use clusterkit_core::command::{Command, Rejected};
 use clusterkit_core::id::{ClusterId, DiskId, KeyId, LogIndex, RaftId, TokenId};
 use clusterkit_core::node::NodeSpec;
 use clusterkit_core::security::{
-    Authority, Claim, Grant, KeyProof, Permission, Signer, Standing, Stranger, Succession,
-    TOKENS_MAX, TokenFlaw, TokenRecord, Trust,
+    AuthError, Authority, CaRotation, Claim, Grant, InvalidToken, Issuer, KeyProof, Permission,
+    Principal, TOKENS_MAX, TokenRecord, Trust,
 };
 use clusterkit_core::state::ClusterState;
 use clusterkit_core::time::UnixMillis;
@@ -75,7 +75,7 @@ impl Secured {
         &self.0.state
     }
 
-    fn judge(&self, proof: &KeyProof) -> Result<Standing, Stranger> {
+    fn authenticate(&self, proof: &KeyProof) -> Result<Principal, AuthError> {
         let trust = Trust {
             operator: None,
             state: self.state(),
@@ -84,7 +84,7 @@ impl Secured {
             authorities: &[],
             members: &[],
         };
-        trust.judge(proof, NOW)
+        trust.authenticate(proof, NOW)
     }
 }
 
@@ -105,7 +105,7 @@ fn token(number: u16, change: impl FnOnce(&mut TokenRecord)) -> TokenRecord {
     token
 }
 
-fn refused(result: Result<RaftId, Rejected>) -> TokenFlaw {
+fn refused(result: Result<RaftId, Rejected>) -> InvalidToken {
     match result.unwrap_err() {
         Rejected::TokenRefused { flaw, .. } => flaw,
         other => panic!("{other}"),
@@ -122,20 +122,23 @@ fn a_node_joins_a_secured_cluster_only_with_a_valid_token() {
     let client = cluster
         .add(2, |it| it.grant = Grant::Use(Permission::Operate))
         .unwrap();
-    assert_eq!(refused(cluster.join(1, None, NOW)), TokenFlaw::Unknown);
+    assert_eq!(refused(cluster.join(1, None, NOW)), InvalidToken::Unknown);
     assert_eq!(
         refused(cluster.join(1, Some(client), NOW)),
-        TokenFlaw::NotForJoining
+        InvalidToken::NotForJoining
     );
     assert_eq!(
         refused(cluster.join(1, Some(id), end)),
-        TokenFlaw::Expired(end)
+        InvalidToken::Expired(end)
     );
     let member = cluster.join(1, Some(id), NOW).unwrap();
     assert_eq!(cluster.state().node(member).unwrap().token, Some(id));
     // The answer was lost, so the node asks again.
     assert!(cluster.join(1, Some(id), NOW).is_ok());
-    assert_eq!(refused(cluster.join(2, Some(id), NOW)), TokenFlaw::UsedUp);
+    assert_eq!(
+        refused(cluster.join(2, Some(id), NOW)),
+        InvalidToken::UsedUp
+    );
 
     let open = cluster.add(3, |_| ()).unwrap();
     let name = Arc::from("token-3");
@@ -148,13 +151,13 @@ fn a_node_joins_a_secured_cluster_only_with_a_valid_token() {
         .unwrap();
     assert_eq!(
         refused(cluster.join(2, Some(open), NOW)),
-        TokenFlaw::Revoked
+        InvalidToken::Revoked
     );
     // The configuration of a node still has the token.
     cluster.add(3, |it| it.name = Arc::from("again")).unwrap();
     assert_eq!(
         refused(cluster.join(2, Some(open), NOW)),
-        TokenFlaw::Revoked
+        InvalidToken::Revoked
     );
 }
 
@@ -169,7 +172,7 @@ fn a_token_that_made_room_for_others_stays_ended() {
     cluster.add(0, |_| ()).unwrap();
     assert_eq!(
         refused(cluster.join(1, Some(ended), NOW)),
-        TokenFlaw::Unknown
+        InvalidToken::Unknown
     );
     let full = cluster.add(999, |_| ()).unwrap_err();
     assert_eq!(
@@ -192,25 +195,33 @@ fn the_log_decides_who_has_a_key_and_not_the_certificate() {
     let mut proof = KeyProof {
         key,
         claim: Some(claim(member)),
-        signer: None,
+        issuer: None,
     };
-    let known = Ok(Standing::Member(member));
-    assert_eq!(cluster.judge(&proof), known, "its certificate has expired");
+    let known = Ok(Principal::Member(member));
+    assert_eq!(
+        cluster.authenticate(&proof),
+        known,
+        "its certificate has expired"
+    );
     proof.claim = None;
-    assert_eq!(cluster.judge(&proof), known, "it has no certificate yet");
+    assert_eq!(
+        cluster.authenticate(&proof),
+        known,
+        "it has no certificate yet"
+    );
 
     let later = RaftId(cluster.state().applied().0 + 1);
     let newer = KeyProof {
         key: KeyId::from_bytes([9; 32]),
         claim: Some(claim(later)),
-        signer: Some(Signer::Authority(AUTHORITY)),
+        issuer: Some(Issuer::Authority(AUTHORITY)),
     };
-    assert_eq!(cluster.judge(&newer), Ok(Standing::Newer(later)));
+    assert_eq!(cluster.authenticate(&newer), Ok(Principal::Newer(later)));
     let unsigned = KeyProof {
-        signer: None,
+        issuer: None,
         ..newer
     };
-    assert_eq!(cluster.judge(&unsigned), Err(Stranger::Unknown));
+    assert_eq!(cluster.authenticate(&unsigned), Err(AuthError::Unknown));
     let foreign = Claim {
         cluster: ClusterId::from_bytes([77; 16]),
         ..claim(member)
@@ -218,20 +229,26 @@ fn the_log_decides_who_has_a_key_and_not_the_certificate() {
     let foreign = KeyProof {
         key,
         claim: Some(foreign),
-        signer: Some(Signer::Authority(AUTHORITY)),
+        issuer: Some(Issuer::Authority(AUTHORITY)),
     };
-    assert_eq!(cluster.judge(&foreign), Err(Stranger::Unknown));
+    assert_eq!(cluster.authenticate(&foreign), Err(AuthError::Unknown));
 
     let mut stolen = KeyProof {
         claim: Some(claim(member)),
         ..newer
     };
-    assert_eq!(cluster.judge(&stolen), Err(Stranger::OtherKey(member)));
+    assert_eq!(
+        cluster.authenticate(&stolen),
+        Err(AuthError::OtherKey(member))
+    );
     cluster.apply(remove(member.0, true)).unwrap();
     stolen.key = key;
-    assert_eq!(cluster.judge(&stolen), Ok(Standing::Former(member)));
+    assert_eq!(cluster.authenticate(&stolen), Ok(Principal::Former(member)));
     stolen.key = KeyId::from_bytes([9; 32]);
-    assert_eq!(cluster.judge(&stolen), Err(Stranger::Removed(member)));
+    assert_eq!(
+        cluster.authenticate(&stolen),
+        Err(AuthError::Removed(member))
+    );
 }
 
 #[test]
@@ -249,14 +266,14 @@ fn before_a_cluster_exists_its_nodes_have_their_token_in_common() {
     let signed_by = |token| KeyProof {
         key: KeyId::from_bytes([3; 32]),
         claim: None,
-        signer: Some(Signer::Token(token)),
+        issuer: Some(Issuer::Token(token)),
     };
     assert_eq!(
-        trust.judge(&signed_by(own), NOW),
-        Ok(Standing::Joining(own))
+        trust.authenticate(&signed_by(own), NOW),
+        Ok(Principal::Joining(own))
     );
-    let unknown = Err(Stranger::Token(TokenFlaw::Unknown));
-    assert_eq!(trust.judge(&signed_by(other), NOW), unknown);
+    let unknown = Err(AuthError::Token(InvalidToken::Unknown));
+    assert_eq!(trust.authenticate(&signed_by(other), NOW), unknown);
 }
 
 fn authority(number: u8) -> Authority {
@@ -267,7 +284,7 @@ fn authority(number: u8) -> Authority {
 }
 
 fn replace(former: Option<u8>, new: u8) -> Command {
-    let succession = former.map(|former| Succession {
+    let succession = former.map(|former| CaRotation {
         former: authority(former).key,
         link: Arc::from([3]),
         back: Arc::from([4]),
@@ -294,7 +311,7 @@ fn trusted(cluster: &Secured, learned: &[KeyId]) -> Vec<u8> {
         let proof = KeyProof {
             key: KeyId::from_bytes([9; 32]),
             claim: Some(claim),
-            signer: Some(Signer::Authority(authority(*number).key)),
+            issuer: Some(Issuer::Authority(authority(*number).key)),
         };
         let trust = Trust {
             operator: None,
@@ -304,7 +321,7 @@ fn trusted(cluster: &Secured, learned: &[KeyId]) -> Vec<u8> {
             authorities: learned,
             members: &[],
         };
-        trust.judge(&proof, NOW) == Ok(Standing::Newer(later))
+        trust.authenticate(&proof, NOW) == Ok(Principal::Newer(later))
     };
     (1..=5).filter(is_trusted).collect()
 }
@@ -391,10 +408,10 @@ fn a_token_that_has_ended_gives_up_its_name() {
     cluster.apply(revoke()).unwrap();
     let second = cluster.add(2, named).unwrap();
     let flaw = |cluster: &Secured, id| cluster.state().security().token(&id).unwrap().flaw(NOW);
-    assert_eq!(flaw(&cluster, first), Some(TokenFlaw::Revoked));
+    assert_eq!(flaw(&cluster, first), Some(InvalidToken::Revoked));
     assert_eq!(flaw(&cluster, second), None);
     cluster.apply(revoke()).unwrap();
-    assert_eq!(flaw(&cluster, second), Some(TokenFlaw::Revoked));
+    assert_eq!(flaw(&cluster, second), Some(InvalidToken::Revoked));
 }
 
 #[test]
@@ -445,16 +462,16 @@ fn a_node_that_was_off_recognises_the_members_that_it_knew_whatever_the_authorit
         authorities: &[],
         members: &[(member, key)],
     };
-    let judge = |key| {
+    let authenticate = |key| {
         let claim = Claim {
             cluster: ClusterId::from_bytes([3; 16]),
             member,
             since: LogIndex(7),
         };
-        let (claim, signer) = (Some(claim), None);
-        trust.judge(&KeyProof { key, claim, signer }, NOW)
+        let (claim, issuer) = (Some(claim), None);
+        trust.authenticate(&KeyProof { key, claim, issuer }, NOW)
     };
-    assert_eq!(judge(key), Ok(Standing::Newer(member)));
+    assert_eq!(authenticate(key), Ok(Principal::Newer(member)));
     let other = KeyId::from_bytes([8; 32]);
-    assert_eq!(judge(other), Err(Stranger::Unknown));
+    assert_eq!(authenticate(other), Err(AuthError::Unknown));
 }

@@ -15,11 +15,11 @@ use clusterkit_core::time::UnixMillis;
 
 use crate::world::{AT, World, activate, disk, drain, ids, join, remove, spec};
 
-fn judge(world: &World, have_majority: bool, after: Duration) -> Status {
+fn judge(world: &World, has_quorum: bool, after: Duration) -> Status {
     let votes = Votes {
         standbys: Vec::new(),
         voters: (1..=3).map(RaftId).collect(),
-        have_majority,
+        has_quorum,
     };
     let now = UnixMillis(AT.0 + u64::try_from(after.as_millis()).unwrap());
     let status = Status::of(&world.state, &votes, now);
@@ -197,7 +197,7 @@ fn the_status_counts_the_copies_that_writes_need() {
     let votes = Votes {
         standbys: Vec::new(),
         voters: (1..=5).map(RaftId).collect(),
-        have_majority: true,
+        has_quorum: true,
     };
     assert_eq!(Status::of(&world.state, &votes, AT).may_fail, 2);
     world.configure(ConfigChange {
@@ -238,7 +238,7 @@ fn the_status_says_that_too_few_nodes_acknowledge_below_min_in_sync() {
     let votes = Votes {
         standbys: Vec::new(),
         voters: vec![RaftId(1)],
-        have_majority: true,
+        has_quorum: true,
     };
     let next = "replication factor 3 needs 2 more nodes; \
                 until then, 1 replica can acknowledge a write, although min_in_sync is 2";
@@ -251,10 +251,10 @@ fn the_status_says_that_too_few_nodes_acknowledge_below_min_in_sync() {
 #[test]
 fn without_voters_only_the_replicas_limit_the_failures() {
     let mut world = World::placed(3, 4, &[1, 2, 3]);
-    let status = |world: &World, have_majority, standbys: &[u64]| {
+    let status = |world: &World, has_quorum, standbys: &[u64]| {
         let votes = Votes {
             voters: Vec::new(),
-            have_majority,
+            has_quorum,
             standbys: standbys.iter().copied().map(RaftId).collect(),
         };
         Status::of(&world.state, &votes, AT)

@@ -7,7 +7,7 @@ use clusterkit_core::id::{ClusterId, LogIndex, RaftId};
 use clusterkit_core::security::Claim;
 use clusterkit_core::time::UnixMillis;
 use clusterkit_etcd::{Etcd, EtcdSource};
-use clusterkit_tls::{AuthorityKey, MemberCertificate, NodeKey, pem};
+use clusterkit_tls::{CaKey, MemberCertificate, NodeKey, pem};
 
 use crate::etcd_server::EtcdServer;
 use crate::published::{PREFIX, connect, publish, reaches, soon, topology};
@@ -29,7 +29,7 @@ fn certificates() -> [String; 3] {
     let now = UNIX_EPOCH.elapsed().unwrap().as_millis();
     let now = UnixMillis(now.try_into().unwrap());
     let cluster = ClusterId::from_bytes([1; 16]);
-    let ca = AuthorityKey::new(NodeKey::generate().unwrap(), cluster);
+    let ca = CaKey::new(NodeKey::generate().unwrap(), cluster);
     let key = NodeKey::generate().unwrap();
     let subject = MemberCertificate {
         public: &key.public(),
@@ -43,7 +43,7 @@ fn certificates() -> [String; 3] {
     [
         pem(&ca.certificate(now).unwrap()),
         pem(&ca.issue(&subject, now).unwrap()),
-        pem(&key.secret()).replace("CERTIFICATE", "PRIVATE KEY"),
+        pem(&key.private_key()).replace("CERTIFICATE", "PRIVATE KEY"),
     ]
 }
 

@@ -7,7 +7,7 @@ use clusterkit_client::{Grant, Permission, Token, TopologySource};
 use clusterkit_core::topology::Topology;
 use clusterkit_etcd::{Etcd, EtcdSource};
 use clusterkit_http::net::{Arrival, Network, Proof, TcpNetwork};
-use clusterkit_tls::Secured;
+use clusterkit_tls::TlsNetwork;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -52,7 +52,7 @@ async fn a_client_follows_through_a_frozen_member_a_compaction_and_a_crash() {
 async fn a_topology_that_is_too_large_comes_from_the_nodes_of_a_secured_cluster() {
     let server = EtcdServer::start(1, &[]).unwrap();
     let token = Token::generate(Grant::Use(Permission::Read)).unwrap();
-    let network = Secured::with_token(TcpNetwork::shared(), &token).unwrap();
+    let network = TlsNetwork::with_token(TcpNetwork::shared(), &token).unwrap();
     let listener = network.bind("127.0.0.1", 0).await.unwrap();
     let node = listener.local_addr().unwrap().to_string();
     // etcd's port stands for a node that fails.
@@ -95,7 +95,7 @@ async fn a_topology_that_is_too_large_comes_from_the_nodes_of_a_secured_cluster(
 
 /// Responds to one request as a node would, if it came over TLS.
 async fn serve(arrival: Arrival, mut current: watch::Receiver<Topology>) -> io::Result<()> {
-    let (stream, proof) = arrival.greet.await?;
+    let (stream, proof) = arrival.handshake.await?;
     if proof == Proof::Plain {
         return Ok(());
     }

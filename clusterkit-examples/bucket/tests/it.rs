@@ -38,7 +38,7 @@ impl Asker {
     async fn ask(&self, node: usize, request: HttpRequest) -> (u16, String) {
         let mut addresses = self.addresses.clone();
         addresses.rotate_left(node % NODES);
-        send_to_any(&self.client, &addresses, &request.within(ATTEMPT)).await
+        send_to_any(&self.client, &addresses, &request.timeout(ATTEMPT)).await
     }
 
     /// Waits until every node can take over.

@@ -77,7 +77,7 @@ impl Replicas {
                 let to = &change.target.id;
                 for source in &change.sources {
                     let path = format!("/copies/{}?to={to}", change.partition);
-                    let request = HttpRequest::get(path).within(REQUEST_TIMEOUT);
+                    let request = HttpRequest::get(path).timeout(REQUEST_TIMEOUT);
                     let records: Vec<(String, Version<String>)> =
                         self.http.json(&source.address, request).await?;
                     self.with(change.partition, |data| {
@@ -208,7 +208,7 @@ async fn forward(service: Service, partition: PartitionId, key: String, version:
             let path = format!("/copies/{partition}?passed=true&key={}", escape(&key));
             let request = HttpRequest::post(path)
                 .json_body(&version)
-                .within(REQUEST_TIMEOUT);
+                .timeout(REQUEST_TIMEOUT);
             let sent = service.replicas.http.send(&node.address, request).await;
             match sent.and_then(|response| response.require_success(&node.address)) {
                 Ok(_) => drop(acknowledged.insert(node.id.clone())),

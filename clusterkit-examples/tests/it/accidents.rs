@@ -154,7 +154,7 @@ impl Site {
     async fn send(&self, request: HttpRequest) -> HttpResponse {
         let (client, address) = (HttpClient::default(), self.node().cluster().address());
         eventually(LIMIT, "a response", async || {
-            let response = client.send(address, request.clone().within(LIMIT)).await;
+            let response = client.send(address, request.clone().timeout(LIMIT)).await;
             response.ok().filter(|response| response.status() < 421)
         })
         .await

@@ -64,7 +64,7 @@ impl Socket {
 
 async fn ask(port: &ReservedPort, request: HttpRequest) -> Option<Value> {
     let (client, address) = (HttpClient::default(), port.address());
-    client.json(&address, request.within(LIMIT)).await.ok()
+    client.json(&address, request.timeout(LIMIT)).await.ok()
 }
 
 #[tokio::test]

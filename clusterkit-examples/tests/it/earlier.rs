@@ -19,7 +19,7 @@ const KEYS: [(&str, u64); 3] = [
 async fn ask(port: &Value, request: HttpRequest) -> Value {
     let address = format!("localhost{}", port.as_str().unwrap());
     let client = HttpClient::default();
-    client.json(&address, request.within(LIMIT)).await.unwrap()
+    client.json(&address, request.timeout(LIMIT)).await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -94,7 +94,7 @@ async fn get(node: &KvNode, key: &str) -> Option<String> {
 async fn send(node: &KvNode, request: HttpRequest) -> HttpResponse {
     let client = HttpClient::default();
     client
-        .send(node.address(), request.within(LIMIT))
+        .send(node.address(), request.timeout(LIMIT))
         .await
         .unwrap()
 }
@@ -363,7 +363,7 @@ async fn a_value_of_8_mib_is_forwarded_replicated_and_survives_a_restart() {
 async fn voters(node: &KvNode) -> usize {
     let (client, request) = (
         HttpClient::default(),
-        HttpRequest::get("/v1/status").within(LIMIT),
+        HttpRequest::get("/v1/status").timeout(LIMIT),
     );
     let status: StatusDocument = client
         .json(node.cluster().address(), request)

@@ -61,7 +61,7 @@ impl Process {
 
     async fn send(&self, port: &str, request: HttpRequest) -> HttpResponse {
         let client = HttpClient::default();
-        let response = client.send(self.address(port), request.within(LIMIT));
+        let response = client.send(self.address(port), request.timeout(LIMIT));
         response.await.unwrap()
     }
 

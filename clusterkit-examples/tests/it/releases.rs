@@ -513,7 +513,7 @@ async fn check_records(apis: &[Api<'_>], manifest: &Manifest) {
 }
 
 async fn check_tokens(folder: &Path, addresses: &[String], tokens: &Tokens) {
-    let status = || HttpRequest::get("/v1/status").within(LIMIT);
+    let status = || HttpRequest::get("/v1/status").timeout(LIMIT);
     for address in addresses {
         let http = &secured_http(&tokens.read).unwrap();
         let reader = Api { http, address };

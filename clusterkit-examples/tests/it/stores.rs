@@ -27,7 +27,7 @@ fn store(fleet: &Fleet, node: usize) -> PathBuf {
 }
 
 async fn send(port: &ReservedPort, request: HttpRequest) -> (u16, String) {
-    let request = request.within(LIMIT);
+    let request = request.timeout(LIMIT);
     send_to_any(&HttpClient::default(), &[port.address()], &request).await
 }
 

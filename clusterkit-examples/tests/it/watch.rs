@@ -26,7 +26,7 @@ async fn start(options: Options) -> KvNode {
 }
 
 fn request(cursor: &str) -> HttpRequest {
-    HttpRequest::get(format!("/kv/watch?prefix=a&cursor={cursor}")).within(LIMIT)
+    HttpRequest::get(format!("/kv/watch?prefix=a&cursor={cursor}")).timeout(LIMIT)
 }
 
 /// Connects as an `EventSource` does. Also returns the first event.

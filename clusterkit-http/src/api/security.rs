@@ -109,13 +109,12 @@ impl<'de> Deserialize<'de> for GrantName {
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-#[doc(alias = "CreatedToken")]
-pub struct TokenMade {
+pub struct CreatedToken {
     /// The token.
     pub token: String,
 }
 
-impl TokenMade {
+impl CreatedToken {
     /// Creates the response with `token`.
     #[must_use]
     pub const fn new(token: String) -> Self {

@@ -47,7 +47,7 @@ pub struct StatusDocument {
     #[serde(skip_serializing_if = "BTreeMap::is_empty", default)]
     pub departures: BTreeMap<String, Vec<String>>,
     /// How many nodes may fail before some data becomes unavailable.
-    pub may_fail: SpareDocument,
+    pub may_fail: FaultToleranceDocument,
     /// The voters.
     pub quorum: QuorumDocument,
     /// The control plane.
@@ -163,8 +163,7 @@ pub struct PartitionTotals {
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-#[doc(alias = "FaultTolerance")]
-pub struct SpareDocument {
+pub struct FaultToleranceDocument {
     /// The number of nodes, whichever they are.
     pub nodes: usize,
     /// What sets the limit: `voters` or `copies`.
@@ -225,7 +224,7 @@ impl StatusDocument {
             false => "copies",
         };
         // Without a quorum, the last known leader may be stale.
-        let leader = view.leadership.leader.filter(|_| votes.have_majority);
+        let leader = view.leadership.leader.filter(|_| votes.has_quorum);
         let names = |nodes: &[RaftId]| nodes.iter().map(|&id| view.state.name_of(id)).collect();
         let up = votes.voters.iter().filter(|&&id| view.state.is_live(id));
         Self {
@@ -268,12 +267,12 @@ impl StatusDocument {
             },
             nodes: NodeTotals::from(&*view.state),
             departures: status.departures,
-            may_fail: SpareDocument {
+            may_fail: FaultToleranceDocument {
                 nodes: status.may_fail,
                 limited_by: limited_by.into(),
             },
             quorum: QuorumDocument {
-                ok: votes.have_majority,
+                ok: votes.has_quorum,
                 voters: names(&votes.voters),
                 up: up.count(),
                 standbys: names(&votes.standbys),

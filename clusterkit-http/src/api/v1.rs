@@ -22,12 +22,12 @@ pub use super::placement::{
     RebalanceDocument,
 };
 pub use super::security::{
-    GrantName, RotationDocument, RotationRequest, TokenDocument, TokenMade, TokenRequest,
+    CreatedToken, GrantName, RotationDocument, RotationRequest, TokenDocument, TokenRequest,
     TokensDocument,
 };
 pub use super::status::{
-    AlarmDocument, ControlPlaneDocument, FindingDocument, NodeTotals, NoticeDocument,
-    PartitionTotals, QuorumDocument, SpareDocument, StatusDocument,
+    AlarmDocument, ControlPlaneDocument, FaultToleranceDocument, FindingDocument, NodeTotals,
+    NoticeDocument, PartitionTotals, QuorumDocument, StatusDocument,
 };
 use super::topology::MemberDocument;
 

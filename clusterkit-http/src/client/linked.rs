@@ -45,7 +45,7 @@ impl HttpClient {
         }
         drop(permit);
         let left = deadline.saturating_duration_since(clock::now());
-        Box::pin(self.send(address, request.within(left))).await
+        Box::pin(self.send(address, request.timeout(left))).await
     }
 
     /// Sends `request` with the offer. Returns `None` if no handler has seen it.

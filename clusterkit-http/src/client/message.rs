@@ -97,8 +97,7 @@ impl HttpRequest {
     }
 
     /// Sets the timeout for connecting, sending and receiving the whole response.
-    #[doc(alias = "timeout")]
-    pub fn within(mut self, deadline: Duration) -> Self {
+    pub fn timeout(mut self, deadline: Duration) -> Self {
         self.deadline = deadline;
         self
     }

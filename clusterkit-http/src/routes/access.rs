@@ -5,13 +5,15 @@ use std::time::Duration;
 
 use clusterkit_core::command::BY_MAX_BYTES;
 use clusterkit_core::id::RaftId;
-use clusterkit_core::security::{Permission, Proof, Standing};
+use clusterkit_core::security::{Permission, Principal, Proof};
 use futures_util::StreamExt;
 
 use super::endpoint::Endpoint;
 use super::permissions::{READ, Requirement};
 use super::{ClusterApi, RouteResult, params};
-use crate::api::v1::{RotationDocument, RotationRequest, TokenMade, TokenRequest, TokensDocument};
+use crate::api::v1::{
+    CreatedToken, RotationDocument, RotationRequest, TokenRequest, TokensDocument,
+};
 use crate::api::{Problem, ProblemCode};
 use crate::backend::{Access, Backend};
 use crate::headers::{FROM, OPERATOR};
@@ -87,7 +89,7 @@ impl ClusterApi {
                 (ProblemCode::Unauthorized, String::from(advice))
             }
             // The member retries, and this node may have applied its admission by then.
-            Access::Known(Standing::Newer(member)) => {
+            Access::Known(Principal::Newer(member)) => {
                 let message =
                     format!("this node has not received the admission of member {member} yet");
                 (ProblemCode::NotReady, message)
@@ -96,7 +98,7 @@ impl ClusterApi {
                 ProblemCode::Forbidden,
                 forbidden_message(required, principal),
             ),
-            Access::Unproven(reason) => (ProblemCode::Unauthorized, reason),
+            Access::Unauthenticated(reason) => (ProblemCode::Unauthorized, reason),
             Access::Later(reason) => (ProblemCode::NotReady, reason),
             Access::Plain { .. } => {
                 let host = head.header("host").unwrap_or("this node");
@@ -117,7 +119,7 @@ impl ClusterApi {
     /// or in a cluster without tokens the name that the caller claims.
     pub(super) fn operator(&self, request: &Request) -> Result<Option<Arc<str>>, Problem> {
         match self.backend.access(request) {
-            Access::Known(Standing::Client(_, token)) => {
+            Access::Known(Principal::Client(_, token)) => {
                 let view = self.formed()?.view;
                 let token = view.state.security().token(&token);
                 // The token that a node writes for its own machine is not in the replicated state.
@@ -168,7 +170,7 @@ impl ClusterApi {
         let operator = self.operator(request)?;
         let token = self.backend.create_token(body, operator.as_deref());
         let token = token.await?;
-        Ok(Response::json(200, &TokenMade::new(token)))
+        Ok(Response::json(200, &CreatedToken::new(token)))
     }
 
     /// `DELETE /v1/tokens/{name}`.
@@ -195,7 +197,7 @@ impl Reader {
         loop {
             tokio::time::sleep(RECHECK_INTERVAL).await;
             match self.backend.access(&self.head) {
-                Access::Unproven(_) | Access::Known(Standing::Former(_)) => return,
+                Access::Unauthenticated(_) | Access::Known(Principal::Former(_)) => return,
                 Access::Open => return std::future::pending().await,
                 _ => {}
             }
@@ -207,7 +209,7 @@ impl Reader {
             Access::Open => true,
             Access::Known(principal) => READ.allows(principal),
             Access::Anonymous { may_read } => may_read,
-            Access::Plain { .. } | Access::Unproven(_) | Access::Later(_) => false,
+            Access::Plain { .. } | Access::Unauthenticated(_) | Access::Later(_) => false,
         }
     }
 
@@ -238,8 +240,8 @@ fn operator_header(request: &Request) -> Option<String> {
 }
 
 /// Checks that a member does not impersonate another one.
-fn check_sender(head: &Request, principal: Standing) -> Result<(), Problem> {
-    let (Standing::Member(known) | Standing::Newer(known) | Standing::Former(known)) = principal
+fn check_sender(head: &Request, principal: Principal) -> Result<(), Problem> {
+    let (Principal::Member(known) | Principal::Newer(known) | Principal::Former(known)) = principal
     else {
         return Ok(());
     };
@@ -253,12 +255,12 @@ fn check_sender(head: &Request, principal: Standing) -> Result<(), Problem> {
     }
 }
 
-fn forbidden_message(required: Requirement, principal: Standing) -> String {
+fn forbidden_message(required: Requirement, principal: Principal) -> String {
     let given = match principal {
-        Standing::Client(permission, _) => format!("this token has `{permission}`"),
-        Standing::Joining(_) => String::from("this token is only for joining"),
-        Standing::Newer(_) | Standing::Member(_) => String::from("it comes from a member"),
-        Standing::Former(member) => format!("member {member} was removed from the cluster"),
+        Principal::Client(permission, _) => format!("this token has `{permission}`"),
+        Principal::Joining(_) => String::from("this token is only for joining"),
+        Principal::Newer(_) | Principal::Member(_) => String::from("it comes from a member"),
+        Principal::Former(member) => format!("member {member} was removed from the cluster"),
     };
     match required {
         Requirement::Client(permission) => format!("the request needs `{permission}`; {given}"),
@@ -274,7 +276,7 @@ mod tests {
 
     #[test]
     fn a_removed_member_reads_nothing_more() {
-        let removed = Standing::Former(RaftId(7));
+        let removed = Principal::Former(RaftId(7));
         for kind in [
             RpcKind::Follow,
             RpcKind::FollowSnapshot,
@@ -282,7 +284,7 @@ mod tests {
             RpcKind::Propose,
         ] {
             assert!(!Requirement::Node(kind).allows(removed), "{kind}");
-            assert!(Requirement::Node(kind).allows(Standing::Member(RaftId(7))));
+            assert!(Requirement::Node(kind).allows(Principal::Member(RaftId(7))));
         }
         assert!(!READ.allows(removed));
     }

@@ -149,7 +149,7 @@ impl ClusterApi {
         let state = Arc::clone(&self.formed()?.view.state);
         let wanted: RecoveryRequest = params::json(request)?;
         let dry_run = params::flag(request, "dry_run")?;
-        let partitions = self.backend.give_up(&wanted.lost, dry_run).await?;
+        let partitions = self.backend.recover(&wanted.lost, dry_run).await?;
         let is_lost = |node| {
             let node = state.node(node);
             node.is_none_or(|node| wanted.lost.contains(&node.id))

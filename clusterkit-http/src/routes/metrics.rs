@@ -24,7 +24,7 @@ use prometheus_client::registry::{Registry, Unit};
 use super::ClusterApi;
 use super::exposition::Exposition;
 use crate::api::v1::StatusDocument;
-use crate::backend::FigureValue;
+use crate::backend::MetricData;
 use crate::limit::ProcessLimit;
 use crate::server::Response;
 
@@ -82,8 +82,8 @@ impl ClusterApi {
         for figure in self.backend.figures() {
             let (name, help) = (figure.name, figure.help);
             match figure.value {
-                FigureValue::Counter(value) => counter(&mut registry, name, help, value),
-                FigureValue::Gauge(value) => gauge(&mut registry, name, help, value),
+                MetricData::Counter(value) => counter(&mut registry, name, help, value),
+                MetricData::Gauge(value) => gauge(&mut registry, name, help, value),
             }
         }
         ProcessLimit::metric().register(&mut registry);

@@ -55,7 +55,7 @@ use crate::clock;
 use crate::grpc::{codec, method::PEER_SERVICE, method::Rpc, response};
 use crate::server::{EXEMPT_BODY_BYTES, Handler, Request, Response};
 use crate::transport::{PEER_PATH, SNAPSHOT_MAX_BYTES, uses_link};
-use crate::{Durations, Method, headers, input, trace};
+use crate::{DurationHistogram, Method, headers, input, trace};
 use endpoint::Endpoint;
 #[cfg(feature = "openapi")]
 pub use openapi::openapi;
@@ -111,7 +111,7 @@ pub struct ClusterApi {
     watchers: Arc<Semaphore>,
     requests: AtomicU64,
     errors: AtomicU64,
-    durations: Durations,
+    durations: DurationHistogram,
     rendered: Arc<Rendered>,
     /// Further origins whose pages may change the cluster.
     origins: Vec<String>,
@@ -152,7 +152,7 @@ impl ClusterApi {
             limits,
             requests: AtomicU64::new(0),
             errors: AtomicU64::new(0),
-            durations: Durations::of_requests(),
+            durations: DurationHistogram::of_requests(),
             rendered: Arc::default(),
             origins: Vec::new(),
             #[cfg(feature = "grpc")]
@@ -212,7 +212,7 @@ impl ClusterApi {
             return None;
         }
         match self.endpoint(path) {
-            Ok(None) => self.backend.program(),
+            Ok(None) => self.backend.application(),
             _ => None,
         }
     }
@@ -379,7 +379,7 @@ impl ClusterApi {
     /// Returns the leader in `view`, as `/v1/status` reports it: no leader while this node has no quorum.
     fn leadership(&self, view: &View) -> Leadership {
         let known = view.leadership;
-        match self.backend.has_majority() {
+        match self.backend.has_quorum() {
             true => known,
             false => Leadership {
                 leader: None,
@@ -612,7 +612,7 @@ impl Handler for ClusterApi {
             return response;
         }
         let response = response.header(headers::NODE, self.backend.info().id.as_str());
-        if self.backend.has_majority() {
+        if self.backend.has_quorum() {
             response
         } else {
             response.header(headers::STALE, "1")

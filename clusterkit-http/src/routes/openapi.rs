@@ -18,11 +18,11 @@ use crate::api::compat::{
 };
 use crate::api::load::{BalancingRequest, LoadDocument, LoadPlanDocument};
 use crate::api::v1::{
-    ChangedDocument, ConfigDocument, DataListDocument, EventsDocument, ExplainDocument,
-    LocateDocument, MayStopDocument, NodeChangeDocument, NodeDetailDocument, NodeListDocument,
-    OperationDocument, OperationsDocument, PauseRequest, PausesDocument, PlansDocument,
-    PrestopDocument, RebalanceDocument, RecoveryDocument, RecoveryRequest, RotationDocument,
-    RotationRequest, SettingsChangeDocument, SettledDocument, StatusDocument, TokenMade,
+    ChangedDocument, ConfigDocument, CreatedToken, DataListDocument, EventsDocument,
+    ExplainDocument, LocateDocument, MayStopDocument, NodeChangeDocument, NodeDetailDocument,
+    NodeListDocument, OperationDocument, OperationsDocument, PauseRequest, PausesDocument,
+    PlansDocument, PrestopDocument, RebalanceDocument, RecoveryDocument, RecoveryRequest,
+    RotationDocument, RotationRequest, SettingsChangeDocument, SettledDocument, StatusDocument,
     TokenRequest, TokensDocument,
 };
 use crate::api::verify::VerifyDocument;
@@ -388,7 +388,7 @@ fn describe(endpoint: &Endpoint, method: Method, schemas: &mut SchemaGenerator) 
         ),
         Endpoint::Authority => ("The cluster's CA certificates", Value::Null),
         Endpoint::RotateAuthority => ("Rotate the cluster's CA", schema::<RotationDocument>(s)),
-        Endpoint::Tokens if posts => ("Create a token", schema::<TokenMade>(s)),
+        Endpoint::Tokens if posts => ("Create a token", schema::<CreatedToken>(s)),
         Endpoint::Tokens => (
             "All tokens, without their secrets",
             schema::<TokensDocument>(s),

@@ -1,6 +1,6 @@
 //! The access rules: which principal may send which request. The manual's page "Security" shows them to operators.
 
-use clusterkit_core::security::{Permission, Standing};
+use clusterkit_core::security::{Permission, Principal};
 use clusterkit_raft::transport::RpcKind;
 
 use super::endpoint::Endpoint;
@@ -51,28 +51,28 @@ impl Requirement {
         }
     }
 
-    pub(super) fn allows(self, principal: Standing) -> bool {
+    pub(super) fn allows(self, principal: Principal) -> bool {
         match self {
             Self::Public => true,
             Self::Client(needed) => match principal {
-                Standing::Member(_) => true,
-                Standing::Client(given, _) => given >= needed,
-                Standing::Newer(_) | Standing::Former(_) | Standing::Joining(_) => false,
+                Principal::Member(_) => true,
+                Principal::Client(given, _) => given >= needed,
+                Principal::Newer(_) | Principal::Former(_) | Principal::Joining(_) => false,
             },
             Self::Node(kind) => match principal {
-                Standing::Member(_) => true,
-                Standing::Newer(_) => kind == RpcKind::Identify || is_raft_rpc(kind),
+                Principal::Member(_) => true,
+                Principal::Newer(_) => kind == RpcKind::Identify || is_raft_rpc(kind),
                 // The receiver decides which Raft messages it still needs from a removed member. The other responses
                 // tell the member that it was removed. It may not follow the log, or it could do so forever.
-                Standing::Former(_) => {
+                Principal::Former(_) => {
                     let allowed = [RpcKind::Identify, RpcKind::Heartbeat, RpcKind::Join];
                     allowed.contains(&kind) || is_raft_rpc(kind)
                 }
-                Standing::Joining(_) => matches!(
+                Principal::Joining(_) => matches!(
                     kind,
                     RpcKind::Identify | RpcKind::Join | RpcKind::Certificate
                 ),
-                Standing::Client(..) => false,
+                Principal::Client(..) => false,
             },
         }
     }

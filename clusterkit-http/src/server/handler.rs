@@ -32,8 +32,7 @@ pub struct ServerLimits {
     pub brief_timeout: Duration,
     /// Timeout for the handshake of a new connection, such as one that authenticates the caller. Plain TCP has none.
     /// Default 5 s.
-    #[doc(alias = "handshake_timeout")]
-    pub greeting_timeout: Duration,
+    pub handshake_timeout: Duration,
     /// Timeout for receiving the head of a request. An idle connection is also closed after this time. Default 30 s.
     pub header_read_timeout: Duration,
     /// How long writes to a connection may stall before it is closed. This happens, for example, if the remote machine
@@ -50,7 +49,7 @@ impl Default for ServerLimits {
             connections: 8_192,
             reserved_connections: 0,
             brief_timeout: Duration::from_secs(5),
-            greeting_timeout: Duration::from_secs(5),
+            handshake_timeout: Duration::from_secs(5),
             header_read_timeout: Duration::from_secs(30),
             write_stall_timeout: Duration::from_secs(30),
             body_budget: 512 << 20,

@@ -125,7 +125,7 @@ impl Service {
     /// Responds with 503 on a connection above the limit and closes it, without waiting. If the handshake is not ready
     /// at once, there is no response.
     pub(crate) fn reject(arrival: Arrival) {
-        let Some(Ok((mut stream, _))) = arrival.greet.now_or_never() else {
+        let Some(Ok((mut stream, _))) = arrival.handshake.now_or_never() else {
             return;
         };
         // The connection is closed here even if nothing could be written.
@@ -139,7 +139,7 @@ impl Service {
         let address = arrival.address;
         let handshake = tokio::select! {
             biased;
-            handshake = timeout(self.shared.limits.greeting_timeout, arrival.greet) => handshake,
+            handshake = timeout(self.shared.limits.handshake_timeout, arrival.handshake) => handshake,
             () = ending.cancelled() => return,
         };
         let (stream, proof) = match handshake {

@@ -135,7 +135,7 @@ impl Listener for PipeListener {
         Ok(Arrival {
             address: CALLER,
             // Unauthenticated, so a secured node refuses every request.
-            greet: Box::pin(ready(Ok((stream, Proof::Plain)))),
+            handshake: Box::pin(ready(Ok((stream, Proof::Plain)))),
         })
     }
 }

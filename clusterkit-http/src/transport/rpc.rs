@@ -69,7 +69,7 @@ pub(super) fn request(kind: RpcKind, headers: Headers, body: Bytes) -> HttpReque
     if kind == RpcKind::FollowSnapshot {
         request = request.response_limit_bytes(SNAPSHOT_MAX_BYTES);
     }
-    request.body(body).within(timeout_of(kind))
+    request.body(body).timeout(timeout_of(kind))
 }
 
 pub(super) const fn timeout_of(kind: RpcKind) -> Duration {

@@ -137,7 +137,7 @@ async fn each_failure_has_its_own_error_variant() {
     let (server, echo, address) = start(ServerLimits::default()).await;
     let client = HttpClient::default();
 
-    let slow = HttpRequest::get("/wait").within(Duration::from_millis(50));
+    let slow = HttpRequest::get("/wait").timeout(Duration::from_millis(50));
     let error = client.send(&address, slow).await.unwrap_err();
     assert!(matches!(error, HttpError::Timeout { .. }), "{error}");
     assert!(error.is_outcome_unknown() && !error.is_retryable());
@@ -194,11 +194,11 @@ async fn connections_to_one_address_are_limited() {
     let client = HttpClient::new(limits);
     let long = client.send(
         &address,
-        HttpRequest::get("/wait").within(Duration::from_millis(400)),
+        HttpRequest::get("/wait").timeout(Duration::from_millis(400)),
     );
     let second = client.send(
         &address,
-        HttpRequest::get("/echo").within(Duration::from_millis(100)),
+        HttpRequest::get("/echo").timeout(Duration::from_millis(100)),
     );
     let (long, second) = tokio::join!(long, second);
     assert!(matches!(long, Err(HttpError::Timeout { .. })));
@@ -232,7 +232,7 @@ async fn after_one_failure_other_connections_to_a_dead_host_are_not_tried() {
     let (address, _serving) = vanishing().await;
     let client = HttpClient::default();
     let send = |deadline| {
-        let request = HttpRequest::get("/").within(Duration::from_millis(deadline));
+        let request = HttpRequest::get("/").timeout(Duration::from_millis(deadline));
         client.send(&address, request)
     };
     let (first, second, third) = tokio::join!(send(5_000), send(5_000), send(5_000));

@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use clusterkit_core::adjust::{Adjustment, MayStop, may_stop, what_if};
+use clusterkit_core::adjust::{Adjustment, MayStop, dry_run, may_stop};
 use clusterkit_core::command::{Applied, Command, Expected, Rejected};
 use clusterkit_core::config::ClusterConfig;
 use clusterkit_core::control::{ControlPlane, ControlStats, Leadership, ProposeError, View};
 use clusterkit_core::coordinator::plan_request;
-use clusterkit_core::copying::CopyBook;
+use clusterkit_core::copying::ProgressTracker;
 use clusterkit_core::event::{LeaveReason, PlanTrigger};
 use clusterkit_core::explain::{PlanHistory, PlanRecord, PreviewId};
 use clusterkit_core::hash::{HashAlgorithm, HashConfig};
@@ -192,7 +192,7 @@ impl ControlPlane for Memory {
 pub(crate) struct FakeNode {
     pub(crate) control: Arc<Memory>,
     pub(crate) joined: AtomicBool,
-    pub(crate) has_majority: AtomicBool,
+    pub(crate) has_quorum: AtomicBool,
     pub(crate) legacy: bool,
     pub(crate) peers: Arc<Peers>,
     /// How every caller is authenticated.
@@ -227,7 +227,7 @@ impl PeerHandler for Peers {
 
 #[async_trait]
 impl Backend for FakeNode {
-    fn program(&self) -> Option<Arc<dyn Handler>> {
+    fn application(&self) -> Option<Arc<dyn Handler>> {
         self.application.lock().unwrap().clone()
     }
 
@@ -277,15 +277,15 @@ impl Backend for FakeNode {
         unsettled(&self.control.view().state)
     }
 
-    fn has_majority(&self) -> bool {
-        self.has_majority.load(Ordering::SeqCst) && self.unready_because().is_none()
+    fn has_quorum(&self) -> bool {
+        self.has_quorum.load(Ordering::SeqCst) && self.unready_because().is_none()
     }
 
     fn status(&self, view: &View) -> StatusDocument {
         let votes = Votes {
             standbys: Vec::new(),
             voters: self.control.stats().voters,
-            have_majority: self.has_majority(),
+            has_quorum: self.has_quorum(),
         };
         StatusDocument::new(Status::of(&view.state, &votes, NOW), &votes, view)
     }
@@ -386,7 +386,7 @@ impl Backend for FakeNode {
         let state = self.control.view().state.clone();
         let command = adjustment.command(&state, NOW).unwrap();
         let mut document =
-            RebalanceDocument::new(record(&what_if(&state, &command)?).preview().unwrap());
+            RebalanceDocument::new(record(&dry_run(&state, &command)?).preview().unwrap());
         document.id = None;
         document.dry_run = true;
         Ok(document)
@@ -401,7 +401,7 @@ impl Backend for FakeNode {
         Ok(self.control.apply(&command.asked_by(operator, 1))?)
     }
 
-    async fn give_up(&self, _: &[NodeId], _: bool) -> Result<Vec<PartitionId>, Problem> {
+    async fn recover(&self, _: &[NodeId], _: bool) -> Result<Vec<PartitionId>, Problem> {
         Err(Problem::new(
             ProblemCode::Rejected,
             "the cluster has a majority",
@@ -444,7 +444,7 @@ impl Backend for FakeNode {
         let protected = Some(false);
         let view = self.control.view();
         (
-            operations(&view.state, protected, &CopyBook::default(), NOW),
+            operations(&view.state, protected, &ProgressTracker::default(), NOW),
             protected,
         )
     }
@@ -553,7 +553,7 @@ impl Cluster {
         let node = Arc::new(FakeNode {
             control: Arc::new(control),
             joined: AtomicBool::new(true),
-            has_majority: AtomicBool::new(true),
+            has_quorum: AtomicBool::new(true),
             legacy: self.legacy,
             peers: Arc::default(),
             access: Mutex::new(Access::Open),

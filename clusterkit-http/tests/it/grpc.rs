@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use clusterkit_core::config::DATA_VALUE_MAX_BYTES;
 use clusterkit_core::id::{RaftId, TokenId};
-use clusterkit_core::security::{Permission, Standing};
+use clusterkit_core::security::{Permission, Principal};
 use clusterkit_http::api::v1::{LocateDocument, StatusDocument};
 use clusterkit_http::backend::Access;
 use clusterkit_http::client::{HttpClient, HttpRequest};
@@ -84,14 +84,14 @@ async fn each_method_and_caller_gets_the_same_verdict_as_over_http() {
     }));
     let token = TokenId::from_bytes([1; 32]);
     let principals = [
-        Standing::Member(RaftId(2)),
-        Standing::Member(RaftId(3)),
-        Standing::Newer(RaftId(2)),
-        Standing::Former(RaftId(2)),
-        Standing::Joining(token),
-        Standing::Client(Permission::Read, token),
-        Standing::Client(Permission::Data, token),
-        Standing::Client(Permission::Operate, token),
+        Principal::Member(RaftId(2)),
+        Principal::Member(RaftId(3)),
+        Principal::Newer(RaftId(2)),
+        Principal::Former(RaftId(2)),
+        Principal::Joining(token),
+        Principal::Client(Permission::Read, token),
+        Principal::Client(Permission::Data, token),
+        Principal::Client(Permission::Operate, token),
     ];
     let others = [
         Access::Open,
@@ -99,7 +99,7 @@ async fn each_method_and_caller_gets_the_same_verdict_as_over_http() {
         Access::Plain { may_read: true },
         Access::Anonymous { may_read: false },
         Access::Anonymous { may_read: true },
-        Access::Unproven("revoked".into()),
+        Access::Unauthenticated("revoked".into()),
         Access::Later("too new".into()),
     ];
     let mut seen = Vec::new();

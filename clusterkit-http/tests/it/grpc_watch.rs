@@ -170,7 +170,7 @@ async fn a_watch_sends_keep_alives_and_ends_with_the_reason() {
         () = writes => {}
     }
 
-    *node.access.lock().unwrap() = Access::Unproven("revoked".into());
+    *node.access.lock().unwrap() = Access::Unauthenticated("revoked".into());
     let revoked = update(&mut watch).await.unwrap_err();
     assert_eq!(revoked.code(), Code::Unauthenticated);
     *node.access.lock().unwrap() = Access::Open;

@@ -68,15 +68,15 @@ impl Listener for TestListener {
     }
 
     async fn accept(&self) -> io::Result<Arrival> {
-        let Arrival { address, greet } = self.tcp.accept().await?;
-        let greet = match self.is_first.swap(false, Ordering::SeqCst) {
+        let Arrival { address, handshake } = self.tcp.accept().await?;
+        let handshake = match self.is_first.swap(false, Ordering::SeqCst) {
             true => Box::pin(async move {
-                let _connection = greet.await?;
+                let _connection = handshake.await?;
                 pending().await
             }),
-            false => greet,
+            false => handshake,
         };
-        Ok(Arrival { address, greet })
+        Ok(Arrival { address, handshake })
     }
 }
 
@@ -109,7 +109,7 @@ async fn is_closed(stream: &mut TcpStream) -> bool {
 #[tokio::test]
 async fn a_stuck_handshake_delays_neither_other_callers_nor_the_shutdown() {
     let mut limits = ServerLimits::default();
-    limits.greeting_timeout = Duration::from_secs(3_600);
+    limits.handshake_timeout = Duration::from_secs(3_600);
     let (server, address) = serve(limits).await;
     let mut stuck = TcpStream::connect(&address).await.unwrap();
     let client = HttpClient::default();
@@ -122,7 +122,7 @@ async fn a_stuck_handshake_delays_neither_other_callers_nor_the_shutdown() {
 #[tokio::test]
 async fn a_handshake_timeout_closes_the_connection() {
     let mut limits = ServerLimits::default();
-    limits.greeting_timeout = Duration::from_millis(50);
+    limits.handshake_timeout = Duration::from_millis(50);
     let (_server, address) = serve(limits).await;
     let mut stuck = TcpStream::connect(&address).await.unwrap();
     assert!(is_closed(&mut stuck).await);

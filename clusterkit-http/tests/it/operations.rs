@@ -47,14 +47,11 @@ async fn no_endpoint_reports_a_leader_that_has_no_quorum() {
         ("/metrics", "clusterkit_is_leader 1\n"),
         ("/metrics", "clusterkit_has_leader 1\n"),
     ];
-    for has_majority in [true, false] {
-        served
-            .node
-            .has_majority
-            .store(has_majority, Ordering::SeqCst);
+    for has_quorum in [true, false] {
+        served.node.has_quorum.store(has_quorum, Ordering::SeqCst);
         for (target, text) in leads {
             let answer = get(target).await;
-            assert_eq!(answer.contains(text), has_majority, "{target}: {answer}");
+            assert_eq!(answer.contains(text), has_quorum, "{target}: {answer}");
         }
     }
 }

@@ -211,18 +211,18 @@ impl Listener for PeerListener {
     }
 
     async fn accept(&self) -> io::Result<Arrival> {
-        let Arrival { address, greet } = self.0.accept().await?;
+        let Arrival { address, handshake } = self.0.accept().await?;
         self.1.connections.fetch_add(1, Ordering::SeqCst);
         let has_http2 = self.1.support() != Support::NoHttp2;
-        let greet = Box::pin(async move {
-            let (stream, proof) = greet.await?;
+        let handshake = Box::pin(async move {
+            let (stream, proof) = handshake.await?;
             let mut stream = Peeked::new(stream);
             if !has_http2 && stream.begins_with(b"PRI ").await? {
                 return Err(io::ErrorKind::InvalidData.into());
             }
             Ok((Box::new(stream) as BoxStream, proof))
         });
-        Ok(Arrival { address, greet })
+        Ok(Arrival { address, handshake })
     }
 }
 

@@ -89,7 +89,7 @@ impl Backend for Real {
         None
     }
 
-    fn has_majority(&self) -> bool {
+    fn has_quorum(&self) -> bool {
         true
     }
 
@@ -157,7 +157,7 @@ impl Backend for Real {
         unused()
     }
 
-    async fn give_up(&self, _: &[NodeId], _: bool) -> Result<Vec<PartitionId>, Problem> {
+    async fn recover(&self, _: &[NodeId], _: bool) -> Result<Vec<PartitionId>, Problem> {
         Err(Problem::new(
             ProblemCode::Rejected,
             "the cluster has a majority",

@@ -310,7 +310,7 @@ async fn shutdown_ends_watches_and_polls() {
     let mut events = served.open(&format!("/v1/events?after={newest}")).await;
     let request = HttpRequest::get(format!("/v1/watch?after={epoch}&wait_ms=60000"))
         .header("accept", "application/json")
-        .within(LIMIT);
+        .timeout(LIMIT);
     let client = HttpClient::default();
     let poll = client.send(&served.address, request);
     let stopping = async {

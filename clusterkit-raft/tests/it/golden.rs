@@ -24,7 +24,7 @@ use clusterkit_core::member::joining::Peer;
 use clusterkit_core::node::{NodeSpec, NodeStatus};
 use clusterkit_core::notice::{Impact, Notice};
 use clusterkit_core::pause::Work;
-use clusterkit_core::security::{Authority, Grant, Succession, TokenFlaw, TokenRecord};
+use clusterkit_core::security::{Authority, CaRotation, Grant, InvalidToken, TokenRecord};
 use clusterkit_core::slowness::Resource;
 use clusterkit_core::state::ClusterState;
 use clusterkit_core::store::StoreSpec;
@@ -246,7 +246,7 @@ fn commands() -> Vec<Command> {
                 key: KeyId::from_bytes([8; 32]),
                 certificate: Arc::from([48, 130, 3]),
             },
-            succession: Some(Succession {
+            succession: Some(CaRotation {
                 former: KeyId::from_bytes([6; 32]),
                 link: Arc::from([48, 130, 4]),
                 back: Arc::from([48, 130, 5]),
@@ -498,7 +498,7 @@ fn refusals() -> Vec<Rejected> {
         },
         Rejected::TokenRefused {
             id: id.clone(),
-            flaw: TokenFlaw::Expired(AT),
+            flaw: InvalidToken::Expired(AT),
         },
         Rejected::OtherKey { node },
         Rejected::AlreadySecured,

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clusterkit::ClusterKit;
-use clusterkit::error::AskError;
+use clusterkit::error::RpcError;
 use clusterkit::id::RaftId;
 use clusterkit_raft::codec;
 
@@ -32,7 +32,7 @@ pub(super) async fn send(
         let (next, request) = match relay {
             Some(relay) => (
                 relay,
-                encode(&Request::Relay { to, request }).map_err(AskError::NotDelivered)?,
+                encode(&Request::Relay { to, request }).map_err(RpcError::NotDelivered)?,
             ),
             None => (to, request),
         };

@@ -7,11 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use clusterkit::cluster::UnixMillis;
 use clusterkit::id::{Epoch, PartitionId, RaftId, StageId};
 use clusterkit_core::partition::{Joining, Migration, OutOfSync, Partition, Stage};
 use clusterkit_core::planted::{Bug, is_on, plant};
-use clusterkit_core::time::Instant;
+use clusterkit_core::time::{Instant, UnixMillis};
 
 use self::flaws::Flaws;
 use super::condition::Flaw;

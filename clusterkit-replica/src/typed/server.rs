@@ -6,7 +6,7 @@ use bytes::Bytes;
 use clusterkit::cluster::Instant;
 use clusterkit::error::{ConfigError, StartError};
 use clusterkit::id::PartitionId;
-use clusterkit::metrics::{Counters, Durations, Metric};
+use clusterkit::metrics::{Counters, DurationHistogram, Metric};
 use clusterkit_http::DurationSeries;
 use clusterkit_http::calls::{CallRefusal, CallReplies, CallRequest, NAME_MAX_BYTES};
 use tracing::Span;
@@ -18,7 +18,7 @@ use crate::metrics::BOUNDS;
 pub(super) struct Server {
     /// Each with its series of `durations`.
     handlers: Vec<(Handler, DurationSeries)>,
-    durations: Durations,
+    durations: DurationHistogram,
     errors: Counters,
 }
 
@@ -57,7 +57,7 @@ impl Server {
                 )));
             }
         }
-        let durations = Durations::new(
+        let durations = DurationHistogram::new(
             "call_duration",
             "Time until a typed call had its answer",
             BOUNDS,
@@ -75,7 +75,7 @@ impl Server {
 
     pub(super) fn metrics(&self) -> [Metric; 2] {
         [
-            Metric::Durations(self.durations.clone()),
+            Metric::DurationHistogram(self.durations.clone()),
             Metric::Counters(self.errors.clone()),
         ]
     }

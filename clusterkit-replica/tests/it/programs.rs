@@ -33,7 +33,7 @@ async fn write_notes(address: String, name: String, written: &RefCell<Vec<String
     for number in 0..u64::MAX {
         let name = format!("{name}-{number}");
         let put = HttpRequest::new(Method::Put, format!("/notes/{name}")).body(name.clone());
-        match client.send(&address, put.within(LIMIT)).await {
+        match client.send(&address, put.timeout(LIMIT)).await {
             Ok(answer) if answer.is_success() => written.borrow_mut().push(name),
             _ => drop(tries.tick().await),
         }

@@ -408,7 +408,7 @@ async fn a_request_id_is_shared_by_clients_the_json_route_and_write_once() {
         ];
         for (request, status, text) in cases {
             let response = http
-                .send(node.address(), request.within(Duration::from_secs(30)))
+                .send(node.address(), request.timeout(Duration::from_secs(30)))
                 .await
                 .unwrap();
             let body = String::from_utf8_lossy(response.body());

@@ -98,12 +98,11 @@ pub enum Precondition {
 }
 
 /// The outcome of an operation.
-#[doc(alias = "Outcome")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(clippy::exhaustive_enums, reason = "applied, not applied or unknown")]
-pub enum Ending {
+pub enum Outcome {
     /// The operation took effect between the call and the return.
-    Done(Answer),
+    Done(Response),
     /// The operation was not applied and never will be.
     Failed,
     /// The operation may be applied at any time after the call, or never.
@@ -111,10 +110,9 @@ pub enum Ending {
 }
 
 /// The response that the client received.
-#[doc(alias = "Response")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[allow(clippy::exhaustive_enums, reason = "the answers to `Call`")]
-pub enum Answer {
+#[allow(clippy::exhaustive_enums, reason = "the responses to a `ClientCall`")]
+pub enum Response {
     /// A read found this.
     Found(Seen),
     /// The key was written or deleted. The version is present if the response contains it.
@@ -169,7 +167,7 @@ pub struct ClientOperation {
     /// Time of the return, `None` while the operation is pending.
     pub returned_at: Option<Duration>,
     /// The outcome. `Unknown` while the operation is pending.
-    pub outcome: Ending,
+    pub outcome: Outcome,
     invoked: u64,
     returned: u64,
 }
@@ -180,9 +178,9 @@ impl ClientOperation {
     }
 
     /// Returns the time of the return and the response, if the operation was carried out.
-    pub(super) fn done(&self) -> Option<(Moment, Answer)> {
+    pub(super) fn done(&self) -> Option<(Moment, Response)> {
         match (self.returned_at, self.outcome) {
-            (Some(at), Ending::Done(answer)) => Some(((at, self.returned), answer)),
+            (Some(at), Outcome::Done(answer)) => Some(((at, self.returned), answer)),
             _ => None,
         }
     }
@@ -201,15 +199,15 @@ impl ClientOperation {
     /// Returns the value that the operation may store, or `None` if it surely changes nothing.
     pub(crate) fn effect(&self) -> Option<Option<Value>> {
         match self.outcome {
-            Ending::Done(Answer::Written(_)) | Ending::Unknown => self.wanted(),
-            Ending::Done(_) | Ending::Failed => None,
+            Outcome::Done(Response::Written(_)) | Outcome::Unknown => self.wanted(),
+            Outcome::Done(_) | Outcome::Failed => None,
         }
     }
 
     /// Returns what the response says about the value of the key.
     pub(super) fn seen(&self) -> Option<Seen> {
         match self.outcome {
-            Ending::Done(Answer::Found(seen) | Answer::Mismatch(seen)) => Some(seen),
+            Outcome::Done(Response::Found(seen) | Response::Mismatch(seen)) => Some(seen),
             _ => None,
         }
     }
@@ -262,7 +260,7 @@ impl History {
             call,
             invoked_at: at,
             returned_at: None,
-            outcome: Ending::Unknown,
+            outcome: Outcome::Unknown,
             invoked: self.recorded,
             returned: 0,
         });
@@ -270,7 +268,7 @@ impl History {
     }
 
     /// Records the outcome of the operation `ticket`. Later outcomes of the same operation are ignored.
-    pub fn ended(&mut self, ticket: CallTicket, at: Duration, outcome: Ending) {
+    pub fn ended(&mut self, ticket: CallTicket, at: Duration, outcome: Outcome) {
         self.recorded += 1;
         let Some(operation) = self.operations.get_mut(ticket.0) else {
             return;
@@ -288,8 +286,8 @@ impl History {
         for operation in &mut self.operations {
             if operation.done().is_some() && is_excused(operation) {
                 operation.outcome = match operation.effect() {
-                    Some(_) => Ending::Unknown,
-                    None => Ending::Failed,
+                    Some(_) => Outcome::Unknown,
+                    None => Outcome::Failed,
                 };
             }
         }
@@ -366,13 +364,13 @@ impl fmt::Display for Precondition {
     }
 }
 
-impl fmt::Display for Ending {
+impl fmt::Display for Outcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Done(Answer::Found(seen)) => fmt::Display::fmt(seen, f),
-            Self::Done(Answer::Written(None)) => f.write_str("ok"),
-            Self::Done(Answer::Written(Some(version))) => write!(f, "ok {version}"),
-            Self::Done(Answer::Mismatch(seen)) => write!(f, "mismatch {seen}"),
+            Self::Done(Response::Found(seen)) => fmt::Display::fmt(seen, f),
+            Self::Done(Response::Written(None)) => f.write_str("ok"),
+            Self::Done(Response::Written(Some(version))) => write!(f, "ok {version}"),
+            Self::Done(Response::Mismatch(seen)) => write!(f, "mismatch {seen}"),
             Self::Failed => f.write_str("failed"),
             Self::Unknown => f.write_str("unknown"),
         }
@@ -408,12 +406,12 @@ mod tests {
         };
         let swap = history.invoke(2, "a", swap, at(2));
         history.invoke(3, "a", ClientCall::Read { fresh: false }, at(2));
-        let written = Ending::Done(Answer::Written(Some(version)));
+        let written = Outcome::Done(Response::Written(Some(version)));
         history.ended(write, at(3), written);
-        history.ended(write, at(4), Ending::Failed);
+        history.ended(write, at(4), Outcome::Failed);
         let seen = Seen::Value(Value(6), None);
-        history.ended(swap, at(4), Ending::Done(Answer::Mismatch(seen)));
-        history.ended(other, at(4), Ending::Unknown);
+        history.ended(swap, at(4), Outcome::Done(Response::Mismatch(seen)));
+        history.ended(other, at(4), Outcome::Unknown);
         let lines = [
             "c1 write 5 [0.001000 to 0.003000] ok v0.9",
             "c2 if v0.9 delete [0.002000 to 0.004000] mismatch -> 6",

@@ -24,10 +24,9 @@ use clusterkit_core::time::UnixMillis;
 use crate::Violation;
 
 /// The event that a hook was called for, reduced to what identifies it.
-#[doc(alias = "HookEvent")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[allow(clippy::exhaustive_enums, reason = "one variant per hook")]
-pub enum Told {
+pub enum HookEvent {
     /// `on_partition_change`.
     Partition {
         /// The partition.
@@ -55,7 +54,7 @@ pub enum Told {
     Missed(EventSeq, EventSeq),
 }
 
-impl Told {
+impl HookEvent {
     /// Returns the hook calls for `event`, in order. Each partition change is a call of its own.
     #[must_use]
     pub fn of(event: &Event) -> Vec<Self> {
@@ -137,7 +136,7 @@ pub enum CallEnd {
 #[allow(clippy::exhaustive_structs, reason = "event, begin and end")]
 pub struct HookCall {
     /// The event.
-    pub told: Told,
+    pub told: HookEvent,
     /// Time at which the call began.
     pub from: Duration,
     /// When and how the call ended, `None` while it runs.
@@ -233,7 +232,7 @@ const fn whole(seq: EventSeq) -> Place {
 
 /// One hook call that a committed event asks for.
 struct Fact<'a> {
-    told: Told,
+    told: HookEvent,
     event: &'a Event,
     change: Option<&'a PartitionChanged>,
 }
@@ -241,7 +240,7 @@ struct Fact<'a> {
 /// The committed events, indexed for the checks.
 struct Log<'a> {
     facts: BTreeMap<Place, Fact<'a>>,
-    by_told: HashMap<Told, Vec<Place>>,
+    by_told: HashMap<HookEvent, Vec<Place>>,
     rejoins: Vec<Place>,
     last_of_partition: BTreeMap<PartitionId, Place>,
     /// The last time that a node left or came back.
@@ -258,9 +257,9 @@ impl<'a> Log<'a> {
             last_of_node: BTreeMap::new(),
         };
         let facts = committed.iter().flat_map(|event| {
-            let told = Told::of(event)
+            let told = HookEvent::of(event)
                 .into_iter()
-                .chain(Told::stale_cleanups(event))
+                .chain(HookEvent::stale_cleanups(event))
                 .enumerate();
             told.map(move |(at, told)| (event, at, told))
         });
@@ -275,14 +274,14 @@ impl<'a> Log<'a> {
             };
             log.facts.insert(place, fact);
             match told {
-                Told::Partition { partition, .. } if change.is_some() => {
+                HookEvent::Partition { partition, .. } if change.is_some() => {
                     log.last_of_partition.insert(partition, place);
                 }
-                Told::Rejoined(node, _) => {
+                HookEvent::Rejoined(node, _) => {
                     log.rejoins.push(place);
                     log.last_of_node.insert(node, place);
                 }
-                Told::Left(node, _) => {
+                HookEvent::Left(node, _) => {
                     log.last_of_node.insert(node, place);
                 }
                 _ => {}
@@ -292,17 +291,17 @@ impl<'a> Log<'a> {
     }
 
     /// Returns the positions that match `told`, in order.
-    fn find(&self, told: Told) -> &[Place] {
+    fn find(&self, told: HookEvent) -> &[Place] {
         let found = self.by_told.get(&told).map(Vec::as_slice);
         let other = match told {
             // After missed events, a node is asked again for a cleanup without knowing which of the
             // two events caused it.
-            Told::Partition {
+            HookEvent::Partition {
                 partition,
                 stage: ChangeStage::Cleanup,
                 stage_id,
                 target,
-            } => Some(Told::Partition {
+            } => Some(HookEvent::Partition {
                 partition,
                 stage: ChangeStage::Reverted,
                 stage_id,
@@ -320,7 +319,7 @@ impl<'a> Log<'a> {
 
     /// Returns true if `node` need not receive the request at `place`, because its stage ended
     /// earlier.
-    fn is_overtaken(&self, node: RaftId, place: Place, told: Told) -> bool {
+    fn is_overtaken(&self, node: RaftId, place: Place, told: HookEvent) -> bool {
         let of_partition = told
             .partition()
             .and_then(|id| self.last_of_partition.get(&id));
@@ -393,7 +392,7 @@ impl<'a> Checker<'a> {
         let last = self.lanes.get(&lane).copied();
         let place = self.which(call, last)?;
         self.overlaps(call, place, last)?;
-        if let Told::Missed(from, to) = call.told {
+        if let HookEvent::Missed(from, to) = call.told {
             self.missed.push((from, to));
         } else if !self.was_missed(place) {
             self.in_order(call, place, last)?;
@@ -415,7 +414,7 @@ impl<'a> Checker<'a> {
             }
             Some(_) | None => {}
         }
-        if let (Told::Rejoined(..), Some((ended, _))) = (call.told, call.ended) {
+        if let (HookEvent::Rejoined(..), Some((ended, _))) = (call.told, call.ended) {
             self.rejoined.insert(place, ended);
         }
         let newest = last.map_or(place, |last| last.place.max(place));
@@ -429,7 +428,7 @@ impl<'a> Checker<'a> {
 
     /// Returns the position of the event that `call` is about.
     fn which(&self, call: &HookCall, last: Option<Last>) -> Result<Place, Violation> {
-        if let Told::Missed(_, to) = call.told {
+        if let HookEvent::Missed(_, to) = call.told {
             return Ok(whole(to));
         }
         let all = self.log.find(call.told);

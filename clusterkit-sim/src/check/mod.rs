@@ -17,19 +17,19 @@
 //! use std::time::Duration;
 //!
 //! use clusterkit_sim::check::linear::{self, Linear};
-//! use clusterkit_sim::check::{Answer, ClientCall, History, Ending, Seen, Value};
+//! use clusterkit_sim::check::{ClientCall, History, Outcome, Response, Seen, Value};
 //!
 //! let at = Duration::from_millis;
 //! let mut history = History::new();
 //! let write = history.invoke(1, "color", ClientCall::Write(Value(7)), at(10));
 //! let read = history.invoke(2, "color", ClientCall::Read { fresh: true }, at(12));
-//! let found = Answer::Found(Seen::Value(Value(7), None));
-//! history.ended(read, at(15), Ending::Done(found));
-//! history.ended(write, at(90), Ending::Unknown); // Timed out, but it was applied.
+//! let found = Response::Found(Seen::Value(Value(7), None));
+//! history.ended(read, at(15), Outcome::Done(found));
+//! history.ended(write, at(90), Outcome::Unknown); // Timed out, but it was applied.
 //! assert_eq!(linear::check(&history, 100_000), Ok(Linear::Holds));
 //!
 //! let late = history.invoke(2, "color", ClientCall::Read { fresh: true }, at(95));
-//! history.ended(late, at(96), Ending::Done(Answer::Found(Seen::Absent)));
+//! history.ended(late, at(96), Outcome::Done(Response::Found(Seen::Absent)));
 //! let violation = linear::check(&history, 100_000).unwrap_err();
 //! assert_eq!(violation.rule, "linearizable");
 //! ```
@@ -45,6 +45,6 @@ mod testing;
 
 use crate::Violation;
 pub use history::{
-    Answer, CallTicket, ClientCall, ClientOperation, Ending, History, Precondition, Seen, Value,
+    CallTicket, ClientCall, ClientOperation, History, Outcome, Precondition, Response, Seen, Value,
     WriteVersion,
 };

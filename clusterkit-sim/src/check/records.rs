@@ -15,7 +15,7 @@ use std::time::Duration;
 use clusterkit_core::collections::{CollectTree as _, SharedSort as _};
 use clusterkit_core::id::RaftId;
 
-use super::history::{ClientOperation, Ending, History, Moment, Seen, Value};
+use super::history::{ClientOperation, History, Moment, Outcome, Seen, Value};
 use crate::Violation;
 
 /// A moment after every other.
@@ -172,7 +172,7 @@ impl<'a> Writes<'a> {
         }];
         let mut failed = Vec::new();
         for &operation in operations {
-            if operation.outcome == Ending::Failed {
+            if operation.outcome == Outcome::Failed {
                 failed.push((operation.wanted().flatten(), operation));
             }
             if let Some(value) = operation.effect() {

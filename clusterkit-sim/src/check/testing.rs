@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::history::{
-    Answer, ClientCall, Ending, History, Precondition, Seen, Value, WriteVersion,
+    ClientCall, History, Outcome, Precondition, Response, Seen, Value, WriteVersion,
 };
 use crate::Rng;
 
@@ -31,7 +31,7 @@ pub(super) struct Planned {
     pub(super) call: ClientCall,
     pub(super) from: u64,
     pub(super) to: Option<u64>,
-    pub(super) outcome: Ending,
+    pub(super) outcome: Outcome,
     /// When the operation takes effect, `None` if never.
     effect: Option<u64>,
 }
@@ -88,13 +88,13 @@ fn plan(rng: &mut Rng, shape: Shape, client: u32, number: u64, now: u64) -> Plan
     let end = effect + rng.within(1..=15);
     let is_read = matches!(call, ClientCall::Read { .. });
     let (outcome, effect, to) = match rng.below(10) {
-        0 if shape.is_lossy => (Ending::Failed, None, Some(end)),
+        0 if shape.is_lossy => (Outcome::Failed, None, Some(end)),
         1 if shape.is_lossy && !is_read => {
             let late = rng.chance(500).then(|| now + rng.within(1..=80));
-            (Ending::Unknown, late, rng.chance(700).then_some(end))
+            (Outcome::Unknown, late, rng.chance(700).then_some(end))
         }
         _ => {
-            let told = Ending::Done(Answer::Found(Seen::Unsaid));
+            let told = Outcome::Done(Response::Found(Seen::Unsaid));
             (told, Some(effect), Some(end))
         }
     };
@@ -119,12 +119,12 @@ fn answer(rng: &mut Rng, op: &mut Planned, states: &mut States, index: u64) {
         None => Seen::Absent,
         Some((value, version)) => Seen::Value(value, rng.chance(500).then_some(version)),
     };
-    let written = Answer::Written(rng.chance(700).then_some(version));
+    let written = Response::Written(rng.chance(700).then_some(version));
     let found = match (&mut op.call, stands) {
-        (ClientCall::Read { fresh: true }, _) => Answer::Found(shown(rng, stands)),
+        (ClientCall::Read { fresh: true }, _) => Response::Found(shown(rng, stands)),
         (ClientCall::Read { fresh: false }, _) => {
             let old = states[rng.index(states.len())];
-            Answer::Found(shown(rng, old))
+            Response::Found(shown(rng, old))
         }
         (ClientCall::Write(value), _) => {
             states.push(Some((*value, version)));
@@ -150,7 +150,7 @@ fn answer(rng: &mut Rng, op: &mut Planned, states: &mut States, index: u64) {
                 states.push(value.map(|value| (value, version)));
                 written
             } else {
-                Answer::Mismatch(match stands {
+                Response::Mismatch(match stands {
                     _ if rng.chance(200) => Seen::Unsaid,
                     Some((_, version)) if rng.chance(700) => Seen::Version(version),
                     stands => shown(rng, stands),
@@ -158,7 +158,7 @@ fn answer(rng: &mut Rng, op: &mut Planned, states: &mut States, index: u64) {
             }
         }
     };
-    if let Ending::Done(answer) = &mut op.outcome {
+    if let Outcome::Done(answer) = &mut op.outcome {
         *answer = found;
     }
 }
@@ -171,11 +171,11 @@ pub(super) fn spoil(rng: &mut Rng, all: &mut [Planned]) {
     match rng.below(5) {
         0 => op.from = other.from,
         1 => op.to = other.to,
-        2 => op.outcome = Ending::Failed,
+        2 => op.outcome = Outcome::Failed,
         _ => {
             let answer = match &mut op.outcome {
-                Ending::Done(answer) => answer,
-                Ending::Failed | Ending::Unknown => return,
+                Outcome::Done(answer) => answer,
+                Outcome::Failed | Outcome::Unknown => return,
             };
             let version = WriteVersion {
                 epoch: 0,
@@ -188,13 +188,13 @@ pub(super) fn spoil(rng: &mut Rng, all: &mut [Planned]) {
                 _ => Seen::Value(Value(rng.within(1..=6)), None),
             };
             *answer = match *answer {
-                Answer::Found(_) => Answer::Found(seen),
-                Answer::Mismatch(_) if rng.chance(500) => Answer::Mismatch(seen),
-                Answer::Mismatch(_) => Answer::Written(Some(version)),
-                Answer::Written(_) if matches!(op.call, ClientCall::CompareAndSet { .. }) => {
-                    Answer::Mismatch(seen)
+                Response::Found(_) => Response::Found(seen),
+                Response::Mismatch(_) if rng.chance(500) => Response::Mismatch(seen),
+                Response::Mismatch(_) => Response::Written(Some(version)),
+                Response::Written(_) if matches!(op.call, ClientCall::CompareAndSet { .. }) => {
+                    Response::Mismatch(seen)
                 }
-                Answer::Written(_) => Answer::Written(Some(version)),
+                Response::Written(_) => Response::Written(Some(version)),
             };
         }
     }

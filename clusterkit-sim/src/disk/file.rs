@@ -161,7 +161,7 @@ impl Inode {
     }
 
     /// Flips one bit of the durable content, if the file is not empty. Returns its position.
-    pub(super) fn rot(&mut self, at: u64, bit: u8) -> Option<u64> {
+    pub(super) fn corrupt(&mut self, at: u64, bit: u8) -> Option<u64> {
         self.flip(at.checked_rem(self.durable.len())?, bit)
     }
 

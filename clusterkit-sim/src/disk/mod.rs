@@ -59,10 +59,9 @@ pub struct SimDisk {
 pub struct FileCopy(Inode);
 
 /// Counters of a disk.
-#[doc(alias = "DiskStats")]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct DiskFigures {
+pub struct DiskStats {
     /// Operations that change something, syncs included.
     pub operations: u64,
     /// Writes to files.
@@ -102,7 +101,7 @@ struct State {
     sync_takes: RangeInclusive<Duration>,
     /// The time until the syncs that hang will end.
     hangs_for: Duration,
-    figures: DiskFigures,
+    figures: DiskStats,
 }
 
 #[derive(Clone, Debug)]
@@ -153,7 +152,7 @@ impl SimDisk {
                 allows_ballast: false,
                 sync_takes: Duration::ZERO..=Duration::ZERO,
                 hangs_for: Duration::ZERO,
-                figures: DiskFigures::default(),
+                figures: DiskStats::default(),
             })),
         }
     }
@@ -270,12 +269,11 @@ impl SimDisk {
     }
 
     /// Flips one bit in the durable content of the file `name`. Returns its position.
-    #[doc(alias = "corrupt")]
-    pub fn rot(&self, name: &str) -> Option<u64> {
+    pub fn corrupt(&self, name: &str) -> Option<u64> {
         let mut guard = self.lock();
         let (at, bit) = (guard.rng.u64(), guard.rng.below(8));
         let file = guard.names.get(name)?;
-        let offset = lock(file).rot(at, u8::try_from(bit).unwrap_or(0));
+        let offset = lock(file).corrupt(at, u8::try_from(bit).unwrap_or(0));
         drop(guard);
         offset
     }
@@ -337,7 +335,7 @@ impl SimDisk {
 
     /// Returns the counters.
     #[must_use]
-    pub fn figures(&self) -> DiskFigures {
+    pub fn figures(&self) -> DiskStats {
         self.lock().figures
     }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::durability::number;
 use super::scenes::LONG;
 use super::world::World;
-use crate::check::{ClientCall, Ending, History};
+use crate::check::{ClientCall, History, Outcome};
 use crate::coverage::{Cause, Checker};
 use crate::{Fault, Side, Violation};
 
@@ -106,7 +106,7 @@ pub(super) fn check_served(history: &History, window: &Range<Duration>) -> Resul
         if is_write && operation.returned_at.is_some_and(|at| window.contains(&at)) {
             let (tried, is_served) = keys.entry(&operation.key).or_default();
             *tried += 1;
-            *is_served |= matches!(operation.outcome, Ending::Done(_));
+            *is_served |= matches!(operation.outcome, Outcome::Done(_));
         }
     }
     let mut keys = keys.into_iter();

@@ -80,12 +80,12 @@ struct State {
     wake: Vec<Waker>,
     /// Running hash of everything that arrived, for comparisons.
     hash: u64,
-    figures: NetworkFigures,
+    figures: NetworkStats,
 }
 
 /// Counters of the network.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct NetworkFigures {
+pub(crate) struct NetworkStats {
     pub(crate) connections: u64,
     pub(crate) segments: u64,
     pub(crate) bytes: u64,
@@ -240,7 +240,7 @@ impl Fabric {
             next_connection: 0,
             wake: Vec::new(),
             hash: 0,
-            figures: NetworkFigures::default(),
+            figures: NetworkStats::default(),
         });
         Self(state, Names::default())
     }
@@ -270,7 +270,7 @@ impl Fabric {
         self.lock().now
     }
 
-    pub(crate) fn figures(&self) -> NetworkFigures {
+    pub(crate) fn figures(&self) -> NetworkStats {
         self.lock().figures
     }
 

@@ -172,7 +172,7 @@ impl World {
             let (key, cluster) = (format!("{prefix}-{number:02}"), self.clusters().next());
             let request = HttpRequest::post(format!("/kv/set?key={key}"))
                 .body("value")
-                .within(REQUEST_TIMEOUT);
+                .timeout(REQUEST_TIMEOUT);
             if self.send(cluster, request)? == Some(200) {
                 acknowledged.push(key);
             }

@@ -18,7 +18,7 @@ use clusterkit_core::id::{EventSeq, RaftId};
 
 use super::fabric::Fabric;
 use crate::Violation;
-use crate::check::hooks::{self, CallEnd, HookCall, HookedProcess, Told};
+use crate::check::hooks::{self, CallEnd, HookCall, HookEvent, HookedProcess};
 use crate::disk::SimDisk;
 
 /// The file in which an embedded node stores the cursor of its hooks.
@@ -51,7 +51,7 @@ impl Recorder {
         self.calls.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn begin(self: &Arc<Self>, told: Told) -> Running {
+    fn begin(self: &Arc<Self>, told: HookEvent) -> Running {
         let from = self.fabric.now();
         let mut calls = self.lock();
         if self.disk.is_dead() {
@@ -122,7 +122,11 @@ impl Recorded {
     }
 
     /// Records a call of `hook` and its result.
-    async fn note(&self, told: Told, hook: impl Future<Output = HookResult> + Send) -> HookResult {
+    async fn note(
+        &self,
+        told: HookEvent,
+        hook: impl Future<Output = HookResult> + Send,
+    ) -> HookResult {
         let running = self.recorder.begin(told);
         running.end(hook.await)
     }
@@ -135,7 +139,7 @@ impl Subscriber for Recorded {
     }
 
     async fn on_partition_change(&self, change: PartitionChange) -> HookResult {
-        let told = Told::Partition {
+        let told = HookEvent::Partition {
             partition: change.partition,
             stage: change.stage,
             stage_id: change.stage_id,
@@ -150,39 +154,39 @@ impl Subscriber for Recorded {
     }
 
     async fn on_node_join(&self, joined: Event<NodeJoined>) -> HookResult {
-        let told = Told::Joined(joined.node.raft_id, joined.at);
+        let told = HookEvent::Joined(joined.node.raft_id, joined.at);
         self.note(told, self.hooks.on_node_join(joined)).await
     }
 
     async fn on_node_rejoin(&self, rejoined: Event<NodeRejoined>) -> HookResult {
-        let told = Told::Rejoined(rejoined.node.raft_id, rejoined.at);
+        let told = HookEvent::Rejoined(rejoined.node.raft_id, rejoined.at);
         self.note(told, self.hooks.on_node_rejoin(rejoined)).await
     }
 
     async fn on_node_leave(&self, left: Event<NodeLeft>) -> HookResult {
-        let told = Told::Left(left.node.raft_id, left.at);
+        let told = HookEvent::Left(left.node.raft_id, left.at);
         self.note(told, self.hooks.on_node_leave(left)).await
     }
 
     async fn on_rebalance_start(&self, started: Event<RebalanceStarted>) -> HookResult {
-        let told = Told::RebalanceStarted(started.plan);
+        let told = HookEvent::RebalanceStarted(started.plan);
         self.note(told, self.hooks.on_rebalance_start(started))
             .await
     }
 
     async fn on_rebalance_complete(&self, completed: Event<RebalanceCompleted>) -> HookResult {
-        let told = Told::RebalanceCompleted(completed.plan);
+        let told = HookEvent::RebalanceCompleted(completed.plan);
         self.note(told, self.hooks.on_rebalance_complete(completed))
             .await
     }
 
     async fn on_health_change(&self, change: Event<HealthChange>) -> HookResult {
-        let told = Told::Health(change.status, change.at);
+        let told = HookEvent::Health(change.status, change.at);
         self.note(told, self.hooks.on_health_change(change)).await
     }
 
     async fn on_events_missed(&self, missed: EventsMissed) -> HookResult {
-        let told = Told::Missed(missed.from, missed.to);
+        let told = HookEvent::Missed(missed.from, missed.to);
         self.note(told, self.hooks.on_events_missed(missed)).await
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clusterkit_core::id::{KeyId, LogIndex, RaftId};
-use clusterkit_core::security::{Claim, KeyProof, Signer, Standing, Trust};
+use clusterkit_core::security::{Claim, Issuer, KeyProof, Principal, Trust};
 use clusterkit_core::state::ClusterState;
 
 use super::clock::BEGINNING;
@@ -43,8 +43,8 @@ impl KeyOracle {
             authorities: &[],
             members: &[],
         };
-        let signer = state.security().authority();
-        let signer = signer.map(|it| Signer::Authority(it.key));
+        let issuer = state.security().authority();
+        let issuer = issuer.map(|it| Issuer::Authority(it.key));
         for (&member, &key) in &self.0 {
             let since = LogIndex(member.0);
             let claim = Some(Claim {
@@ -52,13 +52,13 @@ impl KeyOracle {
                 member,
                 since,
             });
-            let proof = KeyProof { key, claim, signer };
-            let found = trust.judge(&proof, BEGINNING);
+            let proof = KeyProof { key, claim, issuer };
+            let found = trust.authenticate(&proof, BEGINNING);
             let (is_behind, is_known) = (state.applied() < since, state.node(member).is_some());
             let is_right = match &found {
-                Ok(Standing::Newer(found)) => is_behind && *found == member,
-                Ok(Standing::Member(found)) => is_known && *found == member,
-                Ok(Standing::Former(_)) | Err(_) => !is_behind && !is_known,
+                Ok(Principal::Newer(found)) => is_behind && *found == member,
+                Ok(Principal::Member(found)) => is_known && *found == member,
+                Ok(Principal::Former(_)) | Err(_) => !is_behind && !is_known,
                 Ok(_) => false,
             };
             if !is_right {

@@ -13,7 +13,7 @@ use async_trait::async_trait;
 use clusterkit::ClusterKit;
 use clusterkit::admin::{Grant, Overlap, Permission, Token};
 use clusterkit_http::net::{BoxStream, Destination, Listener, Network, Proof};
-use clusterkit_tls::{NodeKey, Secured};
+use clusterkit_tls::{NodeKey, TlsNetwork};
 
 use super::clock::BEGINNING;
 use super::net::SimNetwork;
@@ -132,7 +132,7 @@ impl Network for ClientNetwork {
         let token = keys.of_clients();
         let token = token.ok_or_else(|| io::Error::other("there is no token for clients yet"))?;
         let (network, key) = (Arc::clone(&self.plain), NodeKey::from_seed(&self.seed));
-        let secured = Secured::with_token_at(network, &token, &key, BEGINNING);
+        let secured = TlsNetwork::with_token_at(network, &token, &key, BEGINNING);
         secured.map_err(io::Error::other)?.connect(to).await
     }
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use clusterkit::Hooks;
 use clusterkit::load::BalanceMode;
-use clusterkit_client::{Client as Router, HttpSource, HttpSourceLimits};
+use clusterkit_client::{Client as Router, HttpSource, HttpSourceTimeouts};
 use clusterkit_core::id::RaftId;
 use clusterkit_core::node::Node;
 use clusterkit_examples::kv::{KvLimits, KvNode, Medium};
@@ -29,7 +29,7 @@ use super::services::{LOCK_TTL, Services};
 use super::tenants;
 use super::workload::{self, NEW_KEYS, Workload};
 use crate::check::records::{self, Copies, Losses};
-use crate::check::{ClientOperation, Ending, Value};
+use crate::check::{ClientOperation, Outcome, Value};
 use crate::coverage::{Cause, Checker};
 use crate::{Rng, Violation};
 
@@ -266,7 +266,7 @@ impl Program for Kv {
             history
                 .operations()
                 .iter()
-                .any(|operation| matches!(operation.outcome, Ending::Done(_))),
+                .any(|operation| matches!(operation.outcome, Outcome::Done(_))),
         );
         records::check(&history, &losses)?;
         client.find_losses(&with_losses, |history| records::check(history, &losses));
@@ -321,7 +321,7 @@ impl Program for Kv {
 impl Kv {
     /// Returns a client with the current topology.
     async fn router(&self, client: &SimClient) -> Result<Router, Violation> {
-        let source = HttpSource::over(client.network(), HttpSourceLimits::default());
+        let source = HttpSource::over(client.network(), HttpSourceTimeouts::default());
         let seeds = client.seeds().iter().map(String::as_str);
         let router = Router::builder(seeds).source(source).connect().await;
         router.map_err(|error| Violation::new("no-topology", error, client.true_time()))
@@ -346,7 +346,7 @@ impl Kv {
             let ask = async || {
                 let request = HttpRequest::get("/v1/topology")
                     .header("if-none-match", tag.as_str())
-                    .within(LOOK_LIMIT);
+                    .timeout(LOOK_LIMIT);
                 let answer = http.send(&node.address, request).await;
                 answer.map(|answer| answer.status())
             };
@@ -406,13 +406,13 @@ async fn check_balanced(client: &SimClient, router: &Router) -> Result<(), Viola
     };
     Checker::QuietIsBalanced.ran();
     let http = HttpClient::over(client.network(), ClientLimits::default());
-    let request = HttpRequest::post("/v1/rebalance?dry_run=true").within(LOOK_LIMIT);
+    let request = HttpRequest::post("/v1/rebalance?dry_run=true").timeout(LOOK_LIMIT);
     let answer = loop {
         let answer = http
             .json::<RebalanceDocument>(&node.address, request.clone())
             .await;
         // The scrub may find old damage at any time. The audit has a deadline for its repair.
-        let settled = HttpRequest::get("/v1/settled").within(LOOK_LIMIT);
+        let settled = HttpRequest::get("/v1/settled").timeout(LOOK_LIMIT);
         let is_repairing = answer.as_ref().is_ok_and(|plan| !plan.moves.is_empty())
             && http
                 .send(&node.address, settled)
@@ -439,7 +439,7 @@ async fn check_balanced(client: &SimClient, router: &Router) -> Result<(), Viola
 async fn look(http: &HttpClient, address: &str, key: &str) -> Result<Option<Value>, String> {
     let request = HttpRequest::get(format!("/kv/get?key={key}&local=1"))
         .header("accept", "application/octet-stream")
-        .within(LOOK_LIMIT);
+        .timeout(LOOK_LIMIT);
     match http.send(address, request).await {
         Ok(answer) if answer.status() == 404 => Ok(None),
         Ok(answer) if answer.is_success() => Ok(Some(Value::of(answer.body()))),

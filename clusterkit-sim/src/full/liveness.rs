@@ -267,7 +267,7 @@ impl World {
                     );
                     let request = HttpRequest::post(format!("/kv/set?key={key}"))
                         .body("0")
-                        .within(PROBE_TIMEOUT);
+                        .timeout(PROBE_TIMEOUT);
                     let begun = client.true_time();
                     let result = http
                         .send(address, request)

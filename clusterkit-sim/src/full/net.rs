@@ -183,7 +183,7 @@ impl Listener for SimListener {
         });
         Ok(Arrival {
             address,
-            greet: Box::pin(ready(Ok((stream, Proof::Plain)))),
+            handshake: Box::pin(ready(Ok((stream, Proof::Plain)))),
         })
     }
 }

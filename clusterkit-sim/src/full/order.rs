@@ -3,7 +3,7 @@
 use super::program::SimClient;
 use crate::Violation;
 use crate::check::linear::{self, Linear};
-use crate::check::{Ending, History};
+use crate::check::{History, Outcome};
 use crate::coverage::Checker;
 
 /// Maximum number of situations that the search for an order examines per key.
@@ -21,7 +21,7 @@ pub(super) fn check_order(client: &SimClient, history: &History) -> Result<(), V
             history
                 .operations()
                 .iter()
-                .any(|operation| matches!(operation.outcome, Ending::Done(_))),
+                .any(|operation| matches!(operation.outcome, Outcome::Done(_))),
         );
     }
     Ok(())

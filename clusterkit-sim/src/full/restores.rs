@@ -21,7 +21,7 @@ use super::program::SimClient;
 use super::workload::Workload;
 use crate::Violation;
 use crate::check::records::Copies;
-use crate::check::{ClientOperation, Ending, History};
+use crate::check::{ClientOperation, History, Outcome};
 
 /// When the backup begins, and how long restores are repeated.
 const BACKUP_AT: (Duration, Duration) = (Duration::from_millis(900), Duration::from_millis(2_500));
@@ -166,12 +166,12 @@ impl Restores {
         };
         let acknowledged_at = |it: &ClientOperation| {
             it.returned_at
-                .filter(|_| matches!(it.outcome, Ending::Done(_)))
+                .filter(|_| matches!(it.outcome, Outcome::Done(_)))
         };
         for Copies { key, copies } in restored {
             let writes = history.operations().iter();
             let writes = writes.filter(|it| {
-                *it.key == **key && it.effect().is_some() && it.outcome != Ending::Failed
+                *it.key == **key && it.effect().is_some() && it.outcome != Outcome::Failed
             });
             let saved = writes
                 .clone()

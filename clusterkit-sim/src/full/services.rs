@@ -8,7 +8,7 @@ mod waiters;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use clusterkit_client::{Client, HttpSource, HttpSourceLimits};
+use clusterkit_client::{Client, HttpSource, HttpSourceTimeouts};
 use clusterkit_http::client::{ClientLimits, HttpClient, HttpError, HttpRequest, ServerEvent};
 use clusterkit_http::headers::IDEMPOTENCY_KEY;
 use futures_util::future::{OptionFuture, join_all};
@@ -68,7 +68,7 @@ impl Services {
 
     async fn connect<'a>(&'a self, me: &'a SimClient) -> Caller<'a> {
         loop {
-            let source = HttpSource::over(me.network(), HttpSourceLimits::default());
+            let source = HttpSource::over(me.network(), HttpSourceTimeouts::default());
             let builder = Client::builder(me.seeds().iter().map(String::as_str)).source(source);
             let builder = builder.attempt_timeout(ATTEMPT_LIMIT);
             if let Ok(client) = builder.call_deadline(CALL_LIMIT).connect().await {
@@ -169,7 +169,7 @@ impl Caller<'_> {
     /// Returns the JSON of the response, if the write was acknowledged.
     async fn write(&self, key: &str, request: HttpRequest) -> Option<Value> {
         let call = self.client.call(key.as_bytes()).deduplicated();
-        let sent = call.send_http(&self.http, request.within(ATTEMPT_LIMIT));
+        let sent = call.send_http(&self.http, request.timeout(ATTEMPT_LIMIT));
         serde_json::from_slice(sent.await.ok()?.body()).ok()
     }
 
@@ -268,7 +268,7 @@ impl Caller<'_> {
             0 => HttpRequest::get("/kv/watch?prefix=s-").header("last-event-id", last_id),
             _ => HttpRequest::get(format!("/kv/watch?prefix=s-&cursor={last_id}")),
         };
-        let request = request.within(CALL_LIMIT);
+        let request = request.timeout(CALL_LIMIT);
         match self.http.events(&node.address, request, CATCH_UP_MAX).await {
             Ok(mut events) => {
                 while let Ok(Some(ServerEvent { kind, id, data, .. })) = events.next().await {

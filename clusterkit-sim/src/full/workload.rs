@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use clusterkit_client::{CallError, Client, HttpSource, HttpSourceLimits, Target};
+use clusterkit_client::{CallError, Client, HttpSource, HttpSourceTimeouts, Target};
 use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::id::LogIndex;
 use clusterkit_core::level::REPLICA_STATES;
@@ -22,7 +22,7 @@ use clusterkit_http::{Method, headers};
 use super::program::SimClient;
 use crate::Violation;
 use crate::check::{
-    Answer, CallTicket, ClientCall, Ending, History, Precondition, Seen, Value, WriteVersion,
+    CallTicket, ClientCall, History, Outcome, Precondition, Response, Seen, Value, WriteVersion,
 };
 
 /// Timeout for a call, and for one attempt.
@@ -167,9 +167,9 @@ pub(super) async fn run(me: SimClient, work: Arc<Workload>) {
         if me.is_closing() {
             return;
         }
-        let limits = HttpSourceLimits {
+        let limits = HttpSourceTimeouts {
             request: Duration::from_millis(500),
-            silence: Duration::from_secs(5),
+            idle_timeout: Duration::from_secs(5),
         };
         let connecting = Client::builder(me.seeds().iter().map(String::as_str))
             .source(HttpSource::over(me.network(), limits))
@@ -210,7 +210,7 @@ async fn keep_ledger(worker: Arc<Worker>) {
         let (key, worker) = (worker.work.key("ledger", number), Arc::clone(&worker));
         worker.work.lock().ledger.push(key.clone());
         calls.spawn(async move {
-            if worker.put(&key).await == Ending::Unknown {
+            if worker.put(&key).await == Outcome::Unknown {
                 worker.get(&key).await;
             }
         });
@@ -224,7 +224,7 @@ async fn note_tag(http: &HttpClient, client: &Client, work: &Workload) {
     let (Some(node), None) = (topology.nodes().first(), work.tag()) else {
         return;
     };
-    let request = HttpRequest::get("/v1/topology").within(ATTEMPT_LIMIT);
+    let request = HttpRequest::get("/v1/topology").timeout(ATTEMPT_LIMIT);
     if let Ok(answer) = http.send(&node.address, request).await
         && answer.is_success()
     {
@@ -240,10 +240,10 @@ impl Worker {
         state.history(service).invoke(client, key, call, now)
     }
 
-    fn end(&self, service: Service, ticket: CallTicket, ending: Ending) {
+    fn end(&self, service: Service, ticket: CallTicket, outcome: Outcome) {
         let now = self.me.true_time();
         let mut state = self.work.lock();
-        state.history(service).ended(ticket, now, ending);
+        state.history(service).ended(ticket, now, outcome);
     }
 
     async fn act(&mut self) {
@@ -278,37 +278,37 @@ impl Worker {
                 .all(|node| node.feature_level >= REPLICA_STATES)
     }
 
-    async fn put(&self, key: &str) -> Ending {
+    async fn put(&self, key: &str) -> Outcome {
         let value = self.work.value();
         let call = ClientCall::Write(Value(value));
         let ticket = self.begin(Service::Records, key, call);
         let body = Bytes::from(value.to_string());
-        let ending = if self.is_typed(value) {
+        let outcome = if self.is_typed(value) {
             match self.client.write(&SetValue(key.to_owned(), body)).await {
                 Ok(()) => {
                     self.me.record_request(key, true);
-                    Ending::Done(Answer::Written(None))
+                    Outcome::Done(Response::Written(None))
                 }
-                Err(error) if error.is_without_effect() => Ending::Failed,
-                Err(_) => Ending::Unknown,
+                Err(error) if error.is_without_effect() => Outcome::Failed,
+                Err(_) => Outcome::Unknown,
             }
         } else {
             let request = HttpRequest::post(format!("/kv/set?key={key}"));
             self.write(key, request.body(body)).await
         };
-        self.end(Service::Records, ticket, ending);
-        ending
+        self.end(Service::Records, ticket, outcome);
+        outcome
     }
 
     async fn delete(&mut self) {
         let key = self.key();
         let ticket = self.begin(Service::Records, &key, ClientCall::Delete);
         let request = HttpRequest::new(Method::Delete, format!("/kv/delete?key={key}"));
-        let ending = self.write(&key, request).await;
-        self.end(Service::Records, ticket, ending);
+        let outcome = self.write(&key, request).await;
+        self.end(Service::Records, ticket, outcome);
     }
 
-    async fn write(&self, key: &str, request: HttpRequest) -> Ending {
+    async fn write(&self, key: &str, request: HttpRequest) -> Outcome {
         // Not idempotent: a second attempt after a lost response could undo the write of another
         // client.
         let sent = self
@@ -322,7 +322,7 @@ impl Worker {
         match sent.await {
             Ok(_) => {
                 self.me.record_request(key, true);
-                Ending::Done(Answer::Written(None))
+                Outcome::Done(Response::Written(None))
             }
             Err(error) => {
                 // The timeouts of these clients are shorter than those that a node counts.
@@ -335,7 +335,7 @@ impl Worker {
                     let unknown = (self.me.true_time(), response.to_string());
                     self.work.lock().unknown_outcomes.push(unknown);
                 }
-                ending(&error)
+                outcome(&error)
             }
         }
     }
@@ -348,14 +348,14 @@ impl Worker {
         let ticket = self.begin(Service::Records, key, call);
         let number = self.work.lock().next_value;
         if self.is_typed(number) {
-            let ending = match self.client.read(&GetValue(key.to_owned())).await {
+            let outcome = match self.client.read(&GetValue(key.to_owned())).await {
                 Ok(Some(value)) => {
-                    Ending::Done(Answer::Found(Seen::Value(Value::of(&value), None)))
+                    Outcome::Done(Response::Found(Seen::Value(Value::of(&value), None)))
                 }
-                Ok(None) => Ending::Done(Answer::Found(Seen::Absent)),
-                Err(_) => Ending::Failed,
+                Ok(None) => Outcome::Done(Response::Found(Seen::Absent)),
+                Err(_) => Outcome::Failed,
             };
-            return self.end(Service::Records, ticket, ending);
+            return self.end(Service::Records, ticket, outcome);
         }
         let sent = self
             .client
@@ -367,15 +367,15 @@ impl Worker {
                 let request = routed(request, &target);
                 self.service(target, request)
             });
-        let ending = match sent.await {
-            Ok(answer) if answer.status() == 404 => Ending::Done(Answer::Found(Seen::Absent)),
+        let outcome = match sent.await {
+            Ok(answer) if answer.status() == 404 => Outcome::Done(Response::Found(Seen::Absent)),
             Ok(answer) => {
                 let value = Value::of(answer.body());
-                Ending::Done(Answer::Found(Seen::Value(value, None)))
+                Outcome::Done(Response::Found(Seen::Value(value, None)))
             }
-            Err(_) => Ending::Failed,
+            Err(_) => Outcome::Failed,
         };
-        self.end(Service::Records, ticket, ending);
+        self.end(Service::Records, ticket, outcome);
     }
 
     /// Sends `request` to the key-value service of `target`.
@@ -385,7 +385,7 @@ impl Worker {
         request: HttpRequest,
     ) -> Result<HttpResponse, HttpError> {
         let address = self.me.service(target.node(), "kv");
-        let sent = self.http.send(address, request.within(ATTEMPT_LIMIT));
+        let sent = self.http.send(address, request.timeout(ATTEMPT_LIMIT));
         let answer = sent.await?;
         if answer.status() == 404 {
             return Ok(answer);
@@ -406,7 +406,7 @@ impl Worker {
             false => nodes,
         };
         let address = self.me.rng().pick(&nodes).cloned().unwrap_or_default();
-        self.http.send(&address, request.within(CALL_LIMIT)).await
+        self.http.send(&address, request.timeout(CALL_LIMIT)).await
     }
 
     async fn compare_and_set(&mut self) {
@@ -429,23 +429,23 @@ impl Worker {
             None => request.header("if-none-match", "*"),
             Some(version) => request.header("if-match", format!("\"{version}\"")),
         };
-        let ending = match self.ask(request).await {
+        let outcome = match self.ask(request).await {
             Ok(answer) if answer.is_success() => {
                 let version = version_of(&answer);
                 self.seen[number] = version;
-                Ending::Done(Answer::Written(version.map(WriteVersion::from)))
+                Outcome::Done(Response::Written(version.map(WriteVersion::from)))
             }
             Ok(answer) if answer.status() == 412 => {
                 self.seen[number] = None;
-                Ending::Done(Answer::Mismatch(Seen::Unsaid))
+                Outcome::Done(Response::Mismatch(Seen::Unsaid))
             }
-            Ok(answer) if answer.status() < 500 => Ending::Failed,
-            Ok(_) => Ending::Unknown,
-            Err(error) if error.is_retryable() => Ending::Failed,
-            Err(_) => Ending::Unknown,
+            Ok(answer) if answer.status() < 500 => Outcome::Failed,
+            Ok(_) => Outcome::Unknown,
+            Err(error) if error.is_retryable() => Outcome::Failed,
+            Err(_) => Outcome::Unknown,
         };
-        self.end(Service::Data, ticket, ending);
-        if ending == Ending::Done(Answer::Mismatch(Seen::Unsaid)) {
+        self.end(Service::Data, ticket, outcome);
+        if outcome == Outcome::Done(Response::Mismatch(Seen::Unsaid)) {
             self.read(number).await;
         }
     }
@@ -461,23 +461,23 @@ impl Worker {
         let call = ClientCall::Read { fresh: true };
         let ticket = self.begin(Service::Data, &key, call);
         let request = HttpRequest::get(format!("/v1/data/{key}?consistent=1"));
-        let ending = match self.ask(request).await {
+        let outcome = match self.ask(request).await {
             Ok(answer) if answer.is_success() => {
                 let version = version_of(&answer);
                 self.seen[number] = version;
                 let value = Value::of(answer.body());
-                Ending::Done(Answer::Found(Seen::Value(
+                Outcome::Done(Response::Found(Seen::Value(
                     value,
                     version.map(WriteVersion::from),
                 )))
             }
             Ok(answer) if answer.status() == 404 => {
                 self.seen[number] = None;
-                Ending::Done(Answer::Found(Seen::Absent))
+                Outcome::Done(Response::Found(Seen::Absent))
             }
-            Ok(_) | Err(_) => Ending::Failed,
+            Ok(_) | Err(_) => Outcome::Failed,
         };
-        self.end(Service::Data, ticket, ending);
+        self.end(Service::Data, ticket, outcome);
     }
 }
 
@@ -491,9 +491,9 @@ fn version_of(answer: &HttpResponse) -> Option<LogIndex> {
     tag.trim_matches('"').parse().ok().map(LogIndex)
 }
 
-fn ending(error: &CallError<HttpError>) -> Ending {
+fn outcome(error: &CallError<HttpError>) -> Outcome {
     match error {
-        CallError::Unknown { .. } => Ending::Unknown,
-        _ => Ending::Failed,
+        CallError::Unknown { .. } => Outcome::Unknown,
+        _ => Outcome::Failed,
     }
 }

@@ -32,7 +32,7 @@ async fn send(client: &mut SimClient, request: HttpRequest) -> Outcome {
     let http = HttpClient::over(client.network(), ClientLimits::default());
     let seeds = client.seeds().to_vec();
     let address = client.rng().pick(&seeds).unwrap();
-    match http.send(address, request.within(REQUEST_TIMEOUT)).await {
+    match http.send(address, request.timeout(REQUEST_TIMEOUT)).await {
         Ok(answer) if answer.is_success() => Outcome::Done,
         Ok(answer) if matches!(answer.status(), 421 | 429 | 503) => Outcome::Refused,
         Err(error) if !error.is_outcome_unknown() => Outcome::Refused,

@@ -70,7 +70,7 @@ async fn a_node_with_a_full_disk_refuses_writes_and_serves_again_with_space() {
     let set = async |node: &KvNode, key: &str| {
         let value = vec![b'v'; 64 << 10];
         let request = HttpRequest::post(format!("/kv/set?key={key}")).body(value);
-        let sent = http.send(node.address(), request.within(LIMIT)).await;
+        let sent = http.send(node.address(), request.timeout(LIMIT)).await;
         sent.map_or(0, |answer| answer.status())
     };
     let node = start().await.unwrap();
@@ -97,7 +97,7 @@ async fn a_node_with_a_full_disk_refuses_writes_and_serves_again_with_space() {
     let node = start().await.unwrap();
     node.cluster().wait_ready(LIMIT).await.unwrap();
     assert_eq!(set(&node, "after").await, 200);
-    let request = HttpRequest::get("/kv/get?key=before").within(LIMIT);
+    let request = HttpRequest::get("/kv/get?key=before").timeout(LIMIT);
     let kept = http.send(node.address(), request).await;
     assert_eq!(kept.unwrap().status(), 200);
     node.shutdown().await;
@@ -361,7 +361,7 @@ fn rot(seed: u64) -> bool {
     life.run(10).unwrap();
     life.disk.crash(Unsynced::Kept);
     for _ in 0..20 {
-        life.disk.rot(DATABASE_FILE).unwrap();
+        life.disk.corrupt(DATABASE_FILE).unwrap();
     }
     let read = open(&life.disk).and_then(|storage| Content::read(&storage));
     match read {

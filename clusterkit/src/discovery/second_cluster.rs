@@ -15,7 +15,7 @@ use clusterkit_core::time::UnixMillis;
 use clusterkit_http::client::ClientLimits;
 use clusterkit_http::transport::HttpTransport;
 use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport as _};
-use clusterkit_tls::Secured;
+use clusterkit_tls::TlsNetwork;
 use serde::{Deserialize, Serialize};
 
 use crate::discovery::Discovery;
@@ -164,7 +164,7 @@ impl Discovery {
                 credentials.token()?,
             );
             let secured =
-                Secured::with_token_at(network, &token, credentials.key(), self.clock.wall())
+                TlsNetwork::with_token_at(network, &token, credentials.key(), self.clock.wall())
                     .ok()?;
             let transport =
                 HttpTransport::over(&(Arc::new(secured) as _), &ClientLimits::default());

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use clusterkit_core::hooks::{Answers, HookOrder};
+use clusterkit_core::hooks::{HookAcks, HookOrder};
 use clusterkit_core::id::{ClusterId, EventSeq, RaftId};
 use clusterkit_raft::Execution;
 use clusterkit_raft::disk::Directory;
@@ -90,7 +90,7 @@ pub(crate) async fn run(inner: Arc<Inner>) {
 }
 
 /// Proposes the results of hooks. If a proposal fails, the runner sends them again.
-async fn propose_results(inner: &Inner, node: RaftId, answers: Answers) {
+async fn propose_results(inner: &Inner, node: RaftId, answers: HookAcks) {
     for command in answers.commands(node, inner.clock.wall()) {
         let proposed = tokio::select! {
             proposed = inner.raft.propose(command) => proposed,

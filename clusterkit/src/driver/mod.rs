@@ -21,10 +21,10 @@ use clusterkit_core::control::{ProposeError, View};
 use clusterkit_core::detector::LocalHealth;
 use clusterkit_core::id::RaftId;
 use clusterkit_core::lease::{LeadershipProof, Ownership};
-use clusterkit_core::member::message::{JoinReply, Refusal, ReportReply};
+use clusterkit_core::member::message::{HeartbeatReply, JoinReply, Refusal};
 use clusterkit_core::member::{
-    Input, Member, MemberView, NoReply, Note, Output, Participation, PeerReply, PeerRequest,
-    Receiver, RequestId, Ticket, Time,
+    CorrelationId, Input, Member, MemberView, NoReply, Note, Output, Participation, PeerReply,
+    PeerRequest, Receiver, RequestId, Time,
 };
 use clusterkit_core::notice::{Impact, Notice};
 use clusterkit_core::text::describe;
@@ -108,7 +108,7 @@ struct Driver<'a> {
     /// Until when an early election may be in preparation.
     suspects_until: Instant,
     /// The last proposal that may change primaries without a handover.
-    failover: Option<Ticket>,
+    failover: Option<CorrelationId>,
     /// When the lease was last renewed. `None` after a hint that the leader is dead.
     renewed_at: Option<Instant>,
     /// The earliest time for another warning that this node is starved.
@@ -170,7 +170,7 @@ impl<'a> Driver<'a> {
                 if let Input::Replied { reply: Ok(it), .. } = &input {
                     self.note_reply(it, time.now);
                 }
-                if matches!(&input, Input::Proposed { ticket, result: Ok(_) } if self.failover == Some(*ticket))
+                if matches!(&input, Input::Proposed { correlation_id, result: Ok(_) } if self.failover == Some(*correlation_id))
                 {
                     self.confirm_leadership();
                 }
@@ -235,13 +235,13 @@ impl<'a> Driver<'a> {
     fn note_reply(&mut self, reply: &PeerReply, now: Instant) {
         let control = self.inner.raft.control();
         let grant = match reply {
-            PeerReply::Report(ReportReply::Counted { grant, .. }) => {
+            PeerReply::Heartbeat(HeartbeatReply::Counted { grant, .. }) => {
                 if let Some(leader) = control.view().leadership.leader {
                     self.heartbeats.note(leader, now);
                 }
                 grant.map(|grant| grant.number)
             }
-            PeerReply::Report(ReportReply::Unknown)
+            PeerReply::Heartbeat(HeartbeatReply::Unknown)
             | PeerReply::Join(JoinReply::Admitted { .. } | JoinReply::Later { .. }) => None,
             _ => return,
         };
@@ -282,7 +282,7 @@ impl<'a> Driver<'a> {
                 self.pending_acks.push(done);
             }
             Message::Request(body, response) => {
-                if let PeerRequest::Report(report) = &body {
+                if let PeerRequest::Heartbeat(report) = &body {
                     self.heartbeats.note(report.node, time.now);
                 }
                 self.next_request += 1;
@@ -349,7 +349,7 @@ impl<'a> Driver<'a> {
                 }
             }
             Output::Send {
-                ticket,
+                correlation_id,
                 to,
                 body,
                 limit,
@@ -364,26 +364,39 @@ impl<'a> Driver<'a> {
                 };
                 self.work(async move {
                     let reply = inner.request(&peer, body, limit).await;
-                    Input::Replied { ticket, reply }
+                    Input::Replied {
+                        correlation_id,
+                        reply,
+                    }
                 });
             }
             Output::Propose {
-                ticket,
+                correlation_id,
                 command,
                 term,
-            } => self.propose(ticket, command, term, view),
-            Output::Place { ticket, request } => self.work(async move {
+            } => self.propose(correlation_id, command, term, view),
+            Output::Place {
+                correlation_id,
+                request,
+            } => self.work(async move {
                 let placed = inner.planner.compute(*request).await;
                 if let Err(error) = &placed {
                     tracing::error!(%error, "could not compute a plan");
                 }
                 let plan = placed.ok();
                 let plan = plan.map(|(request, placement)| request.command(&placement));
-                Input::Placed { ticket, plan }
+                Input::Placed {
+                    correlation_id,
+                    plan,
+                }
             }),
-            Output::Transfer { ticket, to, limit } => self.work(async move {
+            Output::Transfer {
+                correlation_id,
+                to,
+                limit,
+            } => self.work(async move {
                 inner.transfer_leadership(&to, limit).await;
-                Input::Transferred(ticket)
+                Input::Transferred(correlation_id)
             }),
             Output::EndWork(lost) => {
                 let (running, ended) = lost
@@ -418,10 +431,10 @@ impl<'a> Driver<'a> {
     }
 
     /// Proposes a decision that this leader took in the term `term`.
-    fn propose(&mut self, ticket: Ticket, command: Command, term: u64, view: &View) {
+    fn propose(&mut self, correlation_id: CorrelationId, command: Command, term: u64, view: &View) {
         let inner = Arc::clone(self.inner);
         if matches!(command, Command::MarkDown { .. } | Command::Announce { .. }) {
-            self.failover = Some(ticket);
+            self.failover = Some(correlation_id);
         }
         let failed = self.heartbeats.of_failed(&command, &view.state);
         let span = match &command {
@@ -440,7 +453,10 @@ impl<'a> Driver<'a> {
             if result.is_ok() {
                 inner.measured.failed_over(&failed, inner.clock.now());
             }
-            Input::Proposed { ticket, result }
+            Input::Proposed {
+                correlation_id,
+                result,
+            }
         };
         self.work(proposing.instrument(span));
     }
@@ -591,7 +607,7 @@ impl Inner {
         limit: Duration,
     ) -> Result<PeerReply, NoReply> {
         match body {
-            PeerRequest::Report(report) => {
+            PeerRequest::Heartbeat(report) => {
                 let begun_at = self.clock.now();
                 let sent = self.send(to, RpcKind::Heartbeat, &*report, limit);
                 let reply = sent.await?;
@@ -599,7 +615,7 @@ impl Inner {
                 let peer = to.raft_id.map(|id| self.view().state.name_of(id));
                 self.measured
                     .heartbeat_acked(&peer.unwrap_or_default(), took);
-                Ok(PeerReply::Report(reply))
+                Ok(PeerReply::Heartbeat(reply))
             }
             PeerRequest::Probe(probe) => {
                 let begun_at = self.clock.now();

@@ -13,7 +13,7 @@ use clusterkit_core::event::{
     ChangeStage, EventKind, NodeJoined, NodeLeft, NodeRejoined, RebalanceCompleted,
     RebalanceStarted,
 };
-use clusterkit_core::hooks::{HookAnswer, HookKind};
+use clusterkit_core::hooks::{HookAck, HookKind};
 use clusterkit_core::id::{Epoch, EventSeq, RaftId};
 use clusterkit_core::time::Instant;
 use futures_util::FutureExt;
@@ -231,7 +231,7 @@ impl ClusterEvent {
 
 /// Returns whether `change` asks this node to copy the partition.
 fn asks_for_copy(change: &PartitionChange) -> bool {
-    change.local && HookAnswer::to(change.stage) == Some(HookAnswer::Synced)
+    change.local && HookAck::to(change.stage) == Some(HookAck::Synced)
 }
 
 /// The ids in an event, for the log.

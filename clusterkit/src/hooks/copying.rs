@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use clusterkit_core::config::ConfigError;
 use clusterkit_core::control::View;
 use clusterkit_core::copying::{CopyProgress, CopyReport};
-use clusterkit_core::hooks::HookAnswer;
+use clusterkit_core::hooks::HookAck;
 use clusterkit_core::id::{Epoch, PartitionId, RaftId, StageId};
 use clusterkit_core::state::ClusterState;
 use tokio::sync::{oneshot, watch};
@@ -359,7 +359,7 @@ impl CopyCall {
     /// for the answer.
     fn is_taken(&self, state: &ClusterState) -> Option<bool> {
         let open = (self.partition, self.stage);
-        if HookAnswer::Synced.is_awaited(state, self.me, open) {
+        if HookAck::Synced.is_awaited(state, self.me, open) {
             return None;
         }
         let partition = state.partition(self.partition)?;

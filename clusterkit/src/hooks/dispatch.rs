@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::control::View;
 use clusterkit_core::hooks::{
-    Answers, CallId, End, HookKind, HookNote, HookOrder, HookOutput, Limits,
+    CallId, End, HookAcks, HookKind, HookNote, HookOrder, HookOutput, Limits,
 };
 use clusterkit_core::id::EventSeq;
 use clusterkit_core::notice::Notice;
@@ -30,7 +30,7 @@ pub(super) struct Dispatcher {
     order: HookOrder,
     views: watch::Receiver<Option<Arc<View>>>,
     view: Option<Arc<View>>,
-    answers: mpsc::Sender<Answers>,
+    answers: mpsc::Sender<HookAcks>,
     /// The calls that have not ended.
     calls: BTreeMap<CallId, HookCall>,
     tasks: TaskSet<(CallId, Called)>,
@@ -40,7 +40,7 @@ impl Dispatcher {
     pub(super) fn new(
         context: Arc<Context>,
         cursor: EventSeq,
-        answers: mpsc::Sender<Answers>,
+        answers: mpsc::Sender<HookAcks>,
     ) -> Self {
         let handles = HookKind::ALL.into_iter();
         let handles = handles.filter(|hook| context.subscriber.handles(*hook));

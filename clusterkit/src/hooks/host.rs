@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use clusterkit_core::hooks::Figures;
+use clusterkit_core::hooks::DispatchCounts;
 use tokio::runtime::Handle;
 
 use super::copying::Copies;
@@ -39,7 +39,7 @@ impl Default for HookSettings {
 /// Counters of the hooks on one node since it started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct HookFigures {
+pub struct HookStats {
     /// Events that wait for their hook, or whose hook is running.
     pub queued: u64,
     /// Hooks that are running.
@@ -60,7 +60,7 @@ pub struct HookFigures {
     pub recalled: u64,
 }
 
-/// The counters behind [`HookFigures`].
+/// The counters behind [`HookStats`].
 #[derive(Debug, Default)]
 pub(crate) struct HookCounters {
     pub(super) queued: AtomicU64,
@@ -74,9 +74,9 @@ pub(crate) struct HookCounters {
 }
 
 impl HookCounters {
-    pub(crate) fn figures(&self) -> HookFigures {
+    pub(crate) fn figures(&self) -> HookStats {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        HookFigures {
+        HookStats {
             queued: read(&self.queued),
             running: read(&self.running),
             succeeded: read(&self.succeeded),
@@ -89,7 +89,7 @@ impl HookCounters {
     }
 
     /// Publishes the figures of the order in which hooks are called.
-    pub(super) fn publish(&self, figures: Figures) {
+    pub(super) fn publish(&self, figures: DispatchCounts) {
         let write = |counter: &AtomicU64, value| counter.store(value, Ordering::Relaxed);
         write(&self.queued, figures.queued);
         write(&self.running, figures.running);

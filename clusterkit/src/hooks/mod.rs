@@ -24,7 +24,7 @@ pub use closures::{HookError, HookResult, Hooks};
 pub use clusterkit_core::hooks::{EventsMissed, HookKind};
 pub(crate) use copying::Copies;
 pub use copying::{CopyError, Copying};
-pub use host::HookFigures;
+pub use host::HookStats;
 pub(crate) use host::{HookCounters, HookSettings, Host};
 pub use payload::{ClusterEvent, HealthChange, PartitionChange};
 pub(crate) use runner::HookRunner;

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use clusterkit_core::control::View;
-use clusterkit_core::hooks::Answers;
+use clusterkit_core::hooks::HookAcks;
 use clusterkit_core::id::{EventSeq, RaftId};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -39,7 +39,7 @@ impl HookRunner {
         me: RaftId,
         cursor: EventSeq,
         settings: HookSettings,
-    ) -> (Self, mpsc::Receiver<Answers>) {
+    ) -> (Self, mpsc::Receiver<HookAcks>) {
         let (views, fed) = watch::channel(None);
         let (acks, answers) = mpsc::channel(ACK_BATCHES);
         let position = Arc::new(AtomicU64::new(cursor.0));

@@ -1,6 +1,6 @@
 //! The joining node's side of admission: it retries until a member gives a final response.
 //!
-//! `clusterkit_core::member::Asking` picks the next address. The leader's side is in `clusterkit_core::member`.
+//! `clusterkit_core::member::JoinClient` picks the next address. The leader's side is in `clusterkit_core::member`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use std::time::Duration;
 use clusterkit_core::id::{ClusterId, RaftId};
 use clusterkit_core::member::message::{JoinRequest, Refusal, Wanted};
 use clusterkit_core::member::{
-    ANSWER_LIMIT, Ask, Asking, NoReply, PeerReply, PeerRequest, ROUND_PAUSE,
+    ANSWER_LIMIT, Ask, JoinClient, NoReply, PeerReply, PeerRequest, ROUND_PAUSE,
 };
 use clusterkit_core::state::ClusterState;
 use clusterkit_raft::transport::PeerAddress;
@@ -48,11 +48,11 @@ pub(crate) async fn request_admission(
 ) -> Result<(ClusterId, RaftId), JoinError> {
     let mut request = JoinRequest::new(inner.local.spec.clone());
     request.wanted = wanted(inner);
-    let mut asking = Asking::new(seeds, ROUND_PAUSE.1);
+    let mut client = JoinClient::new(seeds, ROUND_PAUSE.1);
     let asked = async {
         loop {
             let now = inner.clock.now();
-            let address = match asking.next(now) {
+            let address = match client.next(now) {
                 Ask::Send(address) => address,
                 Ask::Wait(until) => {
                     tokio::time::sleep(until.saturating_since(now)).await;
@@ -69,7 +69,7 @@ pub(crate) async fn request_admission(
                 Ok(_) => Err(NoReply::Silent(String::from("unexpected response type"))),
                 Err(error) => Err(error),
             };
-            if let Some(answer) = asking.handle(reply, inner.clock.now()) {
+            if let Some(answer) = client.handle(reply, inner.clock.now()) {
                 return answer;
             }
         }
@@ -78,7 +78,7 @@ pub(crate) async fn request_admission(
         Ok(answer) => answer.map_err(|(refusal, reason)| refused(refusal, reason)),
         Err(_) => Err(JoinError::Timeout {
             after: limit,
-            attempts: asking.attempts(),
+            attempts: client.attempts(),
         }),
     }
 }

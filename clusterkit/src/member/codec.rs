@@ -76,8 +76,8 @@ mod tests {
     use clusterkit_core::lease::{Farewell, LeaseGrant, LeaseRequest};
     use clusterkit_core::member::joining::{Greeting, Peer, SearchState};
     use clusterkit_core::member::message::{
-        CopiesSeen, CopyNews, JoinReply, JoinRequest, Probe, ProbeReply, Refusal, Report,
-        ReportReply, Sighting, Wanted,
+        CopiesSeen, CopyNews, Heartbeat, HeartbeatReply, JoinReply, JoinRequest, Probe, ProbeReply,
+        Refusal, Sighting, Wanted,
     };
     use clusterkit_core::node::NodeSpec;
     use clusterkit_core::time::UnixMillis;
@@ -150,7 +150,7 @@ mod tests {
         let read: JoinRequest = decode(RpcKind::Join, &versioned(&[("default", 1)])).unwrap();
         assert_eq!(encode(RpcKind::Join, &read), plain);
         check("join", &[join]);
-        let report = Report {
+        let heartbeat = Heartbeat {
             node,
             incarnation,
             applied: LogIndex(300),
@@ -170,7 +170,7 @@ mod tests {
                 age: Duration::from_millis(120),
             }],
         };
-        check("pulse", &[report]);
+        check("pulse", &[heartbeat]);
         check("probe", &[Probe { target: node }]);
         let replace = |overlap_ms| AboutAuthority::Replace { overlap_ms };
         let about = [AboutAuthority::Held, replace(None), replace(Some(20_000))];
@@ -236,17 +236,17 @@ mod tests {
             fence: Epoch(9),
         };
         let reports = [
-            ReportReply::Counted {
+            HeartbeatReply::Counted {
                 grant: Some(grant),
                 copies: CopyNews {
                     upto: CopiesSeen { term: 3, seen: 41 },
                     reports: vec![copy()],
                 },
             },
-            ReportReply::NotLeader,
-            ReportReply::Superseded,
-            ReportReply::Removed,
-            ReportReply::Unknown,
+            HeartbeatReply::NotLeader,
+            HeartbeatReply::Superseded,
+            HeartbeatReply::Removed,
+            HeartbeatReply::Unknown,
         ];
         check("pulse-reply", &reports);
         let replaced = Replaced {

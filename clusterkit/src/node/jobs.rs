@@ -117,7 +117,7 @@ impl ClusterKit {
             let backoff = run.await;
             match backoff {
                 Err(GuardError::NotOwner(_)) => self.wait_until_primary(partition).await,
-                Err(GuardError::Lost(NoToken::LeaseOver)) => {
+                Err(GuardError::Lost(NoToken::LeaseExpired)) => {
                     self.warn_of_expiry(partition, warned_at)
                 }
                 _ => {}

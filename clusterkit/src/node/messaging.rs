@@ -6,14 +6,14 @@ use bytes::Bytes;
 use clusterkit_core::id::RaftId;
 
 use crate::node::ClusterKit;
-use crate::peers::messenger::AskError;
+use crate::peers::messenger::RpcError;
 
 impl ClusterKit {
     /// Sends `message` to the member `to`, where the application has set an [`Answerer`](crate::options::Answerer) for
     /// `protocol`. Waits for the response, with the timeout `limit`.
     ///
     /// # Errors
-    /// [`AskError`], which says whether the message may have been delivered.
+    /// [`RpcError`], which says whether the message may have been delivered.
     ///
     /// # Cancel safety
     /// If the future is dropped, the message may have been delivered.
@@ -24,7 +24,7 @@ impl ClusterKit {
         protocol: &str,
         message: Bytes,
         limit: Duration,
-    ) -> Result<Bytes, AskError> {
+    ) -> Result<Bytes, RpcError> {
         let response = self
             .inner
             .messenger
@@ -41,7 +41,7 @@ impl ClusterKit {
     /// Unstable: only for the crates of ClusterKit.
     ///
     /// # Errors
-    /// [`AskError`], which says whether the message may have been delivered.
+    /// [`RpcError`], which says whether the message may have been delivered.
     #[doc(hidden)]
     pub async fn ask_or_relay(
         &self,
@@ -49,7 +49,7 @@ impl ClusterKit {
         protocol: &str,
         message: Bytes,
         timeout: Duration,
-    ) -> Result<Bytes, AskError> {
+    ) -> Result<Bytes, RpcError> {
         self.inner.relays.ask(to, protocol, message, timeout).await
     }
 }

@@ -35,7 +35,7 @@ use clusterkit_tls::Token;
 use futures_util::future::{BoxFuture, Shared};
 
 use crate::error::NodeError;
-use crate::hooks::{EventStream, HookFigures};
+use crate::hooks::{EventStream, HookStats};
 use crate::member::local::Phase;
 use crate::node::inner::Inner;
 use crate::rt::runtime::OwnRuntime;
@@ -123,7 +123,7 @@ pub struct NodeMetrics {
     /// Raft statistics of this node.
     pub log: ControlStats,
     /// Counters of the hooks on this node.
-    pub hooks: HookFigures,
+    pub hooks: HookStats,
     /// How often this node used the systematic layout instead of the placement that its strategy
     /// computed, because the search gave up or its certificate was wrong.
     pub placement_fallbacks: u64,

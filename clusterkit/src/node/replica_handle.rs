@@ -14,7 +14,7 @@ use clusterkit_core::time::{Instant, UnixMillis};
 
 use crate::node::ClusterKit;
 use crate::node::requests::Attempt;
-use crate::peers::messenger::AskError;
+use crate::peers::messenger::RpcError;
 
 /// What `clusterkit-replica` needs from its node beyond the released methods.
 ///
@@ -91,9 +91,9 @@ impl ReplicaHandle {
         &self,
         to: RaftId,
         send: impl FnOnce(Option<RaftId>) -> F,
-    ) -> Result<Bytes, AskError>
+    ) -> Result<Bytes, RpcError>
     where
-        F: Future<Output = Result<Bytes, AskError>>,
+        F: Future<Output = Result<Bytes, RpcError>>,
     {
         self.0.inner.relays.on_route(to, send).await
     }

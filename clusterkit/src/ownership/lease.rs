@@ -198,7 +198,7 @@ impl OwnershipManager {
     ) -> Result<T, NoToken> {
         // An owner stamps and expires data, so it must have compared its clock.
         if self.is_down.load(Ordering::SeqCst) || !self.clock.is_checked() {
-            return Err(NoToken::LeaseOver);
+            return Err(NoToken::LeaseExpired);
         }
         loop {
             let member = self.member.published.load();
@@ -210,13 +210,13 @@ impl OwnershipManager {
             {
                 continue;
             }
-            let member = member.as_ref().ok_or(NoToken::LeaseOver)?;
+            let member = member.as_ref().ok_or(NoToken::LeaseExpired)?;
             planted!(CheckTokenBeforeRead => return proof(&member.lease, &view.state, self.last_contact()));
             // The clock last: the lease must be live after everything was read.
             let now = self.lease_clock(&member.lease);
             let proven = proof(&member.lease, &view.state, now)?;
             let has_ended = self.has_ended.load(Ordering::SeqCst);
-            return (!has_ended).then_some(proven).ok_or(NoToken::LeaseOver);
+            return (!has_ended).then_some(proven).ok_or(NoToken::LeaseExpired);
         }
     }
 

@@ -23,10 +23,9 @@ use crate::rt::runtime::Runtimes;
 const PROTOCOL_MAX_BYTES: usize = 64;
 
 /// The reason why [`ClusterKit::ask`](crate::ClusterKit::ask) got no response.
-#[doc(alias = "RpcError")]
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum AskError {
+pub enum RpcError {
     /// The message was not delivered. A retry can help.
     #[error("the message was not delivered: {0}")]
     NotDelivered(String),
@@ -59,21 +58,21 @@ impl Messenger {
         protocol: &str,
         message: &[u8],
         limit: Duration,
-    ) -> Result<Bytes, AskError> {
+    ) -> Result<Bytes, RpcError> {
         let me = self
             .local
             .raft_id()
             .filter(|_| self.local.phase() == Phase::Member);
-        let me = me.ok_or_else(|| AskError::NotDelivered("this node is not a member".into()))?;
+        let me = me.ok_or_else(|| RpcError::NotDelivered("this node is not a member".into()))?;
         let view = self.raft.view();
         let Some(node) = view.state.node(to) else {
-            return Err(AskError::NotDelivered(format!(
+            return Err(RpcError::NotDelivered(format!(
                 "no member has Raft id {to}"
             )));
         };
         let peer = PeerAddress::member(to, node.peer_address());
         if protocol.len() > PROTOCOL_MAX_BYTES {
-            return Err(AskError::NotDelivered(format!(
+            return Err(RpcError::NotDelivered(format!(
                 "protocol is `{protocol}`, must be at most {PROTOCOL_MAX_BYTES} bytes"
             )));
         }
@@ -83,9 +82,9 @@ impl Messenger {
             Ok(Ok(answer)) => Ok(answer),
             Ok(Err(
                 error @ (TransportError::Unreachable { .. } | TransportError::Refused { .. }),
-            )) => Err(AskError::NotDelivered(describe(&error))),
-            Ok(Err(error)) => Err(AskError::Unanswered(describe(&error))),
-            Err(_) => Err(AskError::Unanswered(format!(
+            )) => Err(RpcError::NotDelivered(describe(&error))),
+            Ok(Err(error)) => Err(RpcError::Unanswered(describe(&error))),
+            Err(_) => Err(RpcError::Unanswered(format!(
                 "no response within {limit:?}"
             ))),
         }

@@ -31,8 +31,8 @@ use crate::member::local::LocalNode;
 use crate::member::parts::SharedParts;
 use crate::member::peer_addresses::Routes;
 use crate::member::raft::RaftHandle;
-use crate::peers::messenger::AskError;
 use crate::peers::messenger::Messenger;
+use crate::peers::messenger::RpcError;
 use crate::rt::clock::Clock;
 use crate::telemetry::notices::Notices;
 
@@ -150,7 +150,7 @@ impl Relays {
         protocol: &str,
         message: Bytes,
         timeout: Duration,
-    ) -> Result<Bytes, AskError> {
+    ) -> Result<Bytes, RpcError> {
         let send = |relay: Option<RaftId>| async move {
             let Some(relay) = relay.filter(|_| self.raft.view().state.feature_level() >= LIVENESS)
             else {
@@ -174,9 +174,9 @@ impl Relays {
                     .await?,
             ) {
                 Ok(Outcome::Answered(response)) => Ok(response),
-                Ok(Outcome::NotDelivered(reason)) => Err(AskError::NotDelivered(reason)),
-                Ok(Outcome::Unanswered(reason)) => Err(AskError::Unanswered(reason)),
-                Err(error) => Err(AskError::Unanswered(error.to_string())),
+                Ok(Outcome::NotDelivered(reason)) => Err(RpcError::NotDelivered(reason)),
+                Ok(Outcome::Unanswered(reason)) => Err(RpcError::Unanswered(reason)),
+                Err(error) => Err(RpcError::Unanswered(error.to_string())),
             }
         };
         self.on_route(to, send).await
@@ -187,15 +187,15 @@ impl Relays {
         &self,
         to: RaftId,
         send: impl FnOnce(Option<RaftId>) -> F,
-    ) -> Result<Bytes, AskError>
+    ) -> Result<Bytes, RpcError>
     where
-        F: Future<Output = Result<Bytes, AskError>>,
+        F: Future<Output = Result<Bytes, RpcError>>,
     {
         let relay = self.get(to);
         tokio::select! {
             biased;
             response = send(relay) => response.inspect_err(|_| self.suspect(to)),
-            () = self.bypassed(to, relay) => Err(AskError::Unanswered("the route has changed".into())),
+            () = self.bypassed(to, relay) => Err(RpcError::Unanswered("the route has changed".into())),
         }
     }
 
@@ -212,8 +212,8 @@ impl Relays {
             .await
         {
             Ok(response) => Outcome::Answered(response),
-            Err(AskError::NotDelivered(reason)) => Outcome::NotDelivered(reason),
-            Err(AskError::Unanswered(reason)) => Outcome::Unanswered(reason),
+            Err(RpcError::NotDelivered(reason)) => Outcome::NotDelivered(reason),
+            Err(RpcError::Unanswered(reason)) => Outcome::Unanswered(reason),
         }
     }
 

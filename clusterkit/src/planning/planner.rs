@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use clusterkit_core::adjust::{Adjustment, MayStop, may_stop, what_if};
+use clusterkit_core::adjust::{Adjustment, MayStop, dry_run, may_stop};
 use clusterkit_core::command::{Applied, Command, Rejected};
 use clusterkit_core::config::ConfigError;
 use clusterkit_core::control::ProposeError;
@@ -269,7 +269,7 @@ impl Planner {
     pub(crate) async fn preview(&self, adjustment: &Adjustment) -> Result<Rebalance, NodeError> {
         let view = self.raft.view();
         let command = self.command(adjustment, &view.state)?;
-        let then = what_if(&view.state, &command).map_err(ProposeError::Rejected)?;
+        let then = dry_run(&view.state, &command).map_err(ProposeError::Rejected)?;
         let record = match command {
             // These roles move at once, and without a plan.
             Command::SetIntent {

@@ -136,13 +136,13 @@ pub(crate) fn is_guess(readings: &[Reading]) -> bool {
 /// undone; but not one that is before `floor`, which the cluster has reached already.
 pub(crate) fn vote(readings: &[Reading], floor: Offset) -> Option<Offset> {
     let systems = || readings.iter().map(|reading| reading.system);
-    let has_majority = |offset: &Offset| {
+    let has_quorum = |offset: &Offset| {
         systems().filter(|other| offset.agrees(*other)).count() * 2 > readings.len()
     };
     let rank = |offset: &Offset| (*offset < floor && !offset.agrees(floor), *offset);
     let in_use = readings.iter().filter_map(|reading| reading.cluster);
     systems()
-        .find(has_majority)
+        .find(has_quorum)
         .or_else(|| in_use.min_by_key(rank))
         .or_else(|| systems().min_by_key(rank))
 }

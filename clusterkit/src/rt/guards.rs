@@ -80,7 +80,7 @@ impl Guards {
         });
         let guards = self;
         let running = begun.then(|| Running { guards, ownership });
-        running.ok_or(NoToken::LeaseOver)
+        running.ok_or(NoToken::LeaseExpired)
     }
 
     /// Counts a delegation of `ownership`, until [`Self::end_delegation`].

@@ -16,11 +16,11 @@ use clusterkit_core::id::{KeyId, RaftId};
 use clusterkit_core::level::AUTHORITY_CHANGES;
 use clusterkit_core::node::Node;
 use clusterkit_core::notice::Notice;
-use clusterkit_core::security::{Authority, Succession};
+use clusterkit_core::security::{Authority, CaRotation};
 use clusterkit_core::text::describe;
 use clusterkit_core::time::{Instant, UnixMillis};
 use clusterkit_raft::transport::{PeerAddress, PeerError, RpcKind, Transport};
-use clusterkit_tls::{AuthorityKey, KeyError, NodeKey};
+use clusterkit_tls::{CaKey, KeyError, NodeKey};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
@@ -159,7 +159,7 @@ impl SecurityManager {
         let view = self.raft.view();
         let cluster = view.state.cluster().ok_or(NodeError::NoAuthority)?;
         let key = new_key(&*self.settings.environment.entropy);
-        let new = AuthorityKey::new(key.map_err(failed)?, cluster);
+        let new = CaKey::new(key.map_err(failed)?, cluster);
         let key = new.key().id();
         let former = match overlap {
             Overlap::None => None,
@@ -172,7 +172,7 @@ impl SecurityManager {
             self.require_key_holders(credentials, &view).await?;
         }
         // Save the key first: the proposal may commit without this node learning of it.
-        let secret = new.key().secret();
+        let secret = new.key().private_key();
         let kept = credentials.add_ca_secret(&secret);
         kept.map_err(|source| NodeError::Storage {
             source: Box::new(source),
@@ -189,10 +189,10 @@ impl SecurityManager {
             certificate: Arc::from(new.certificate(now).map_err(failed)?),
         };
         let succession = former.map(|((authority, former), time)| {
-            Ok(Succession {
+            Ok(CaRotation {
                 former: authority.key,
-                link: Arc::from(new.signed_by(&former, now, time)?),
-                back: Arc::from(former.signed_by(&new, now, time)?),
+                link: Arc::from(new.cross_sign(&former, now, time)?),
+                back: Arc::from(former.cross_sign(&new, now, time)?),
                 since: now,
                 until: now + time,
             })
@@ -244,7 +244,7 @@ impl SecurityManager {
         &self,
         credentials: &Credentials,
         view: &View,
-    ) -> Result<Option<(Authority, AuthorityKey)>, NodeError> {
+    ) -> Result<Option<(Authority, CaKey)>, NodeError> {
         if let Some(current) = credentials.authority() {
             return Ok(Some(current));
         }

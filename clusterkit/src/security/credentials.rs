@@ -20,8 +20,8 @@ use clusterkit_raft::codec;
 use clusterkit_raft::disk::Directory;
 use clusterkit_raft::storage::{Identity, Storage, StorageError, WriteOp};
 use clusterkit_tls::{
-    KeyError, Keyring, MEMBER_LIFETIME, NodeKey, Secured, Shown, Token, certified_key, introduce,
-    needs_reissue, pem,
+    CertificateChain, KeyError, Keyring, MEMBER_LIFETIME, NodeKey, TlsNetwork, Token,
+    certified_key, introduce, needs_reissue, pem,
 };
 use non_structural_derive::non_structural_derive;
 use serde::{Deserialize, Serialize};
@@ -207,7 +207,7 @@ impl Credentials {
             None => Kept::default(),
         };
         if kept.secret.is_empty() {
-            kept.secret = new_key(&**entropy)?.secret();
+            kept.secret = new_key(&**entropy)?.private_key();
         }
         if !is_member {
             // They belong to a cluster that this node has left.
@@ -239,7 +239,7 @@ impl Credentials {
         let operator = new_token(&**entropy, Grant::Use(Permission::Operate))?;
         let known = Known::new(kept);
         let now = clock.wall();
-        let keyring = Keyring::new(&key, &shown(&key, &known, &ClusterState::default(), now)?)?;
+        let keyring = Keyring::new(&key, &chain(&key, &known, &ClusterState::default(), now)?)?;
         let credentials = Self {
             key,
             keyring: Arc::new(keyring),
@@ -277,7 +277,7 @@ impl Credentials {
     /// Returns `network` with TLS over it.
     pub(crate) fn over(self: &Arc<Self>, network: &Arc<dyn Network>) -> Arc<dyn Network> {
         let (network, keyring) = (Arc::clone(network), Arc::clone(&self.keyring));
-        Arc::new(Secured::over(network, keyring, Arc::<Self>::clone(self)))
+        Arc::new(TlsNetwork::over(network, keyring, Arc::<Self>::clone(self)))
     }
 
     pub(crate) fn keyring(&self) -> &Keyring {
@@ -359,11 +359,11 @@ impl Credentials {
         let _showing = lock(&self.showing);
         let (state, now) = (self.state(), self.clock.wall());
         let known = self.known.load();
-        let mut shown = shown(&self.key, &known, &state, now)?;
+        let mut chain = chain(&self.key, &known, &state, now)?;
         let operator = introduction(&known, &state, &self.operator, now);
         let operator = operator.map(|introduction| (self.operator_id, introduction));
-        shown.introductions.extend(operator);
-        self.keyring.show(&shown);
+        chain.introductions.extend(operator);
+        self.keyring.show(&chain);
         self.shown.store(Arc::new(state.security().clone()));
         Ok(())
     }
@@ -424,13 +424,13 @@ impl Credentials {
         };
         let [first, second, ..] = *self.key.id().as_bytes();
         let jitter = |of: Duration| of * u32::from(u16::from_be_bytes([first, second])) / (1 << 16);
-        let signer = certified.authorities.last().map(|it| it.key);
+        let issuer = certified.authorities.last().map(|it| it.key);
         let newest = authorities(&known, &state).last().map(|it| it.key);
-        if signer == newest {
+        if issuer == newest {
             return certified.at + RENEW_AFTER + jitter(RENEW_JITTER);
         }
         match &state.security().succession {
-            Some(succession) if signer == Some(succession.former) => {
+            Some(succession) if issuer == Some(succession.former) => {
                 let overlap = succession.until.saturating_since(succession.since);
                 succession.since + jitter(ROTATION_JITTER.min(overlap / 4))
             }
@@ -477,32 +477,32 @@ fn save<T: Serialize>(
 }
 
 /// Returns the certificates that the node presents in TLS handshakes.
-fn shown(
+fn chain(
     key: &NodeKey,
     known: &Known,
     state: &ClusterState,
     now: UnixMillis,
-) -> Result<Shown, KeyError> {
+) -> Result<CertificateChain, KeyError> {
     let Some(certified) = &known.kept.certified else {
         let (token, id) = known.token.as_ref().ok_or_else(|| {
             KeyError::Damaged(String::from(
                 "the directory has neither a token nor a certificate",
             ))
         })?;
-        return Ok(Shown {
+        return Ok(CertificateChain {
             certificate: key.certificate_by(token, now)?,
             token: Some(*id),
-            ..Shown::default()
+            ..CertificateChain::default()
         });
     };
     let tokens = state.security().tokens.iter();
     let succession = state.security().succession.as_ref();
     let links = succession.map(|it| vec![it.link.to_vec(), it.back.to_vec()]);
-    Ok(Shown {
+    Ok(CertificateChain {
         certificate: certified.certificate.clone(),
-        more: links.unwrap_or_default(),
+        intermediates: links.unwrap_or_default(),
         introductions: tokens.map(|it| (it.id, it.introduction.to_vec())).collect(),
-        ..Shown::default()
+        ..CertificateChain::default()
     })
 }
 

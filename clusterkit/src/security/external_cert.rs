@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clusterkit_core::config::ConfigError;
-use clusterkit_tls::OwnCertificate;
+use clusterkit_tls::ExternalCertificate;
 
 use crate::config::files::read_file;
 use crate::config::options::Settings;
@@ -37,7 +37,7 @@ impl Files {
     }
 
     /// Reads the files. Returns `None` if neither their content nor their error has changed.
-    fn reload(&mut self) -> Option<Result<OwnCertificate, String>> {
+    fn reload(&mut self) -> Option<Result<ExternalCertificate, String>> {
         let read = |file: &Path| {
             read_file(file).map_err(|reason| format!("{} must be {reason}", file.display()))
         };
@@ -51,7 +51,7 @@ impl Files {
             return None;
         }
         let read = found.and_then(|found| {
-            let read = OwnCertificate::read(&found.0, &found.1);
+            let read = ExternalCertificate::read(&found.0, &found.1);
             let read = read.map_err(|error| {
                 let (certificate, key) = (self.certificate.display(), self.key.display());
                 format!("{error} (certificate {certificate}, key {key})")
@@ -131,7 +131,7 @@ mod tests {
     use clusterkit_core::id::{ClusterId, LogIndex, RaftId};
     use clusterkit_core::security::Claim;
     use clusterkit_core::time::UnixMillis;
-    use clusterkit_tls::{AuthorityKey, MemberCertificate, NodeKey, pem};
+    use clusterkit_tls::{CaKey, MemberCertificate, NodeKey, pem};
 
     use super::*;
 
@@ -148,9 +148,9 @@ mod tests {
             },
             hosts: &["kv.example"],
         };
-        let authority = AuthorityKey::new(authority, cluster);
+        let authority = CaKey::new(authority, cluster);
         let certificate = authority.issue(&certificate, UnixMillis(1_800_000_000_000));
-        let key = pem(&key.secret()).replace("CERTIFICATE", "PRIVATE KEY");
+        let key = pem(&key.private_key()).replace("CERTIFICATE", "PRIVATE KEY");
         (pem(&certificate.unwrap()), key)
     }
 

@@ -10,7 +10,7 @@ use clusterkit_core::command::Command;
 use clusterkit_core::control::{ProposeError, View};
 use clusterkit_core::id::RaftId;
 use clusterkit_core::node::NodeSpec;
-use clusterkit_core::security::{Proof, Security, Signer, Standing};
+use clusterkit_core::security::{Issuer, Principal, Proof, Security};
 use clusterkit_core::text::describe;
 use clusterkit_core::time::{Instant, UnixMillis};
 use clusterkit_raft::transport::{PeerAddress, PeerError, RpcKind};
@@ -288,7 +288,7 @@ impl SecurityManager {
             let certified = certified.map_err(|reason| unavailable(&reason))?;
             return Ok(encode(kind, &certified));
         }
-        let Ok(Standing::Member(member)) = credentials.authenticate(proof) else {
+        let Ok(Principal::Member(member)) = credentials.authenticate(proof) else {
             return Err(refused("only members may send requests about the CA"));
         };
         control()?;
@@ -302,7 +302,7 @@ impl SecurityManager {
         let authority = credentials.authority();
         let (_, key) =
             authority.ok_or_else(|| unavailable("this node does not hold the CA key"))?;
-        Ok(key.key().secret().into())
+        Ok(key.key().private_key().into())
     }
 
     /// Records the CA and the token of the cluster that this node has just bootstrapped. Only then can other nodes
@@ -335,8 +335,8 @@ impl SecurityManager {
             return Err(refused(String::from("a node must have a key")));
         };
         let known = match credentials.authenticate(proof) {
-            Ok(Standing::Member(known) | Standing::Former(known)) => Some(known),
-            Ok(Standing::Joining(_)) => None,
+            Ok(Principal::Member(known) | Principal::Former(known)) => Some(known),
+            Ok(Principal::Joining(_)) => None,
             Ok(_) => return Err(refused(String::from("this key is not for joining"))),
             Err(error) => return Err(refused(error.to_string())),
         };
@@ -346,8 +346,8 @@ impl SecurityManager {
             )));
         }
         spec.key = Some(proof.key);
-        spec.token = match proof.signer {
-            Some(Signer::Token(token)) => Some(token),
+        spec.token = match proof.issuer {
+            Some(Issuer::Token(token)) => Some(token),
             _ => None,
         };
         Ok(())

@@ -19,9 +19,9 @@ use clusterkit_core::node::NodeSpec;
 use clusterkit_core::operation::Operation;
 use clusterkit_core::placement::Rows;
 use clusterkit_core::platform::DesiredSize;
-use clusterkit_core::security::Standing;
+use clusterkit_core::security::Principal;
 use clusterkit_core::time::UnixMillis;
-use clusterkit_http::Durations;
+use clusterkit_http::DurationHistogram;
 use clusterkit_http::api::backup::RestoreMarker;
 use clusterkit_http::api::compat::{JoinDocument, JoinReplyDocument};
 use clusterkit_http::api::v1::{
@@ -30,7 +30,7 @@ use clusterkit_http::api::v1::{
 };
 use clusterkit_http::api::{Problem, ProblemCode};
 use clusterkit_http::backend::{
-    Access, Backend, Balancer, Figure, FigureValue, NodeInfo, PeerIdentity, Snapshots,
+    Access, Backend, Balancer, MetricData, MetricValue, NodeInfo, PeerIdentity, Snapshots,
 };
 use clusterkit_http::calls::CallService;
 use clusterkit_http::server::{Handler, Request};
@@ -74,7 +74,7 @@ impl NodeBackend {
 
 #[async_trait]
 impl Backend for NodeBackend {
-    fn program(&self) -> Option<Arc<dyn Handler>> {
+    fn application(&self) -> Option<Arc<dyn Handler>> {
         if !self.has_app {
             return None;
         }
@@ -99,12 +99,14 @@ impl Backend for NodeBackend {
                 may_read: reception.open_reads,
             },
             // Only a node that hears no leader may need the Raft log of a member that it does not know.
-            Access::Known(Standing::Newer(member)) if self.inner.ownership.has_lease() => {
+            Access::Known(Principal::Newer(member)) if self.inner.ownership.has_lease() => {
                 let text = format!("this node has a leader, and does not know member {member}");
                 Access::Later(text)
             }
             // This node has the newest tokens.
-            Access::Later(reason) if self.inner.ownership.has_lease() => Access::Unproven(reason),
+            Access::Later(reason) if self.inner.ownership.has_lease() => {
+                Access::Unauthenticated(reason)
+            }
             access => access,
         }
     }
@@ -215,7 +217,7 @@ impl Backend for NodeBackend {
         self.inner.unsettled()
     }
 
-    fn has_majority(&self) -> bool {
+    fn has_quorum(&self) -> bool {
         self.inner.ownership.has_lease()
     }
 
@@ -235,28 +237,28 @@ impl Backend for NodeBackend {
         !self.inner.ownership.has_had_lease()
     }
 
-    fn figures(&self) -> Vec<Figure> {
+    fn figures(&self) -> Vec<MetricValue> {
         let hooks = self.inner.hook_counters.figures();
-        let counter = |name, help, value| Figure {
+        let counter = |name, help, value| MetricValue {
             name,
             help,
-            value: FigureValue::Counter(value),
+            value: MetricData::Counter(value),
         };
         let credentials = self.inner.security.credentials.as_ref();
         let has_key = credentials.is_some_and(|it| it.authority().is_some());
         let ends = credentials
             .and_then(|it| it.certificate_expiry().into_iter().chain(it.keyring().external_expiry()).min())
-            .map(|at| Figure {
+            .map(|at| MetricValue {
                 name: "certificate_ends_timestamp_seconds",
                 help: "When the first of the certificates that this node serves expires, unless it is renewed",
-                value: FigureValue::Gauge(at.0 / 1_000),
+                value: MetricData::Gauge(at.0 / 1_000),
             });
         let clock_error = self.inner.cluster_clock.error_ms().unwrap_or(0);
         let mut figures = vec![
-            Figure {
+            MetricValue {
                 name: "clock_error_seconds",
                 help: "By how much the wall clock of this machine is off, if the other nodes disagree with it",
-                value: FigureValue::Gauge(clock_error.unsigned_abs() / 1_000),
+                value: MetricData::Gauge(clock_error.unsigned_abs() / 1_000),
             },
             counter(
                 "requests_failed",
@@ -304,22 +306,22 @@ impl Backend for NodeBackend {
                 "Times at which this node has become the leader",
                 self.inner.measured.leaderships.load(Ordering::Relaxed),
             ),
-            Figure {
+            MetricValue {
                 name: "starved",
                 help: "Whether the threads of this node have recently been scheduled much too late",
-                value: FigureValue::Gauge(self.inner.is_starved().into()),
+                value: MetricData::Gauge(self.inner.is_starved().into()),
             },
-            Figure {
+            MetricValue {
                 name: "authority_copies",
                 help: "Whether this node holds the cluster's CA key",
-                value: FigureValue::Gauge(has_key.into()),
+                value: MetricData::Gauge(has_key.into()),
             },
         ];
         figures.extend(ends);
         figures
     }
 
-    fn durations(&self) -> Vec<Durations> {
+    fn durations(&self) -> Vec<DurationHistogram> {
         self.inner.measured.durations()
     }
 
@@ -474,7 +476,7 @@ impl Backend for NodeBackend {
             .await?)
     }
 
-    async fn give_up(&self, lost: &[NodeId], dry_run: bool) -> Result<Vec<PartitionId>, Problem> {
+    async fn recover(&self, lost: &[NodeId], dry_run: bool) -> Result<Vec<PartitionId>, Problem> {
         let ordered = self.inner.recovery.give_up(lost, dry_run).await;
         ordered.map_err(|error| problem(&error))
     }

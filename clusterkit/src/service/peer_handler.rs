@@ -8,10 +8,12 @@ use bytes::Bytes;
 use clusterkit_core::hooks::HookKind;
 use clusterkit_core::id::{NodeId, RaftId};
 use clusterkit_core::member::joining::{Greeting, SearchState};
-use clusterkit_core::member::message::{JoinReply, JoinRequest, Refusal, Report, ReportReply};
+use clusterkit_core::member::message::{
+    Heartbeat, HeartbeatReply, JoinReply, JoinRequest, Refusal,
+};
 use clusterkit_core::member::{PeerReply, PeerRequest};
 use clusterkit_core::notice::Notice;
-use clusterkit_core::security::{Proof, Standing};
+use clusterkit_core::security::{Principal, Proof};
 use clusterkit_raft::transport::{PeerError, PeerHandler, RpcKind};
 
 use crate::member::codec::{decode, encode, read_message, unavailable};
@@ -63,13 +65,13 @@ impl PeerHandler for Peers {
                 Ok(self.0.discovery.encode_greeting(&response))
             }
             RpcKind::Heartbeat => {
-                let report: Report = decode(kind, &body)?;
-                self.check_sender(proof, report.node)?;
-                self.check_sender(proof, report.lease.node)?;
-                let report = PeerRequest::Report(Box::new(report));
-                match self.0.member.request(report).await {
-                    Some(PeerReply::Report(reply)) => Ok(encode(kind, &reply)),
-                    Some(_) => Ok(encode(kind, &ReportReply::NotLeader)),
+                let heartbeat: Heartbeat = decode(kind, &body)?;
+                self.check_sender(proof, heartbeat.node)?;
+                self.check_sender(proof, heartbeat.lease.node)?;
+                let heartbeat = PeerRequest::Heartbeat(Box::new(heartbeat));
+                match self.0.member.request(heartbeat).await {
+                    Some(PeerReply::Heartbeat(reply)) => Ok(encode(kind, &reply)),
+                    Some(_) => Ok(encode(kind, &HeartbeatReply::NotLeader)),
                     None => Err(unavailable("this node cannot accept heartbeats")),
                 }
             }
@@ -213,7 +215,7 @@ impl Peers {
         match (&self.0.security.credentials, proof) {
             (None, _) => true,
             (Some(credentials), Proof::Key(proof)) => {
-                matches!(credentials.authenticate(proof), Ok(Standing::Joining(_)))
+                matches!(credentials.authenticate(proof), Ok(Principal::Joining(_)))
             }
             _ => false,
         }
@@ -263,11 +265,11 @@ impl Peers {
         let claimed = greeting.from.raft_id;
         let looks = matches!(greeting.standing, SearchState::Looking { .. });
         match credentials.authenticate(proof) {
-            Ok(Standing::Member(known) | Standing::Newer(known)) => {
+            Ok(Principal::Member(known) | Principal::Newer(known)) => {
                 claimed.is_none_or(|claimed| claimed == known)
             }
             // Members have only their token in common until one of them has opened its Raft log.
-            Ok(Standing::Joining(_)) => looks || !credentials.state().is_secured(),
+            Ok(Principal::Joining(_)) => looks || !credentials.state().is_secured(),
             _ => false,
         }
     }

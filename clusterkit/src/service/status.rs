@@ -94,7 +94,7 @@ pub(crate) async fn log_findings(inner: Arc<Inner>) {
                 (version, due) = (view.version, now + IDLE_INTERVAL);
                 let votes = inner.votes();
                 let findings = inner.status(&view, &votes).findings;
-                log.update(&findings, votes.have_majority, now);
+                log.update(&findings, votes.has_quorum, now);
             }
         }
     };
@@ -126,7 +126,7 @@ impl Inner {
         let (voters, standbys) = stats.unwrap_or_default();
         Votes {
             voters,
-            have_majority: self.ownership.has_lease(),
+            has_quorum: self.ownership.has_lease(),
             standbys,
         }
     }

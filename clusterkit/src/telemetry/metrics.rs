@@ -10,7 +10,7 @@ use clusterkit_core::hooks::HookKind;
 use clusterkit_core::id::RaftId;
 use clusterkit_core::state::ClusterState;
 use clusterkit_core::time::Instant;
-use clusterkit_http::Durations;
+use clusterkit_http::DurationHistogram;
 use clusterkit_http::metrics::Metric;
 use non_structural_derive::non_structural_derive;
 
@@ -27,12 +27,12 @@ const HOOK_BOUNDS: &[f64] = &[0.001, 0.01, 0.1, 1.0, 10.0, 60.0];
 #[derive(Debug)]
 #[non_structural_derive(Send, Sync)]
 pub(crate) struct Measured {
-    pub(crate) commits: Durations,
-    pub(crate) fsyncs: Durations,
-    heartbeats: Durations,
-    failovers: Durations,
-    copies: Durations,
-    pub(crate) hooks: Durations,
+    pub(crate) commits: DurationHistogram,
+    pub(crate) fsyncs: DurationHistogram,
+    heartbeats: DurationHistogram,
+    failovers: DurationHistogram,
+    copies: DurationHistogram,
+    pub(crate) hooks: DurationHistogram,
     /// How many copies the application has completed on this node.
     pub(crate) copied: AtomicU64,
     /// How many failed nodes other nodes have replaced while this node was the leader.
@@ -46,7 +46,7 @@ pub(crate) struct Measured {
 
 impl Default for Measured {
     fn default() -> Self {
-        let hooks = Durations::new(
+        let hooks = DurationHistogram::new(
             "hook_duration",
             "Time until a hook call completed, including the copy or the end of work that it requested",
             HOOK_BOUNDS,
@@ -54,30 +54,30 @@ impl Default for Measured {
         let all = HookKind::ALL.into_iter();
         let hooks = all.fold(hooks, |hooks, hook| hooks.with(&[("hook", hook.as_str())]));
         Self {
-            commits: Durations::new(
+            commits: DurationHistogram::new(
                 "commit_duration",
                 "Time from a proposal of this node to its commit",
                 COMMIT_BOUNDS,
             )
             .with(&[]),
-            fsyncs: Durations::new(
+            fsyncs: DurationHistogram::new(
                 "raft_fsync_duration",
                 "Time of a durable write of the Raft log, including its fsync",
                 FSYNC_BOUNDS,
             )
             .with(&[]),
-            heartbeats: Durations::new(
+            heartbeats: DurationHistogram::new(
                 "heartbeat",
                 "Time until the leader acknowledged a heartbeat of this node",
                 HEARTBEAT_BOUNDS,
             ),
-            failovers: Durations::new(
+            failovers: DurationHistogram::new(
                 "failover",
                 "Time from the last heartbeat of a failed node to the new primaries of its partitions, as the leader saw it",
                 FAILOVER_BOUNDS,
             )
             .with(&[]),
-            copies: Durations::new(
+            copies: DurationHistogram::new(
                 "copy_duration",
                 "Time that the application needed to copy a partition to this node",
                 COPY_BOUNDS,
@@ -97,7 +97,7 @@ impl Default for Measured {
 
 impl Measured {
     /// Returns all histograms.
-    pub(crate) fn durations(&self) -> Vec<Durations> {
+    pub(crate) fn durations(&self) -> Vec<DurationHistogram> {
         let all = [
             &self.commits,
             &self.fsyncs,

@@ -60,7 +60,7 @@ async fn after_a_failover_a_forwarded_request_gets_504_and_the_next_one_reaches_
     );
 
     let response = |client: HttpClient| async move {
-        let request = HttpRequest::post("/key").within(DEADLINE);
+        let request = HttpRequest::post("/key").timeout(DEADLINE);
         client
             .send(forwarder.address(), request)
             .await

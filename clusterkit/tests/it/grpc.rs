@@ -5,7 +5,7 @@ use std::sync::Arc;
 use clusterkit::Options;
 use clusterkit::admin::{Grant, Permission};
 use clusterkit::net::TcpNetwork;
-use clusterkit_tls::Secured;
+use clusterkit_tls::TlsNetwork;
 use tonic::Code;
 use tonic_health::pb::HealthCheckResponse;
 use tonic_health::pb::health_check_response::ServingStatus;
@@ -86,7 +86,7 @@ async fn a_secured_node_serves_what_the_token_allows() {
     let admin = node.admin();
     let token = admin.create_token(Grant::Use(Permission::Read), "reader");
     let token = token.await.unwrap();
-    let network = Secured::with_token(Arc::new(TcpNetwork::default()), &token).unwrap();
+    let network = TlsNetwork::with_token(Arc::new(TcpNetwork::default()), &token).unwrap();
     let grpc = GrpcClient::connect(&network, node.address()).await;
     let status: proto::GetStatusResponse = grpc.call("GetStatus", ()).await.unwrap();
     assert_eq!(status.nodes.unwrap().total, 1);

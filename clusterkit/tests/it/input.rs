@@ -56,7 +56,7 @@ async fn requests_are_read_as_typed() {
         (get("/v1/data?prefix=M%FC"), 400, "`M%FC`, must be UTF-8"),
     ] {
         let (client, shown) = (HttpClient::default(), format!("{request:?}"));
-        let response = client.send(cluster.nodes[0].address(), request.within(LIMIT));
+        let response = client.send(cluster.nodes[0].address(), request.timeout(LIMIT));
         let response = response.await.unwrap();
         let body = String::from_utf8_lossy(response.body());
         assert!(
@@ -80,7 +80,7 @@ async fn may_stop_names_a_node_whose_id_has_a_comma() {
     ] {
         let request = HttpRequest::get(format!("/v1/may-stop?nodes={nodes}"));
         let client = HttpClient::default();
-        let response = client.send(cluster.nodes[1].address(), request.within(LIMIT));
+        let response = client.send(cluster.nodes[1].address(), request.timeout(LIMIT));
         let response = response.await.unwrap();
         let body = String::from_utf8_lossy(response.body());
         assert!(body.contains(expected), "{nodes}: {body}");
@@ -148,7 +148,7 @@ async fn the_bearer_scheme_has_any_case() {
         .await
         .unwrap();
     for scheme in ["Bearer", "bearer", "BEARER "] {
-        let request = HttpRequest::post("/v1/pauses/repair").within(LIMIT);
+        let request = HttpRequest::post("/v1/pauses/repair").timeout(LIMIT);
         let request = request.header("authorization", format!("{scheme} {reader}"));
         let response = client
             .send(cluster.nodes[0].address(), request)

@@ -83,7 +83,7 @@ async fn a_write_survives_a_short_break_in_the_connection_to_the_leader() {
     let break_link = async || {
         // Leadership may have moved.
         (1..=3).for_each(|other| cluster.cut_link(number, other));
-        let is_over = || follower.ownership(partition) == Err(NoToken::LeaseOver);
+        let is_over = || follower.ownership(partition) == Err(NoToken::LeaseExpired);
         wait_until("the lease is over", is_over).await;
         cluster.heal_network();
     };

@@ -32,7 +32,7 @@ async fn the_dashboard_and_event_streams_work_under_a_prefix() {
     wait_until("nginx listens", || TcpStream::connect(&address).is_ok()).await;
     let client = HttpClient::default();
     let send = async |request: HttpRequest| {
-        let response = client.send(&address, request.within(LIMIT));
+        let response = client.send(&address, request.timeout(LIMIT));
         response.await.unwrap()
     };
 
@@ -62,7 +62,7 @@ async fn the_dashboard_and_event_streams_work_under_a_prefix() {
 
     // nginx would keep these few bytes in its buffer.
     for path in ["/cluster/v1/watch", "/cluster/v1/events?after=0"] {
-        let request = HttpRequest::get(path).within(LIMIT);
+        let request = HttpRequest::get(path).timeout(LIMIT);
         let mut events = client.events(&address, request, LIMIT).await.unwrap();
         assert!(events.next().await.unwrap().is_some(), "{path}");
     }

@@ -40,12 +40,12 @@ async fn peers_and_probes_get_in_while_clients_hold_all_connections_that_the_fil
         "{refused} refused"
     );
 
-    let probe = HttpRequest::get("/v1/live").within(LIMIT);
+    let probe = HttpRequest::get("/v1/live").timeout(LIMIT);
     let response = HttpClient::default().send(&address, probe).await;
     assert_eq!(response.unwrap().status(), 200);
     let scrape = HttpRequest::get("/metrics")
         .header("accept", "text/plain")
-        .within(LIMIT);
+        .timeout(LIMIT);
     let metrics = HttpClient::default().send(&address, scrape).await.unwrap();
     let metrics = String::from_utf8_lossy(metrics.body());
     let series = r#"clusterkit_limit_reached_total{limit="connections"} "#;

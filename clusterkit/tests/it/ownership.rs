@@ -50,7 +50,7 @@ async fn rule_03_every_partition_gets_one_owner_and_another_one_only_after_its_l
         for token in &lost {
             let over = matches!(
                 dead.check_ownership(token),
-                Err(NoToken::LeaseOver | NoToken::NotPrimary { .. })
+                Err(NoToken::LeaseExpired | NoToken::NotPrimary { .. })
             );
             let taken = !owned[token.partition().index()].is_empty();
             assert!(

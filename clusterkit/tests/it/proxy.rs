@@ -32,7 +32,7 @@ use clusterkit_http::http2::Http2Connection;
 use clusterkit_http::net::Caller;
 use clusterkit_http::server::{Server, ServerLimits};
 use clusterkit_http::tower::{TowerHandler, forward};
-use clusterkit_tls::Secured;
+use clusterkit_tls::TlsNetwork;
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use http_body_util::BodyExt;
@@ -116,7 +116,7 @@ impl Pair {
             let grant = Grant::Use(Permission::Data);
             let token = owner.admin().create_token(grant, "test").await.unwrap();
             cluster.nodes[1].read_barrier().await.unwrap();
-            network = Arc::new(Secured::with_token(network, &token).unwrap());
+            network = Arc::new(TlsNetwork::with_token(network, &token).unwrap());
         }
         let probe = Arc::new(Probe {
             may_read: Semaphore::new(0),
@@ -486,7 +486,7 @@ async fn streams_and_upgrades_are_forwarded_with_back_pressure() {
     );
     let request = HttpRequest::get(format!("/api/{}/redirected", pair.key));
     let call = client.call(key.as_bytes()).deadline(LIMIT);
-    let response = call.send_http(&http, request.within(LIMIT)).await;
+    let response = call.send_http(&http, request.timeout(LIMIT)).await;
     assert_eq!(response.unwrap().body(), "here");
     pair.cluster.stop().await;
 }
@@ -726,7 +726,7 @@ async fn a_forwarded_request_does_not_get_the_rights_of_the_forwarding_node() {
     servers.spawn(axum::serve(listener, app).into_future());
 
     let client = HttpClient::default();
-    let read = HttpRequest::get("/v1/data").within(LIMIT);
+    let read = HttpRequest::get("/v1/data").timeout(LIMIT);
     let refused = client.send(&address, read).await.unwrap();
     assert_eq!(refused.status(), 403);
     assert!(refused.problem().unwrap().message.contains("forwarded"));
@@ -749,7 +749,7 @@ fn a_handler_that_ends_with_its_runtime_has_an_unknown_outcome() {
         application.shutdown_background();
     };
     let (http, request) = (HttpClient::default(), HttpRequest::post("/work"));
-    let sending = http.send(cluster.nodes[0].address(), request.within(LIMIT));
+    let sending = http.send(cluster.nodes[0].address(), request.timeout(LIMIT));
     let (response, ()) = client.block_on(async { tokio::join!(sending, stopping) });
     assert_eq!(response.unwrap().status(), 504);
 }

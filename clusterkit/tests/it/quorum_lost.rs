@@ -28,7 +28,7 @@ async fn still_routes(node: &ClusterKit, known: &Topology, strict: bool) {
     assert_eq!(routes(&node.topology()), routes(known));
     let http = HttpClient::over(TcpNetwork::shared(), ClientLimits::default());
     for (path, within) in [("/v1/topology", "\"epoch\""), ("/cluster", "partitions")] {
-        let request = HttpRequest::get(path).within(LIMIT);
+        let request = HttpRequest::get(path).timeout(LIMIT);
         let answer = http.send(node.address(), request).await.unwrap();
         let body = String::from_utf8_lossy(answer.body()).into_owned();
         assert_eq!(answer.status(), 200, "{path}: {body}");

@@ -9,7 +9,7 @@ use crate::support::{LIMIT, Nodes, options, wait_until};
 
 /// Returns the response of `node` to `path`.
 async fn get(node: &ClusterKit, path: &str) -> (u16, String) {
-    let request = HttpRequest::get(path).within(LIMIT);
+    let request = HttpRequest::get(path).timeout(LIMIT);
     let answer = HttpClient::default().send(node.address(), request).await;
     let answer = answer.unwrap();
     let status = answer.status();

@@ -19,8 +19,8 @@ use clusterkit_http::Method;
 use clusterkit_http::api::v1::EventsDocument;
 use clusterkit_raft::codec;
 use clusterkit_tls::{
-    Anchors, Authenticator, AuthorityKey, Keyring, MemberCertificate, NodeKey, Secured, Shown,
-    introduce, pem,
+    Authenticator, CaKey, CertificateChain, Keyring, MemberCertificate, NodeKey, TlsNetwork,
+    TrustAnchors, introduce, pem,
 };
 use futures_util::future::join_all;
 
@@ -248,7 +248,7 @@ async fn a_stranger_cannot_pose_as_a_member_with_a_certificate_of_its_own() {
     let node = &cluster.nodes[0];
     let now = node.wall();
     let id = node.cluster().id.parse().unwrap();
-    let authority = AuthorityKey::new(NodeKey::generate().unwrap(), id);
+    let authority = CaKey::new(NodeKey::generate().unwrap(), id);
     let key = NodeKey::generate().unwrap();
     for member in [2, 7, u64::MAX] {
         let claim = Claim {
@@ -268,14 +268,14 @@ async fn a_stranger_cannot_pose_as_a_member_with_a_certificate_of_its_own() {
             certificate: authority.certificate(now).unwrap().into(),
         };
         let introduced = introduce(&record, &token, now).unwrap();
-        for more in [Vec::new(), vec![introduced]] {
-            let shown = Shown {
+        for intermediates in [Vec::new(), vec![introduced]] {
+            let chain = CertificateChain {
                 certificate: certificate.clone(),
-                more,
-                ..Shown::default()
+                intermediates,
+                ..CertificateChain::default()
             };
-            let keyring = Arc::new(Keyring::new(&key, &shown).unwrap());
-            let network = Secured::over(TcpNetwork::shared(), keyring, Arc::new(Gullible));
+            let keyring = Arc::new(Keyring::new(&key, &chain).unwrap());
+            let network = TlsNetwork::over(TcpNetwork::shared(), keyring, Arc::new(Gullible));
             let http = HttpClient::over(Arc::new(network), ClientLimits::default());
             for kind in ["heartbeat", "append", "join", "program"] {
                 let path = format!("/peer/v1/{kind}");
@@ -294,7 +294,7 @@ async fn a_stranger_cannot_pose_as_a_member_with_a_certificate_of_its_own() {
 async fn a_node_believes_nothing_that_the_holder_of_a_token_says_about_a_member() {
     let (cluster, token) = form(2).await;
     let node = &cluster.nodes[0];
-    let network = Secured::with_token(TcpNetwork::shared(), &token).unwrap();
+    let network = TlsNetwork::with_token(TcpNetwork::shared(), &token).unwrap();
     let http = HttpClient::over(Arc::new(network), ClientLimits::default());
     let ask = async |question: Vec<u8>| {
         let request = HttpRequest::post("/peer/v1/identify").header("x-clusterkit-wire", "1");
@@ -319,7 +319,7 @@ async fn a_node_believes_nothing_that_the_holder_of_a_token_says_about_a_member(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_holder_of_a_token_cannot_join_as_another_node_with_its_own_key() {
     let (cluster, token) = form(2).await;
-    let network = Secured::with_token(TcpNetwork::shared(), &token).unwrap();
+    let network = TlsNetwork::with_token(TcpNetwork::shared(), &token).unwrap();
     let http = HttpClient::over(Arc::new(network), ClientLimits::default());
     let ask = async |node: &ClusterKit, kind: &str, body: Vec<u8>| {
         let request = HttpRequest::post(format!("/peer/v1/{kind}"));
@@ -350,8 +350,8 @@ async fn the_holder_of_a_token_cannot_join_as_another_node_with_its_own_key() {
 struct Gullible;
 
 impl Authenticator for Gullible {
-    fn anchors(&self) -> Anchors {
-        Anchors::default()
+    fn anchors(&self) -> TrustAnchors {
+        TrustAnchors::default()
     }
 
     fn now(&self) -> UnixMillis {
@@ -541,7 +541,7 @@ async fn a_program_that_knows_nothing_of_clusterkit_reads_what_the_operator_has_
     let (mut cluster, token) = form(1).await;
     let now = cluster.nodes[0].wall();
     let id = cluster.nodes[0].cluster().id.parse().unwrap();
-    let company = AuthorityKey::new(NodeKey::generate().unwrap(), id);
+    let company = CaKey::new(NodeKey::generate().unwrap(), id);
     let key = NodeKey::generate().unwrap();
     let certificate = MemberCertificate {
         public: &key.public(),
@@ -564,7 +564,7 @@ async fn a_program_that_knows_nothing_of_clusterkit_reads_what_the_operator_has_
         "tls.crt",
         pem(&company.issue(&certificate, yesterday).unwrap()),
     );
-    let secret = pem(&key.secret()).replace("CERTIFICATE", "PRIVATE KEY");
+    let secret = pem(&key.private_key()).replace("CERTIFICATE", "PRIVATE KEY");
     let secret = write("tls.key", secret);
     let join = |options: Options| {
         let options = options.partitions(8).token(&token);

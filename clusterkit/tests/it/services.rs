@@ -44,7 +44,7 @@ async fn a_service_announced_as_a_port_has_the_host_of_its_node() {
     );
     // Clients of the Go releases still receive only the ports.
     let http = HttpClient::default();
-    let asked = http.send(second.address(), HttpRequest::get("/nodes").within(LIMIT));
+    let asked = http.send(second.address(), HttpRequest::get("/nodes").timeout(LIMIT));
     let shown = asked.await.unwrap().into_body();
     let expected = r#""services":{"named":":3","port":":9080","v4":":1","v6":":2"}"#;
     let shown = String::from_utf8_lossy(&shown).into_owned();
@@ -70,7 +70,7 @@ async fn a_node_that_joins_with_a_document_of_earlier_releases_has_a_host() {
             r#"{{"node":{{"id":"node-2","name":"x","ip":":{port}","port":0,"status":"active","services":{{"kv":":9081"}}}}}}"#
         );
         loop {
-            let request = HttpRequest::post("/join").body(body.clone()).within(LIMIT);
+            let request = HttpRequest::post("/join").body(body.clone()).timeout(LIMIT);
             let answer = http.send(cluster.nodes[0].address(), request).await;
             if answer.unwrap().status() == 200 {
                 return told(&cluster.nodes[0], "node-2").await;

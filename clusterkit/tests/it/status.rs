@@ -14,7 +14,7 @@ use crate::support::{LIMIT, Nodes, wait_until};
 async fn get(node: &ClusterKit, path: &str) -> HttpResponse {
     let request = HttpRequest::get(path).header("accept", "application/json");
     let http = HttpClient::default();
-    http.send(node.address(), request.within(LIMIT))
+    http.send(node.address(), request.timeout(LIMIT))
         .await
         .unwrap()
 }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use clusterkit::cluster::{NodeStatus, StopCause};
-use clusterkit::error::AskError;
+use clusterkit::error::RpcError;
 use clusterkit::event::{EventKind, LeaveReason};
 use clusterkit::hooks::{ClusterEvent, HookResult, PartitionChange, Subscriber};
 use clusterkit::options::STOP_LIMIT;
@@ -365,6 +365,6 @@ async fn a_shutdown_does_not_wait_for_a_round_of_the_search_for_a_slow_node() {
     }
     results.extend(rounds.collect::<Vec<_>>().await);
     let errors = Vec::from_iter(results.iter().filter_map(|result| result.as_ref().err()));
-    let was_ended = |error: &&AskError| error.to_string().contains("stopping");
+    let was_ended = |error: &&RpcError| error.to_string().contains("stopping");
     assert!(errors.iter().any(was_ended), "{errors:?}");
 }

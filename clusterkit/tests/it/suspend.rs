@@ -31,7 +31,7 @@ async fn a_lease_expires_when_the_wall_clock_jumps_past_it_and_the_next_one_is_v
             clock.step(HOUR_MS);
             tokio::task::yield_now().await;
         });
-        let lost = GuardError::Lost(NoToken::LeaseOver);
+        let lost = GuardError::Lost(NoToken::LeaseExpired);
         assert_eq!(job.await, Err(lost));
         wait_until("it has a token again", || node.ownership(partition).is_ok()).await;
         clock.step(-2 * HOUR_MS);

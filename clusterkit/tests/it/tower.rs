@@ -71,7 +71,7 @@ fn escape_all(key: &str) -> String {
 
 async fn send(node: &ClusterKit, request: HttpRequest) -> (u16, String) {
     let client = HttpClient::default();
-    let answer = client.send(node.address(), request.within(LIMIT));
+    let answer = client.send(node.address(), request.timeout(LIMIT));
     let answer = answer.await.unwrap();
     let body = String::from_utf8(answer.body().to_vec()).unwrap();
     (answer.status(), body)
@@ -257,7 +257,7 @@ async fn an_answer_is_sent_to_its_end_while_the_server_stops() {
     let address = server.local_addr().to_string();
     let server = server.serve(Arc::new(handler), ServerLimits::default());
     let client = HttpClient::default();
-    let asking = client.send(&address, HttpRequest::get("/").within(LIMIT));
+    let asking = client.send(&address, HttpRequest::get("/").timeout(LIMIT));
     let stopping = async {
         began.notified().await;
         tokio::join!(server.shutdown(LIMIT), async { go.notify_one() }).0

@@ -46,7 +46,7 @@ impl Listener for Memory {
         let stream: BoxStream = Box::new(stream.ok_or(io::ErrorKind::NotConnected)?);
         Ok(Arrival {
             address: ADDRESS,
-            greet: Box::pin(async { Ok((stream, Proof::Plain)) }),
+            handshake: Box::pin(async { Ok((stream, Proof::Plain)) }),
         })
     }
 }

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use clusterkit::options::{Environment, Execution};
 use clusterkit::Options;
+use clusterkit::options::{Environment, Execution};
 use tempfile::TempDir;
 use tokio::io::{AsyncWriteExt, DuplexStream};
 use tokio::runtime::{Builder, Runtime};

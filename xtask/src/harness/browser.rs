@@ -194,7 +194,7 @@ impl Browser {
 
     async fn call(&self, method: Method, path: &str, body: &Value) -> anyhow::Result<Value> {
         let mut request = HttpRequest::new(method, path)
-            .within(TIMEOUT)
+            .timeout(TIMEOUT)
             .response_limit_bytes(PICTURE_BYTES);
         if method == Method::Post {
             request = request.json_body(body);

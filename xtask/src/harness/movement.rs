@@ -161,7 +161,7 @@ impl Cluster {
         path: &str,
     ) -> anyhow::Result<T> {
         let address = self.member(id)?.address();
-        let request = HttpRequest::get(path).within(REQUEST_TIMEOUT);
+        let request = HttpRequest::get(path).timeout(REQUEST_TIMEOUT);
         let response = self.http.json(&address, request).await;
         response.with_context(|| format!("{id} does not respond to {path}"))
     }

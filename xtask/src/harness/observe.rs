@@ -171,7 +171,7 @@ pub(crate) struct Readiness {
 impl Cluster {
     async fn get_json(&self, id: &str, path: &str) -> anyhow::Result<(u16, Value)> {
         let address = self.member(id)?.address();
-        let request = HttpRequest::get(path).within(REQUEST_TIMEOUT);
+        let request = HttpRequest::get(path).timeout(REQUEST_TIMEOUT);
         let response = self.http.send(&address, request).await?;
         let status = response.status();
         let document = serde_json::from_slice(response.body())
@@ -261,7 +261,7 @@ impl Cluster {
     /// Returns the view of `id`.
     pub(crate) async fn view_of(&self, id: &str) -> anyhow::Result<View> {
         let address = self.member(id)?.address();
-        let request = HttpRequest::get("/v1/topology").within(REQUEST_TIMEOUT);
+        let request = HttpRequest::get("/v1/topology").timeout(REQUEST_TIMEOUT);
         let document: TopologyDocument = self.http.json(&address, request).await?;
         let topology = document.to_topology();
         let view =
@@ -322,7 +322,7 @@ impl Cluster {
         key: &str,
     ) -> anyhow::Result<Option<Vec<u8>>> {
         let path = format!("/v1/data/{}?consistent=true", escape(key));
-        let request = HttpRequest::get(path).within(REQUEST_TIMEOUT);
+        let request = HttpRequest::get(path).timeout(REQUEST_TIMEOUT);
         let address = self.member(id)?.address();
         let response = self.http.send(&address, request).await?;
         if response.status() == 404 {
@@ -339,7 +339,7 @@ impl Cluster {
         key: &str,
     ) -> anyhow::Result<Option<Vec<u8>>> {
         let path = format!("/kv/get?key={}", escape(key));
-        let request = HttpRequest::get(path).within(REQUEST_TIMEOUT);
+        let request = HttpRequest::get(path).timeout(REQUEST_TIMEOUT);
         let address = self.service(id)?;
         let response = self.http.send(&address, request).await?;
         if response.status() == 404 {
@@ -365,7 +365,7 @@ impl Cluster {
         partition: usize,
     ) -> anyhow::Result<BTreeMap<String, String>> {
         let path = format!("/kv/migrate?partition=partition-{partition}");
-        let request = HttpRequest::get(path).within(REQUEST_TIMEOUT);
+        let request = HttpRequest::get(path).timeout(REQUEST_TIMEOUT);
         let document: Value = self.http.json(&self.service(id)?, request).await?;
         let keys = document["keys"]
             .as_object()

@@ -84,7 +84,7 @@ impl Cluster {
     ) -> anyhow::Result<(String, BTreeSet<usize>)> {
         let mut newest = None;
         for id in survivors {
-            let request = HttpRequest::get("/consensus/stats").within(REQUEST_TIMEOUT);
+            let request = HttpRequest::get("/consensus/stats").timeout(REQUEST_TIMEOUT);
             let response = self.http.send(&self.member(id)?.address(), request).await?;
             let stats: Value = serde_json::from_slice(response.body())?;
             let log = ["last_log_term", "last_log_index"].map(|field| stats[field].as_u64());
@@ -125,7 +125,7 @@ impl Cluster {
         body: Option<Value>,
     ) -> anyhow::Result<Value> {
         let address = self.member(through)?.address();
-        let request = HttpRequest::new(method, path).within(REQUEST_TIMEOUT);
+        let request = HttpRequest::new(method, path).timeout(REQUEST_TIMEOUT);
         let request = match &body {
             Some(body) => request.json_body(body),
             None => request,

@@ -116,7 +116,7 @@ impl Prometheus {
     }
 
     async fn call(&self, path: &str) -> anyhow::Result<Value> {
-        let request = HttpRequest::get(path).within(REQUEST_TIMEOUT);
+        let request = HttpRequest::get(path).timeout(REQUEST_TIMEOUT);
         let response = self.http.send(&self.address, request).await?;
         ensure!(
             response.is_success(),

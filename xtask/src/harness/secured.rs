@@ -37,7 +37,7 @@ impl Cluster {
         let member = self.member(id)?;
         let operator = std::fs::read_to_string(member.data.join("operator"));
         let http = secured_http(&operator.context("the node has no file `operator`")?)?;
-        let request = HttpRequest::post("/v1/tokens").within(REQUEST_TIMEOUT);
+        let request = HttpRequest::post("/v1/tokens").timeout(REQUEST_TIMEOUT);
         let request = request.json_body(&json!({ "name": name, "grant": grant }));
         let made: serde_json::Value = http.json(&member.address(), request).await?;
         let token = made["token"].as_str();
@@ -78,7 +78,7 @@ impl Cluster {
     /// Returns the CA certificates that `id` serves to every caller.
     pub(crate) async fn ca_certificates(&self, id: &str) -> anyhow::Result<Vec<String>> {
         let address = self.member(id)?.address();
-        let request = HttpRequest::get("/v1/authority").within(REQUEST_TIMEOUT);
+        let request = HttpRequest::get("/v1/authority").timeout(REQUEST_TIMEOUT);
         let response = self.http.send(&address, request).await?;
         let text = String::from_utf8(response.require_success(&address)?.body().to_vec())?;
         let parts = text.split_inclusive("-----END CERTIFICATE-----\n");
@@ -90,7 +90,7 @@ impl Cluster {
         let mut copies = 0;
         for id in self.up() {
             let address = self.member(&id)?.address();
-            let request = HttpRequest::get("/metrics").within(REQUEST_TIMEOUT);
+            let request = HttpRequest::get("/metrics").timeout(REQUEST_TIMEOUT);
             let response = self.http.send(&address, request).await?;
             let text = String::from_utf8(response.require_success(&address)?.body().to_vec())?;
             copies += usize::from(text.contains("clusterkit_authority_copies 1"));

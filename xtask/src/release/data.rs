@@ -259,7 +259,10 @@ struct Api {
 impl Api {
     async fn send(&self, method: Method, path: &str, body: &str) -> anyhow::Result<Value> {
         let request = HttpRequest::new(method, path).body(body.to_owned());
-        let response = self.http.json(&self.address, request.within(TIMEOUT)).await;
+        let response = self
+            .http
+            .json(&self.address, request.timeout(TIMEOUT))
+            .await;
         response.with_context(|| path.to_owned())
     }
 

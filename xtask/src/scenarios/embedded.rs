@@ -60,7 +60,7 @@ impl Destination for CustomData {
             .take(self.addresses.len())
         {
             let request = HttpRequest::new(Method::Put, format!("/v1/data/{}", escape(key)));
-            let request = request.body(value.to_vec()).within(timeout);
+            let request = request.body(value.to_vec()).timeout(timeout);
             match self.http.send(address, request).await {
                 Err(HttpError::Unreachable { .. }) => {}
                 response => {
@@ -168,11 +168,11 @@ async fn ask(
     key: &str,
     known: usize,
 ) -> anyhow::Result<(KeyDocument, EventsDocument)> {
-    let lookup = HttpRequest::get(format!("/partitions/key?key={key}")).within(READ_TIMEOUT);
+    let lookup = HttpRequest::get(format!("/partitions/key?key={key}")).timeout(READ_TIMEOUT);
     let events = HttpRequest::get(format!("/v1/events?after={known}&limit=1000"));
     Ok((
         http.json(address, lookup).await?,
-        http.json(address, events.within(READ_TIMEOUT)).await?,
+        http.json(address, events.timeout(READ_TIMEOUT)).await?,
     ))
 }
 

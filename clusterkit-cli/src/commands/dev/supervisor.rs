@@ -293,7 +293,7 @@ impl Dev {
             let sent = sent
                 .send(
                     &node.address(),
-                    HttpRequest::new(method, path).within(limit),
+                    HttpRequest::new(method, path).timeout(limit),
                 )
                 .await;
             match sent.and_then(|response| response.require_success(&node.address())) {

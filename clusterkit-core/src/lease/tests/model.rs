@@ -14,7 +14,7 @@ use alloc::vec;
 use alloc::vec::Vec;
 
 use super::super::{
-    LeadershipProof, Lease, LeaseBook, LeaseGrant, LeaseRefused, LeaseRequest, LeaseTiming,
+    LeadershipProof, Lease, LeaseGrant, LeaseRefused, LeaseRequest, LeaseTable, LeaseTiming,
 };
 use crate::command::Command;
 use crate::config::ClusterConfig;
@@ -144,7 +144,7 @@ pub(super) struct Process {
     offset: u64,
     applied: usize,
     pub(super) lease: Lease,
-    book: LeaseBook,
+    book: LeaseTable,
     /// The term in which it believes to be the leader.
     leads: Option<u64>,
     cut_until: u64,
@@ -222,7 +222,7 @@ impl World {
         let drift = i64::from(self.timing.tolerated_drift_ppm());
         let rate_ppm = [-drift, 0, drift][usize::try_from(self.dice.below(3)).unwrap()];
         let lease = Lease::new(node, incarnation, self.timing.lease);
-        let book = LeaseBook::new(self.timing);
+        let book = LeaseTable::new(self.timing);
         let at = self.processes.len();
         self.processes.push(Process {
             node,

@@ -419,7 +419,7 @@ impl Lab {
                 let pause = Duration::from_millis(20) + self.rng.millis(480);
                 self.plan_in(pause, Event::Round(node, life));
             }
-            Next::Form => {
+            Next::Bootstrap => {
                 let mut bytes = [0; 16];
                 bytes[..8].copy_from_slice(&self.rng.below(u64::MAX).to_be_bytes());
                 let cluster = ClusterId::from_bytes(bytes);
@@ -773,7 +773,7 @@ fn an_unreachable_seed_prevents_a_bootstrap_only_if_the_driver_asks_for_that() {
             search.begin_round(&seeds, false, now);
             let own = search.greet(None, now);
             search.handle_answer(&seeds[0], &own, now, now);
-            search.decide(false, now) == Next::Form
+            search.decide(false, now) == Next::Bootstrap
         })
     };
     assert!(bootstraps(search.clone()));

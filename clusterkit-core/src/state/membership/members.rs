@@ -18,7 +18,7 @@ use crate::event::{
 use crate::id::{Epoch, Incarnation, PartitionId, RaftId};
 use crate::level::{ALARMS, LIVENESS};
 use crate::node::{Drain, NODE_TEXT_MAX_BYTES, Node, NodeSpec, NodeStatus};
-use crate::partition::{Behind, Partition, Stage};
+use crate::partition::{OutOfSync, Partition, Stage};
 use crate::planted;
 use crate::state::change::{Change, What};
 use crate::state::{Absence, ClusterState};
@@ -671,7 +671,7 @@ pub(in crate::state) fn set_primary(partition: &mut Partition, successor: Option
 pub(in crate::state) fn mark_behind(partition: &mut Partition, nodes: &[RaftId], since: Epoch) {
     for &node in nodes {
         if partition.is_in_sync(node) {
-            partition.behind.push(Behind {
+            partition.behind.push(OutOfSync {
                 node,
                 since,
                 diverged: false,

@@ -9,7 +9,7 @@ use crate::event::{ChangeReason, EventKind, LeaveReason, NodeLeft, PartitionLost
 use crate::id::{Epoch, PartitionId, RaftId};
 use crate::level::{ALARMS, ELIGIBLE_REPLICAS};
 use crate::node::{Drain, Node, NodeStatus};
-use crate::partition::{Behind, Joining, Partition, Stage};
+use crate::partition::{Joining, OutOfSync, Partition, Stage};
 use crate::planted;
 use crate::state::change::Change;
 use crate::state::{ClusterState, DEPARTED_KEPT};
@@ -116,7 +116,7 @@ impl ClusterState {
         if waits && let Some(successor) = self.restore_eligible(id, partition) {
             return Some(successor);
         }
-        let rank = |behind: &&Behind| {
+        let rank = |behind: &&OutOfSync| {
             let has_age = behind.since > Epoch(0);
             let is_there = self.is_live(behind.node) || (waits && has_age);
             (

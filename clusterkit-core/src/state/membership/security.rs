@@ -9,7 +9,7 @@ use crate::config::ConfigError;
 use crate::id::{KeyId, TokenId};
 use crate::level::AUTHORITY_CHANGES;
 use crate::model::credentials::{
-    Authority, DROPPED_MAX, Grant, SPENT_MAX, Security, Succession, TOKENS_MAX, TokenFlaw,
+    Authority, CaRotation, DROPPED_MAX, Grant, InvalidToken, SPENT_MAX, Security, TOKENS_MAX,
     TokenRecord,
 };
 use crate::node::{NODE_TEXT_MAX_BYTES, Node, NodeSpec};
@@ -68,7 +68,7 @@ impl ClusterState {
     pub(in crate::state) fn replace_authority(
         &mut self,
         authority: &Authority,
-        succession: Option<&Succession>,
+        succession: Option<&CaRotation>,
     ) -> Result<(), Rejected> {
         check_size("authority", &authority.certificate)?;
         if let Some(succession) = succession {
@@ -185,8 +185,8 @@ impl ClusterState {
         let mut tokens = self.security.tokens.iter();
         let at = tokens.position(|token| spec.token == Some(token.id));
         let flaw = match at.map(|at| &self.security.tokens[at]) {
-            None => Some(TokenFlaw::Unknown),
-            Some(token) if token.grant != Grant::Join => Some(TokenFlaw::NotForJoining),
+            None => Some(InvalidToken::Unknown),
+            Some(token) if token.grant != Grant::Join => Some(InvalidToken::NotForJoining),
             Some(token) => token.flaw(now),
         };
         if let Some(flaw) = flaw {

@@ -18,7 +18,7 @@ use crate::event::{
 use crate::id::{Epoch, LogIndex, PartitionId, PlanId, RaftId, StageId};
 use crate::level::ALARMS;
 use crate::node::Node;
-use crate::partition::{Behind, Joining, Migration, Partition, Stage, has_duplicates};
+use crate::partition::{Joining, Migration, OutOfSync, Partition, Stage, has_duplicates};
 use crate::planted;
 use crate::state::change::{Change, What};
 use crate::state::containers::home::Home;
@@ -160,7 +160,7 @@ impl ClusterState {
             return;
         };
         self.primaries_outdated |= row.first() != Some(&primary);
-        let behind = |&node: &RaftId| Behind {
+        let behind = |&node: &RaftId| OutOfSync {
             node,
             since: change.next,
             // If the node has data, it comes from an earlier, lost replica of the partition.

@@ -137,7 +137,7 @@ async fn put(
     let request = HttpRequest::post(path)
         .header(headers::EPOCH, epoch.to_string())
         .json_body(version)
-        .within(ATTEMPT_TIMEOUT);
+        .timeout(ATTEMPT_TIMEOUT);
     let response = http.send(target.address(), request).await?;
     response.require_success(target.address()).map(drop)
 }
@@ -148,7 +148,7 @@ async fn get(
     key: &str,
 ) -> Result<Option<Version<String>>, HttpError> {
     let path = format!("/copies/{}?key={}", target.partition(), escape(key));
-    let request = HttpRequest::get(path).within(ATTEMPT_TIMEOUT);
+    let request = HttpRequest::get(path).timeout(ATTEMPT_TIMEOUT);
     let found: Vec<(String, Version<String>)> = http.json(target.address(), request).await?;
     Ok(found.into_iter().next().map(|(_, version)| version))
 }

@@ -37,7 +37,7 @@ impl Writer {
         let request = HttpRequest::new(method, format!("/keys/{key}")).body(key.to_owned());
         let call = client.call(key.as_bytes()).idempotent(true);
         let call = call.deadline(LIMIT).attempt_timeout(LIMIT);
-        let response = call.send_http(&self.http, request.within(LIMIT)).await;
+        let response = call.send_http(&self.http, request.timeout(LIMIT)).await;
         let response = response.unwrap_or_else(|error| panic!("{method} {key}: {error:?}"));
         String::from_utf8_lossy(response.body()).into_owned()
     }
@@ -190,7 +190,7 @@ async fn no_write_is_acknowledged_below_min_in_sync() {
     );
     in_flight.await.unwrap_err();
     cluster.settled().await;
-    let request = HttpRequest::new(Method::Put, "/keys/late").within(LIMIT);
+    let request = HttpRequest::new(Method::Put, "/keys/late").timeout(LIMIT);
     let response = writer.http.send(node.address(), request).await.unwrap();
     assert_eq!(response.status(), 503);
     assert_eq!(

@@ -48,7 +48,7 @@ pub(super) async fn serve(
     let (store, prober) = (Arc::new(Store::new(node)), Arc::new(Prober::new(network)));
     let mut connections = JoinSet::new();
     loop {
-        let accepted = async { listener.accept().await?.greet.await }.await;
+        let accepted = async { listener.accept().await?.handshake.await }.await;
         let Ok((mut stream, _)) = accepted else {
             sleep(ACCEPT_BACKOFF).await;
             continue;

@@ -154,7 +154,7 @@ async fn waiters_leave_connections_for_the_holder_of_a_lock() {
     let address = site.node().cluster().address().to_owned();
     let post = async |target: String| {
         HttpClient::default()
-            .send(&address, HttpRequest::post(target).within(LIMIT))
+            .send(&address, HttpRequest::post(target).timeout(LIMIT))
             .await
             .unwrap()
     };

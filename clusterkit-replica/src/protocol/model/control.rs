@@ -42,7 +42,7 @@ impl World {
             }
             let others = record.in_sync().filter(|it| *it != id(node)).count();
             if record.is_in_sync(id(node)) && others > 0 {
-                record.behind.push(Behind {
+                record.behind.push(OutOfSync {
                     node: id(node),
                     since: record.epoch,
                     diverged: false,
@@ -101,7 +101,7 @@ impl World {
                 }
                 let stage = (!self.down[number(node)]).then_some(stage);
                 if record.is_in_sync(node) {
-                    record.behind.push(Behind {
+                    record.behind.push(OutOfSync {
                         node,
                         since: epoch,
                         diverged: false,

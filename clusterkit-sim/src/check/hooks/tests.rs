@@ -62,7 +62,7 @@ fn rejoined(seq: u64, node: u64, held: &[u32]) -> Event {
 
 fn call(event: &Event, from: u64, to: u64, end: CallEnd) -> HookCall {
     HookCall {
-        told: Told::of(event)[0],
+        told: HookEvent::of(event)[0],
         from: ms(from),
         ended: Some((ms(to), end)),
     }
@@ -224,7 +224,7 @@ fn events_reported_as_missed_need_no_delivery() {
         switched(3, 0),
     ];
     let missed = HookCall {
-        told: Told::Missed(EventSeq(1), EventSeq(2)),
+        told: HookEvent::Missed(EventSeq(1), EventSeq(2)),
         from: ms(0),
         ended: Some((ms(1), DONE)),
     };
@@ -354,7 +354,7 @@ fn calls_of_crashing_nodes_pass_and_spoiled_calls_fail() {
             }
             _ => {
                 let mut invented = spoiled;
-                invented.told = Told::RebalanceStarted(PlanId(99));
+                invented.told = HookEvent::RebalanceStarted(PlanId(99));
                 last.calls[at] = invented;
                 Some("hook-uncommitted")
             }
@@ -364,7 +364,7 @@ fn calls_of_crashing_nodes_pass_and_spoiled_calls_fail() {
         match expected {
             // A rejoin hook that does not end delays partitions too, and one of those may be
             // reported first.
-            Some("hook-overlap") if matches!(spoiled.told, Told::Rejoined(..)) => {
+            Some("hook-overlap") if matches!(spoiled.told, HookEvent::Rejoined(..)) => {
                 let found = [broken("hook-overlap"), broken("rejoin-late")];
                 assert!(found.contains(&checked), "seed {seed}: {checked:?}");
             }

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use self::bits::Bits;
 use self::register::Register;
 use super::history::{
-    Answer, ClientCall, ClientOperation, Ending, History, Moment, Seen, Value, WriteVersion,
+    ClientCall, ClientOperation, History, Moment, Outcome, Response, Seen, Value, WriteVersion,
 };
 use crate::Violation;
 use clusterkit_core::collections::{CollectTree as _, SharedSort as _};
@@ -234,13 +234,13 @@ impl<'a> Search<'a> {
         let mut steps: Vec<(Option<Moment>, Step, usize)> = Vec::new();
         for &operation in operations {
             let kind = match (operation.effect(), operation.seen(), operation.outcome) {
-                (_, _, Ending::Failed) => continue,
-                (Some(_), _, Ending::Unknown) if needless.is_needless(operation) => continue,
-                (Some(_), _, Ending::Unknown) => Kind::May,
-                (None, _, Ending::Unknown) => continue,
-                (Some(_), _, Ending::Done(_)) => Kind::Did,
+                (_, _, Outcome::Failed) => continue,
+                (Some(_), _, Outcome::Unknown) if needless.is_needless(operation) => continue,
+                (Some(_), _, Outcome::Unknown) => Kind::May,
+                (None, _, Outcome::Unknown) => continue,
+                (Some(_), _, Outcome::Done(_)) => Kind::Did,
                 // A response that does not fit its call matches no state.
-                (None, _, Ending::Done(_)) => Kind::Told,
+                (None, _, Outcome::Done(_)) => Kind::Told,
             };
             let number = parts.len();
             let called = operation.is_fresh().then(|| operation.invoked());
@@ -411,7 +411,7 @@ impl Needless {
         let written = operations
             .iter()
             .filter_map(|operation| match operation.outcome {
-                Ending::Done(Answer::Written(version)) => version,
+                Outcome::Done(Response::Written(version)) => version,
                 _ => None,
             });
         let read = seen.iter().filter_map(|seen| match seen {

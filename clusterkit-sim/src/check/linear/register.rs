@@ -7,7 +7,7 @@
 use std::fmt;
 
 use crate::check::history::{
-    Answer, ClientCall, ClientOperation, Ending, Precondition, Seen, Value, WriteVersion,
+    ClientCall, ClientOperation, Outcome, Precondition, Response, Seen, Value, WriteVersion,
 };
 
 /// The state of a key.
@@ -24,10 +24,13 @@ impl Register {
     /// in this state.
     pub(super) fn after(self, operation: &ClientOperation) -> Option<Self> {
         let (expected, value) = match (operation.call, operation.outcome) {
-            (ClientCall::Read { .. }, Ending::Done(Answer::Found(seen))) => {
+            (ClientCall::Read { .. }, Outcome::Done(Response::Found(seen))) => {
                 return self.shows(seen);
             }
-            (ClientCall::CompareAndSet { expected, .. }, Ending::Done(Answer::Mismatch(seen))) => {
+            (
+                ClientCall::CompareAndSet { expected, .. },
+                Outcome::Done(Response::Mismatch(seen)),
+            ) => {
                 return self.shows(seen).filter(|seen| !seen.surely_is(expected));
             }
             (ClientCall::Write(value), _) => (None, Some(value)),
@@ -36,9 +39,9 @@ impl Register {
             (ClientCall::Read { .. }, _) => return None,
         };
         let version = match operation.outcome {
-            Ending::Done(Answer::Written(version)) => version,
-            Ending::Unknown => None,
-            Ending::Done(_) | Ending::Failed => return None,
+            Outcome::Done(Response::Written(version)) => version,
+            Outcome::Unknown => None,
+            Outcome::Done(_) | Outcome::Failed => return None,
         };
         let found = match expected {
             None => self,

@@ -18,15 +18,15 @@ fn read() -> ClientCall {
     ClientCall::Read { fresh: true }
 }
 
-fn found(value: u64) -> Ending {
-    Ending::Done(Answer::Found(Seen::Value(Value(value), None)))
+fn found(value: u64) -> Outcome {
+    Outcome::Done(Response::Found(Seen::Value(Value(value), None)))
 }
 
-const ABSENT: Ending = Ending::Done(Answer::Found(Seen::Absent));
-const OK: Ending = Ending::Done(Answer::Written(None));
+const ABSENT: Outcome = Outcome::Done(Response::Found(Seen::Absent));
+const OK: Outcome = Outcome::Done(Response::Written(None));
 
 /// Checks operations on one key. Each has the times of its call and its end.
-fn run_checker(operations: &[(ClientCall, u64, u64, Ending)]) -> Result<Linear, Violation> {
+fn run_checker(operations: &[(ClientCall, u64, u64, Outcome)]) -> Result<Linear, Violation> {
     let mut history = History::new();
     for &(call, from, to, outcome) in operations {
         let ticket = history.invoke(1, "k", call, Duration::from_millis(from));
@@ -35,11 +35,11 @@ fn run_checker(operations: &[(ClientCall, u64, u64, Ending)]) -> Result<Linear, 
     check(&history, LIMIT)
 }
 
-fn holds(operations: &[(ClientCall, u64, u64, Ending)]) {
+fn holds(operations: &[(ClientCall, u64, u64, Outcome)]) {
     assert_eq!(run_checker(operations), Ok(Linear::Holds));
 }
 
-fn breaks(operations: &[(ClientCall, u64, u64, Ending)], at: u64) -> String {
+fn breaks(operations: &[(ClientCall, u64, u64, Outcome)], at: u64) -> String {
     let violation = run_checker(operations).unwrap_err();
     assert_eq!(violation.at, Duration::from_millis(at), "{violation}");
     violation.detail
@@ -81,7 +81,14 @@ fn a_read_returns_a_value_of_the_time_between_call_and_answer() {
 
 #[test]
 fn an_unknown_write_takes_effect_at_any_later_time_or_never() {
-    let lost = |from| (ClientCall::Write(Value(5)), from, from + 1, Ending::Unknown);
+    let lost = |from| {
+        (
+            ClientCall::Write(Value(5)),
+            from,
+            from + 1,
+            Outcome::Unknown,
+        )
+    };
     holds(&[
         lost(0),
         (read(), 5, 6, ABSENT),
@@ -94,7 +101,7 @@ fn an_unknown_write_takes_effect_at_any_later_time_or_never() {
         8,
     );
     breaks(&[(read(), 0, 1, found(5)), lost(2)], 1);
-    let refused = (ClientCall::Write(Value(5)), 0, 1, Ending::Failed);
+    let refused = (ClientCall::Write(Value(5)), 0, 1, Outcome::Failed);
     breaks(&[refused, (read(), 5, 6, found(5))], 6);
 }
 
@@ -109,8 +116,8 @@ fn compare_and_set_compares_the_present_value() {
             outcome,
         )
     };
-    let written = |number| Ending::Done(Answer::Written(Some(version(number))));
-    let mismatch = |number| Ending::Done(Answer::Mismatch(Seen::Version(version(number))));
+    let written = |number| Outcome::Done(Response::Written(Some(version(number))));
+    let mismatch = |number| Outcome::Done(Response::Mismatch(Seen::Version(version(number))));
     let first = swap(Precondition::Absent, 1, 0, written(4));
     holds(&[
         first,
@@ -137,7 +144,7 @@ fn compare_and_set_compares_the_present_value() {
         3,
     );
     // An unknown write has one version. The first response that shows it decides which.
-    let lost = (ClientCall::Write(Value(7)), 2, 3, Ending::Unknown);
+    let lost = (ClientCall::Write(Value(7)), 2, 3, Outcome::Unknown);
     holds(&[
         first,
         lost,
@@ -159,7 +166,7 @@ fn compare_and_set_compares_the_present_value() {
             Precondition::Version(version(4)),
             value,
             from,
-            Ending::Unknown,
+            Outcome::Unknown,
         )
     };
     holds(&[first, maybe(5, 2), maybe(6, 2), (read(), 8, 9, found(6))]);
@@ -279,8 +286,8 @@ fn shortest(all: &[Planned], violation: &Violation) {
     let mut before: Vec<Planned> = all.iter().filter(|op| op.from <= end).cloned().collect();
     for op in &mut before {
         // The search knows from the call on that an operation will fail, so it stays failed here.
-        if op.outcome != Ending::Failed && op.to.is_some_and(|to| to >= end) {
-            (op.to, op.outcome) = (None, Ending::Unknown);
+        if op.outcome != Outcome::Failed && op.to.is_some_and(|to| to >= end) {
+            (op.to, op.outcome) = (None, Outcome::Unknown);
         }
     }
     let before = testing::history(&before);
@@ -295,11 +302,11 @@ mod reference {
     type Stands = Option<(Value, Option<WriteVersion>)>;
 
     pub(super) fn has_order(operations: &[ClientOperation]) -> bool {
-        let is_unknown = |op: &&ClientOperation| op.outcome == Ending::Unknown;
+        let is_unknown = |op: &&ClientOperation| op.outcome == Outcome::Unknown;
         let unknown: Vec<&ClientOperation> = operations.iter().filter(is_unknown).collect();
         let known: Vec<&ClientOperation> = operations
             .iter()
-            .filter(|op| matches!(op.outcome, Ending::Done(_)))
+            .filter(|op| matches!(op.outcome, Outcome::Done(_)))
             .collect();
         let mut versions: Vec<Option<WriteVersion>> = (0..=40).map(|n| Some(version(n))).collect();
         let text: String = operations.iter().map(|op| format!("{op} ")).collect();
@@ -336,15 +343,15 @@ mod reference {
                     return false;
                 }
                 match (op.call, op.outcome) {
-                    (ClientCall::Read { .. }, Ending::Done(Answer::Found(seen))) => {
+                    (ClientCall::Read { .. }, Outcome::Done(Response::Found(seen))) => {
                         shows(stands, seen) && order(&rest, stands, newest, versions)
                     }
-                    (ClientCall::Read { .. }, Ending::Unknown) => {
+                    (ClientCall::Read { .. }, Outcome::Unknown) => {
                         order(&rest, stands, newest, versions)
                     }
                     (
                         ClientCall::CompareAndSet { expected, .. },
-                        Ending::Done(Answer::Mismatch(seen)),
+                        Outcome::Done(Response::Mismatch(seen)),
                     ) => {
                         shows(stands, seen)
                             && !meets(stands, expected)
@@ -370,9 +377,9 @@ mod reference {
         versions: &[Option<WriteVersion>],
     ) -> bool {
         let told = match op.outcome {
-            Ending::Done(Answer::Written(told)) => told,
-            Ending::Done(_) => return false,
-            Ending::Failed | Ending::Unknown => None,
+            Outcome::Done(Response::Written(told)) => told,
+            Outcome::Done(_) => return false,
+            Outcome::Failed | Outcome::Unknown => None,
         };
         let mut may = versions
             .iter()

@@ -1,47 +1,47 @@
 //! Checks histories written by hand, histories of a correct object, and spoiled ones.
 
-use super::super::history::{Answer, ClientCall};
+use super::super::history::{ClientCall, Response};
 use super::super::linear::{self, Linear};
 use super::super::testing::{self, Shape};
 use super::*;
 use crate::Rng;
 
 const READ: ClientCall = ClientCall::Read { fresh: true };
-const OK: Ending = Ending::Done(Answer::Written(None));
-const ABSENT: Ending = Ending::Done(Answer::Found(Seen::Absent));
+const OK: Outcome = Outcome::Done(Response::Written(None));
+const ABSENT: Outcome = Outcome::Done(Response::Found(Seen::Absent));
 
 fn at(millis: u64) -> Duration {
     Duration::from_millis(millis)
 }
 
-fn found(value: u64) -> Ending {
-    Ending::Done(Answer::Found(Seen::Value(Value(value), None)))
+fn found(value: u64) -> Outcome {
+    Outcome::Done(Response::Found(Seen::Value(Value(value), None)))
 }
 
-fn write(value: u64, from: u64, ending: Ending) -> (ClientCall, u64, u64, Ending) {
-    (ClientCall::Write(Value(value)), from, from + 1, ending)
+fn write(value: u64, from: u64, outcome: Outcome) -> (ClientCall, u64, u64, Outcome) {
+    (ClientCall::Write(Value(value)), from, from + 1, outcome)
 }
 
-fn read(from: u64, ending: Ending) -> (ClientCall, u64, u64, Ending) {
-    (READ, from, from + 1, ending)
+fn read(from: u64, outcome: Outcome) -> (ClientCall, u64, u64, Outcome) {
+    (READ, from, from + 1, outcome)
 }
 
-fn made(operations: &[(ClientCall, u64, u64, Ending)]) -> History {
+fn made(operations: &[(ClientCall, u64, u64, Outcome)]) -> History {
     let mut history = History::new();
-    for &(call, from, to, ending) in operations {
+    for &(call, from, to, outcome) in operations {
         let ticket = history.invoke(1, "k", call, at(from));
-        history.ended(ticket, at(to), ending);
+        history.ended(ticket, at(to), outcome);
     }
     history
 }
 
-fn rule(operations: &[(ClientCall, u64, u64, Ending)]) -> Option<String> {
+fn rule(operations: &[(ClientCall, u64, u64, Outcome)]) -> Option<String> {
     let checked = check(&made(operations), &Losses::new());
     checked.err().map(|violation| violation.rule)
 }
 
 fn rule_final(
-    operations: &[(ClientCall, u64, u64, Ending)],
+    operations: &[(ClientCall, u64, u64, Outcome)],
     copies: &[Option<u64>],
 ) -> Option<String> {
     let copies = copies.iter().map(|value| (RaftId(1), value.map(Value)));
@@ -83,7 +83,7 @@ fn every_later_read_sees_an_acknowledged_write() {
 
 #[test]
 fn a_value_that_was_read_once_is_not_lost() {
-    let lost = write(2, 2, Ending::Unknown);
+    let lost = write(2, 2, Outcome::Unknown);
     let first = write(1, 0, OK);
     assert_eq!(
         rule(&[first, lost, read(4, found(1)), read(6, found(2))]),
@@ -102,7 +102,7 @@ fn a_read_returns_only_written_values() {
     let stale = (ClientCall::Read { fresh: false }, 4, 5, found(7));
     assert_eq!(rule(&[stale, write(7, 9, OK)]), some("value-from-nowhere"));
     let violation = check(
-        &made(&[write(7, 0, Ending::Failed), read(2, found(7))]),
+        &made(&[write(7, 0, Outcome::Failed), read(2, found(7))]),
         &Losses::new(),
     );
     assert_eq!(
@@ -147,7 +147,7 @@ fn the_final_value_is_the_last_acknowledged_one() {
     assert_eq!(rule_final(&two, &[]), some("record-lost"));
     assert_eq!(rule_final(&two, &[Some(5)]), some("value-from-nowhere"));
     assert_eq!(rule_final(&[], &[Some(5)]), some("value-from-nowhere"));
-    let maybe = [two[0], write(2, 2, Ending::Unknown)];
+    let maybe = [two[0], write(2, 2, Outcome::Unknown)];
     assert_eq!(rule_final(&maybe, &[Some(1)]), None);
     assert_eq!(rule_final(&maybe, &[Some(2)]), None);
 }

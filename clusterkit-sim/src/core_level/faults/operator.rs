@@ -7,7 +7,7 @@ use clusterkit_core::adjust::Adjustment;
 use clusterkit_core::command::Command;
 use clusterkit_core::config::ConfigChange;
 use clusterkit_core::coordinator::{plan_request, promotions_without};
-use clusterkit_core::copying::CopyBook;
+use clusterkit_core::copying::ProgressTracker;
 use clusterkit_core::event::{LeaveReason, PlanTrigger};
 use clusterkit_core::id::{NodeId, RaftId};
 use clusterkit_core::intent::Intent;
@@ -163,7 +163,7 @@ impl World {
     /// sees none.
     fn cancel(&mut self, through: Slot, at: UnixMillis) -> Option<Command> {
         let view = Arc::clone(&self.process(through).view);
-        let going_on = operations(&view, None, &CopyBook::default(), at);
+        let going_on = operations(&view, None, &ProgressTracker::default(), at);
         let cancelling = going_on.iter().filter_map(|operation| operation.cancel(at));
         let cancelling: Vec<Command> = cancelling.collect();
         self.rng.pick(&cancelling).cloned()

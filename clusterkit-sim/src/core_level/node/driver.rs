@@ -11,10 +11,10 @@ use clusterkit_core::control::{Leadership, ProposeError};
 use clusterkit_core::coordinator::{Coordinator, PlanRequest};
 use clusterkit_core::id::{PartitionId, RaftId};
 use clusterkit_core::lease::{LeadershipProof, LeaseTiming};
-use clusterkit_core::member::message::{JoinReply, JoinRequest, Refusal, ReportReply, Wanted};
+use clusterkit_core::member::message::{HeartbeatReply, JoinReply, JoinRequest, Refusal, Wanted};
 use clusterkit_core::member::{
-    Ask, Asking, Input, Member, MemberSettings, NoReply, Note, Output, Participation, PeerReply,
-    PeerRequest, ROUND_PAUSE, Receiver, RequestId, Ticket, Time,
+    Ask, CorrelationId, Input, JoinClient, Member, MemberSettings, NoReply, Note, Output,
+    Participation, PeerReply, PeerRequest, ROUND_PAUSE, Receiver, RequestId, Time,
 };
 use clusterkit_core::placement::{MinimalMove, Placement};
 use clusterkit_core::time::{Instant, UnixMillis};
@@ -208,19 +208,22 @@ impl World {
         match output {
             Output::Answer { id, body } => self.answer(slot, id, &body),
             Output::Send {
-                ticket, to, body, ..
+                correlation_id,
+                to,
+                body,
+                ..
             } => {
                 let to = match to {
                     Receiver::Member(id) => self.home_of(id).map(Asker::from),
                     Receiver::Address(address) | Receiver::Holder(address, _) => self.at(&address),
                 };
-                if let PeerRequest::Report(report) = &body {
+                if let PeerRequest::Heartbeat(report) = &body {
                     self.check_released(slot, report.lease.released)?;
                 }
-                self.send_request(slot, to, Some(ticket), &body);
+                self.send_request(slot, to, Some(correlation_id), &body);
             }
             Output::Propose {
-                ticket,
+                correlation_id,
                 command,
                 term,
             } => {
@@ -228,17 +231,27 @@ impl World {
                 self.process_mut(slot)
                     .leader_history
                     .open
-                    .insert(ticket, fresh);
-                self.propose_as_leader(slot, term, command, Purpose::Member(ticket));
+                    .insert(correlation_id, fresh);
+                self.propose_as_leader(slot, term, command, Purpose::Member(correlation_id));
             }
-            Output::Place { ticket, request } => {
+            Output::Place {
+                correlation_id,
+                request,
+            } => {
                 let planned = (0..request.input.partition_count).map(PartitionId);
                 let planned = planned.filter(|id| !request.input.is_frozen(id.index()));
                 self.check_protected(slot, "a plan", planned)?;
                 let placement = certified(&request)?;
                 let plan = Some(request.command(&placement));
                 let takes = self.rng.duration(PLACING);
-                self.plan_input(slot, takes, Input::Placed { ticket, plan });
+                self.plan_input(
+                    slot,
+                    takes,
+                    Input::Placed {
+                        correlation_id,
+                        plan,
+                    },
+                );
             }
             Output::EndWork(lost) => {
                 let ended = self.cut_off(slot, lost);
@@ -247,7 +260,9 @@ impl World {
                     member.handle(Input::WorkEnded(ended), time);
                 }
             }
-            Output::Transfer { ticket, to, .. } => {
+            Output::Transfer {
+                correlation_id, to, ..
+            } => {
                 let mut successors: Vec<Slot> =
                     to.iter().filter_map(|&id| self.home_of(id)).collect();
                 if to.is_empty() {
@@ -259,7 +274,7 @@ impl World {
                 if !successors.is_empty() {
                     self.yield_to(slot, successors);
                 }
-                self.plan_input(slot, DEPOSED_RETRY, Input::Transferred(ticket));
+                self.plan_input(slot, DEPOSED_RETRY, Input::Transferred(correlation_id));
             }
             Output::Note(Note::NotAnnounced(_)) if self.process(slot).was_copied => {
                 // A process on a copied directory was announced for this node. The operator restarts this
@@ -280,14 +295,14 @@ impl World {
         &mut self,
         slot: Slot,
         to: Option<Asker>,
-        ticket: Option<Ticket>,
+        correlation_id: Option<CorrelationId>,
         body: &PeerRequest,
     ) {
         let Some(to) = to else {
             // The connection is refused.
             let reply = Err(NoReply::Silent(String::from("no process answers there")));
             let life = self.process(slot).life;
-            self.deliver_reply(slot, life, ticket, AT_ONCE, reply);
+            self.deliver_reply(slot, life, correlation_id, AT_ONCE, reply);
             return;
         };
         let is_own = to.slot == slot;
@@ -321,9 +336,9 @@ impl World {
                     _ => PeerReply::Identify(self.greeting(to, None, None)),
                 };
                 let life = self.process(slot).life;
-                self.deliver_reply(slot, life, ticket, way + back, Ok(reply));
+                self.deliver_reply(slot, life, correlation_id, way + back, Ok(reply));
             }
-            PeerRequest::Report(_) | PeerRequest::Join(_) => {
+            PeerRequest::Heartbeat(_) | PeerRequest::Join(_) => {
                 if to.is_twin || !(is_own || self.reaches(slot, to.slot)) {
                     return;
                 }
@@ -333,7 +348,7 @@ impl World {
                     let question = Question {
                         from: slot,
                         life,
-                        ticket,
+                        correlation_id,
                         body: body.clone(),
                     };
                     self.plan(to.slot, after, What::Request(Box::new(question)));
@@ -352,7 +367,7 @@ impl World {
         if self.process(slot).member.is_none() {
             if let (PeerRequest::Join(_), Some(cluster)) =
                 (&question.body, self.process(slot).disk.cluster)
-                && question.ticket.is_none()
+                && question.correlation_id.is_none()
                 && self.process(question.from).life == question.life
             {
                 self.ask_founder(question, cluster);
@@ -369,20 +384,25 @@ impl World {
         let Some(question) = self.questions.remove(&id) else {
             return;
         };
-        if let (PeerRequest::Report(report), PeerReply::Report(ReportReply::Counted { .. })) =
-            (&question.body, body)
+        if let (
+            PeerRequest::Heartbeat(report),
+            PeerReply::Heartbeat(HeartbeatReply::Counted { .. }),
+        ) = (&question.body, body)
         {
-            self.note_report(slot, report);
+            self.note_heartbeat(slot, report);
         }
         let Question {
-            from, life, ticket, ..
+            from,
+            life,
+            correlation_id,
+            ..
         } = question;
         if from != slot && !self.reaches(slot, from) {
             return;
         }
         let (first, again) = self.net.deliver();
         for after in first.into_iter().chain(again) {
-            self.deliver_reply(from, life, ticket, after, Ok(body.clone()));
+            self.deliver_reply(from, life, correlation_id, after, Ok(body.clone()));
         }
     }
 
@@ -391,12 +411,15 @@ impl World {
         &mut self,
         slot: Slot,
         life: u32,
-        ticket: Option<Ticket>,
+        correlation_id: Option<CorrelationId>,
         after: Duration,
         reply: Result<PeerReply, NoReply>,
     ) {
-        let what = match ticket {
-            Some(ticket) => What::Input(Box::new(Input::Replied { ticket, reply })),
+        let what = match correlation_id {
+            Some(correlation_id) => What::Input(Box::new(Input::Replied {
+                correlation_id,
+                reply,
+            })),
             None => What::Admission(Box::new(match reply {
                 Ok(PeerReply::Join(reply)) => Ok(reply),
                 Ok(_) => return,
@@ -409,7 +432,7 @@ impl World {
 
     /// Asks for admission to a first cluster, through the members at these addresses.
     pub(crate) fn seek_admission(&mut self, slot: Slot, through: Vec<Arc<str>>) {
-        let asking = Asking::new(through, ROUND_PAUSE.1);
+        let asking = JoinClient::new(through, ROUND_PAUSE.1);
         self.process_mut(slot).asking = Some(asking);
         self.ask_on(slot);
     }
@@ -460,10 +483,12 @@ impl World {
     pub(crate) fn proposal_answered(
         &mut self,
         slot: Slot,
-        ticket: Ticket,
+        correlation_id: CorrelationId,
         result: Answer,
     ) -> Check {
-        self.process_mut(slot).leader_history.close(ticket, &result);
+        self.process_mut(slot)
+            .leader_history
+            .close(correlation_id, &result);
         let result = match result {
             Answer::Applied(applied) => Ok(*applied),
             Answer::Rejected(rejected) => Err(ProposeError::Rejected(*rejected)),
@@ -472,7 +497,13 @@ impl World {
                 reason: String::from("no answer came"),
             }),
         };
-        self.tell(slot, Input::Proposed { ticket, result })
+        self.tell(
+            slot,
+            Input::Proposed {
+                correlation_id,
+                result,
+            },
+        )
     }
 
     /// Acts on the status of the member.

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clusterkit_core::hooks::{DueCall, End, HookAnswer, HookKind, HookOrder, HookOutput};
+use clusterkit_core::hooks::{DueCall, End, HookAck, HookKind, HookOrder, HookOutput};
 use clusterkit_core::partition::Stage;
 use clusterkit_core::time::Instant;
 
@@ -99,11 +99,11 @@ impl World {
         }
     }
 
-    fn hook_time(&mut self, answer: HookAnswer) -> Duration {
+    fn hook_time(&mut self, answer: HookAck) -> Duration {
         let longest = match answer {
-            HookAnswer::Synced => self.settings.copy_max,
-            HookAnswer::Released => self.settings.copy_max / 4,
-            HookAnswer::WorkEnded => WORK_CHECK,
+            HookAck::Synced => self.settings.copy_max,
+            HookAck::Released => self.settings.copy_max / 4,
+            HookAck::WorkEnded => WORK_CHECK,
         };
         let octave = self.hooks_rng.below(8);
         self.hooks_rng
@@ -155,16 +155,16 @@ impl World {
             return Ok(());
         }
         let (partition, stage) = open;
-        if answer == HookAnswer::WorkEnded && self.runs_job(slot, partition) {
+        if answer == HookAck::WorkEnded && self.runs_job(slot, partition) {
             self.plan(slot, WORK_CHECK, What::HookEnds(call));
             return Ok(());
         }
         let fails = self.hooks_rng.chance(self.settings.hooks_fail_permille);
         let done = !fails
             && match answer {
-                HookAnswer::Synced => self.copy(slot, partition, stage),
-                HookAnswer::WorkEnded => true,
-                HookAnswer::Released => {
+                HookAck::Synced => self.copy(slot, partition, stage),
+                HookAck::WorkEnded => true,
+                HookAck::Released => {
                     self.app.delete_copy(slot, partition);
                     true
                 }
@@ -178,9 +178,7 @@ impl World {
         let admitted_by = self.process(slot).copies.admitted_by.get(&partition);
         let end = match (done, answer, admitted_by) {
             (false, ..) => End::Failed,
-            (true, HookAnswer::Synced, Some(epoch)) if self.settings.admits => {
-                End::Admitted(*epoch)
-            }
+            (true, HookAck::Synced, Some(epoch)) if self.settings.admits => End::Admitted(*epoch),
             (true, ..) => End::Done,
         };
         let now = self.time_of(slot).now;

@@ -141,7 +141,7 @@ impl World {
         });
         match next {
             Next::Wait(_) => self.plan_round(who),
-            Next::Form => return self.found(slot),
+            Next::Bootstrap => return self.found(slot),
             Next::Join(through) => {
                 // After this pause the process is admitted, or it asks again.
                 let pause = Duration::from_millis(200)..=Duration::from_millis(700);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clusterkit_core::id::{DiskId, Epoch, LogIndex, PartitionId, RaftId, StageId};
-use clusterkit_core::member::Ticket;
+use clusterkit_core::member::CorrelationId;
 use clusterkit_core::member::joining::ClusterSearch;
 use clusterkit_core::time::Instant;
 
@@ -27,7 +27,7 @@ pub(crate) struct LeaderHistory {
     /// Moves that the leader has proposed to cancel.
     pub(crate) reverted: BTreeSet<(PartitionId, StageId)>,
     /// The pending proposals, each with the nodes that it marks down for the first time.
-    pub(crate) open: BTreeMap<Ticket, Vec<RaftId>>,
+    pub(crate) open: BTreeMap<CorrelationId, Vec<RaftId>>,
 }
 
 /// A reported answer to a probe.
@@ -42,8 +42,8 @@ pub(crate) struct Seen {
 
 impl LeaderHistory {
     /// Ends a proposal. The leader has no reason to repeat one that was refused.
-    pub(crate) fn close(&mut self, ticket: Ticket, result: &Answer) {
-        for node in self.open.remove(&ticket).into_iter().flatten() {
+    pub(crate) fn close(&mut self, correlation_id: CorrelationId, result: &Answer) {
+        for node in self.open.remove(&correlation_id).into_iter().flatten() {
             match result {
                 Answer::Applied(applied) => {
                     self.marked_down.insert(node, Some(applied.index));

@@ -8,7 +8,7 @@ use clusterkit_core::health::{Health, HealthReport};
 use clusterkit_core::hooks::HookOrder;
 use clusterkit_core::id::{DiskId, Incarnation, NodeId, PartitionId, RaftId};
 use clusterkit_core::level::FEATURE_LEVEL;
-use clusterkit_core::member::{Asking, Member};
+use clusterkit_core::member::{JoinClient, Member};
 use clusterkit_core::node::NodeSpec;
 use clusterkit_core::state::ClusterState;
 use clusterkit_core::time::{Instant, UnixMillis};
@@ -73,7 +73,7 @@ pub(crate) struct Process {
     /// When the member wants to continue. Wake-ups planned for other times are ignored.
     pub(crate) wakes_at: Option<Duration>,
     /// Its questions for admission to its first cluster.
-    pub(crate) asking: Option<Asking>,
+    pub(crate) asking: Option<JoinClient>,
     /// The term in which it believes to be the leader.
     pub(crate) leads: Option<u64>,
     /// What the oracle knows of its decisions.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clusterkit_core::command::Command;
 use clusterkit_core::id::{PartitionId, RaftId};
-use clusterkit_core::member::message::Report;
+use clusterkit_core::member::message::Heartbeat;
 use clusterkit_core::node::{Drain, Node, NodeStatus};
 use clusterkit_core::partition::{Joining, Partition, Stage};
 use clusterkit_core::state::ClusterState;
@@ -22,7 +22,7 @@ const TIMES_KEPT: usize = 8;
 
 impl World {
     /// Records a heartbeat that the leader `slot` has counted.
-    pub(crate) fn note_report(&mut self, slot: Slot, report: &Report) {
+    pub(crate) fn note_heartbeat(&mut self, slot: Slot, report: &Heartbeat) {
         let now = self.now;
         let sightings = report.sightings.iter().filter_map(|seen| {
             let process = self.runs_as(seen.node)?;

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clusterkit_core::command::{Applied, Rejected};
-use clusterkit_core::hooks::{CallId, HookAnswer, OpenStage};
+use clusterkit_core::hooks::{CallId, HookAck, OpenStage};
 use clusterkit_core::id::{Incarnation, RaftId};
 use clusterkit_core::lease::Ownership;
 use clusterkit_core::member::joining::Greeting;
 use clusterkit_core::member::message::JoinReply;
-use clusterkit_core::member::{Input, NoReply, PeerRequest, Ticket};
+use clusterkit_core::member::{CorrelationId, Input, NoReply, PeerRequest};
 use clusterkit_core::time::Instant;
 
 use crate::run::nanos;
@@ -113,7 +113,7 @@ pub(crate) enum What {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
     /// A proposal of the member.
-    Member(Ticket),
+    Member(CorrelationId),
     /// Announces that a process stops.
     Stop,
     /// The proposer ignores the result.
@@ -137,7 +137,7 @@ pub(crate) struct Question {
     pub(crate) from: Slot,
     pub(crate) life: u32,
     /// `None` if the process asks for admission to its first cluster.
-    pub(crate) ticket: Option<Ticket>,
+    pub(crate) correlation_id: Option<CorrelationId>,
     pub(crate) body: PeerRequest,
 }
 
@@ -146,7 +146,7 @@ pub(crate) struct Question {
 pub(crate) struct HookCall {
     pub(crate) id: CallId,
     pub(crate) open: OpenStage,
-    pub(crate) answer: HookAnswer,
+    pub(crate) answer: HookAck,
 }
 
 /// A process that searches: the process of a slot, or its twin on a copied data directory.

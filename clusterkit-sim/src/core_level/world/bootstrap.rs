@@ -151,7 +151,7 @@ impl World {
                     self.answer(slot, id, &body);
                 }
                 Output::Send {
-                    ticket,
+                    correlation_id,
                     to: Receiver::Address(address) | Receiver::Holder(address, _),
                     ..
                 } => {
@@ -162,14 +162,28 @@ impl World {
                         Some(who) => Ok(PeerReply::Identify(self.greeting(who, None, None))),
                         None => Err(NoReply::Silent(String::from("no process answers there"))),
                     };
-                    leader.handle(Input::Replied { ticket, reply }, time);
+                    leader.handle(
+                        Input::Replied {
+                            correlation_id,
+                            reply,
+                        },
+                        time,
+                    );
                 }
                 Output::Propose {
-                    ticket, command, ..
+                    correlation_id,
+                    command,
+                    ..
                 } => {
                     let result = founded.append(command).map_err(ProposeError::Rejected);
                     leader.handle(founded.shown(), time);
-                    leader.handle(Input::Proposed { ticket, result }, time);
+                    leader.handle(
+                        Input::Proposed {
+                            correlation_id,
+                            result,
+                        },
+                        time,
+                    );
                 }
                 _ => {}
             }

@@ -50,8 +50,8 @@ impl World {
     pub(crate) fn send_to_log(&mut self, proposal: &mut Proposal) -> Option<Duration> {
         let open = &self.process(proposal.from).leader_history.open;
         if let Command::MarkDown { nodes, .. } = &proposal.command
-            && let Purpose::Member(ticket) = proposal.purpose
-            && let Some(fresh) = open.get(&ticket)
+            && let Purpose::Member(correlation_id) = proposal.purpose
+            && let Some(fresh) = open.get(&correlation_id)
         {
             let repeats = nodes.iter().filter(|node| !fresh.contains(node));
             proposal.repeats = repeats.copied().collect();

@@ -208,7 +208,7 @@ impl World {
 
     fn answered(&mut self, slot: Slot, purpose: Purpose, result: Answer) -> Check {
         match purpose {
-            Purpose::Member(ticket) => self.proposal_answered(slot, ticket, result),
+            Purpose::Member(correlation_id) => self.proposal_answered(slot, correlation_id, result),
             Purpose::Stop => self.stop_answered(slot, &result),
             Purpose::None => Ok(()),
         }

@@ -107,7 +107,7 @@ pub(super) async fn listen(listener: Box<dyn Listener>, routes: watch::Receiver<
         };
         let (mut routes, client) = (routes.clone(), arrival.address.ip());
         connections.push(async move {
-            let Ok((stream, _)) = arrival.greet.await else {
+            let Ok((stream, _)) = arrival.handshake.await else {
                 return;
             };
             let server = routes.borrow().of(client).clone();

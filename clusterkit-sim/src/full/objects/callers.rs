@@ -17,7 +17,7 @@ use super::checks::{Books, DISTANT, counter_key};
 use super::hook::{CRASHING, HANGING, Hook};
 use super::turns::{LOCKED, Ownership};
 use crate::Rng;
-use crate::check::{Answer, ClientCall, Ending, Precondition, Seen, Value, WriteVersion};
+use crate::check::{ClientCall, Outcome, Precondition, Response, Seen, Value, WriteVersion};
 use crate::full::program::Process;
 
 const REGISTERS: [&str; 4] = ["r0", "r1", "r2", "r3"];
@@ -170,24 +170,24 @@ impl Callers<'_> {
         &self,
         key: &str,
         call: ClientCall,
-        calling: impl Future<Output = Result<Answer, ObjectError>>,
-    ) -> Ending {
+        calling: impl Future<Output = Result<Response, ObjectError>>,
+    ) -> Outcome {
         let ticket = self.books.open().history.invoke(
             self.process.number(),
             key,
             call,
             self.process.true_time(),
         );
-        let ending = match timeout(CALL_TIMEOUT, calling).await {
-            Ok(Ok(answer)) => Ending::Done(answer),
-            Ok(Err(ObjectError::Unknown(_))) | Err(_) => Ending::Unknown,
-            Ok(Err(_)) => Ending::Failed,
+        let outcome = match timeout(CALL_TIMEOUT, calling).await {
+            Ok(Ok(answer)) => Outcome::Done(answer),
+            Ok(Err(ObjectError::Unknown(_))) | Err(_) => Outcome::Unknown,
+            Ok(Err(_)) => Outcome::Failed,
         };
         self.books
             .open()
             .history
-            .ended(ticket, self.process.true_time(), ending);
-        ending
+            .ended(ticket, self.process.true_time(), outcome);
+        outcome
     }
 
     async fn read(&self, key: &str) -> Option<Seen> {
@@ -196,13 +196,13 @@ impl Callers<'_> {
             let seen = |object: Object| {
                 Seen::Value(Value::of(&object.value), Some(version(object.version)))
             };
-            Ok(Answer::Found(found.map_or(Seen::Absent, seen)))
+            Ok(Response::Found(found.map_or(Seen::Absent, seen)))
         };
         match self
             .recorded(key, ClientCall::Read { fresh: true }, reading)
             .await
         {
-            Ending::Done(Answer::Found(seen)) => Some(seen),
+            Outcome::Done(Response::Found(seen)) => Some(seen),
             _ => None,
         }
     }
@@ -217,8 +217,8 @@ impl Callers<'_> {
                 .objects
                 .write(change(key, expected, value), None)
                 .await?;
-            let answer = written.map(|written| Answer::Written(Some(version(written.version))));
-            Ok(answer.unwrap_or(Answer::Mismatch(Seen::Unsaid)))
+            let answer = written.map(|written| Response::Written(Some(version(written.version))));
+            Ok(answer.unwrap_or(Response::Mismatch(Seen::Unsaid)))
         };
         self.recorded(key, call, writing).await;
     }

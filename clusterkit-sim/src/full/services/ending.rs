@@ -71,7 +71,7 @@ impl Caller<'_> {
         let request = HttpRequest::post(format!("/kv/set?key={key}")).body("0");
         let call = self.client.call(key.as_bytes()).idempotent(true);
         match call
-            .send_http(&self.http, request.within(ATTEMPT_LIMIT))
+            .send_http(&self.http, request.timeout(ATTEMPT_LIMIT))
             .await
         {
             Ok(response) if response.is_success() => Ok(()),

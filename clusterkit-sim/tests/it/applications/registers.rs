@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use clusterkit::id::{Epoch, PartitionId};
 use clusterkit_replica::{Ack, Error, Fresh, Position, Replica, State, Write, Written};
 use clusterkit_sim::check::linear::{self, Linear};
-use clusterkit_sim::check::{Answer, ClientCall, Ending, History, Seen, Value, WriteVersion};
+use clusterkit_sim::check::{ClientCall, History, Outcome, Response, Seen, Value, WriteVersion};
 use clusterkit_sim::{Process, Program, ProgramError, SimClient, Simulation, Violation};
 use futures_util::FutureExt;
 use serde::{Deserialize, Serialize};
@@ -225,9 +225,8 @@ impl Service {
                                 position,
                             })
                         }
-                        written => {
-                            written.map(|written| Answer::Written(Some(version(written.position))))
-                        }
+                        written => written
+                            .map(|written| Response::Written(Some(version(written.position)))),
                     }
                 }
                 false => {
@@ -235,7 +234,7 @@ impl Service {
                     let found = node.read(partition, Fresh::Latest, read).await;
                     found.map(|found| {
                         let value = found.map(|value| Seen::Value(Value(value), None));
-                        Answer::Found(value.unwrap_or(Seen::Absent))
+                        Response::Found(value.unwrap_or(Seen::Absent))
                     })
                 }
             };
@@ -244,15 +243,15 @@ impl Service {
             if writes && done.is_ok() {
                 seen.written.insert(partition, now);
             }
-            if let Ok(Answer::Written(Some(version))) = done {
+            if let Ok(Response::Written(Some(version))) = done {
                 let (epoch, seq) = (Epoch(version.epoch), version.number);
                 let all = seen.acknowledged.entry(partition).or_default();
                 all.push((now, Position { epoch, seq }));
             }
             let ending = match done {
-                Ok(answer) => Ending::Done(answer),
-                Err(Error::Unknown { .. }) => Ending::Unknown,
-                Err(_) => Ending::Failed,
+                Ok(answer) => Outcome::Done(answer),
+                Err(Error::Unknown { .. }) => Outcome::Unknown,
+                Err(_) => Outcome::Failed,
             };
             seen.history.ended(ticket, now, ending);
         }
@@ -366,7 +365,7 @@ impl Program for Service {
         let seen = self.seen();
         let done = seen.history.operations().iter();
         let done = done
-            .filter(|it| matches!(it.outcome, Ending::Done(_)))
+            .filter(|it| matches!(it.outcome, Outcome::Done(_)))
             .count();
         if done < 50 {
             let detail = format!("only {done} answers");

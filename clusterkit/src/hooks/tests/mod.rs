@@ -18,7 +18,7 @@ use clusterkit_core::config::{ClusterConfig, ConfigChange};
 use clusterkit_core::control::{Leadership, View};
 use clusterkit_core::event::{Event, EventKind, LeaveReason, NodeJoined, PlanTrigger};
 use clusterkit_core::explain::PlanHistory;
-use clusterkit_core::hooks::{Answers, HookOrder};
+use clusterkit_core::hooks::{HookAcks, HookOrder};
 use clusterkit_core::id::{
     ClusterId, DiskId, EventSeq, LogIndex, NodeId, PartitionId, PlanId, RaftId, StageId,
 };
@@ -238,7 +238,7 @@ struct Node1 {
     runner: HookRunner,
     counters: Arc<HookCounters>,
     copies: Arc<Copies>,
-    acks: mpsc::Receiver<Answers>,
+    acks: mpsc::Receiver<HookAcks>,
 }
 
 impl Node1 {
@@ -286,13 +286,13 @@ impl Node1 {
     }
 
     /// Waits for the next batch of answers.
-    async fn answers(&mut self) -> Answers {
+    async fn answers(&mut self) -> HookAcks {
         let received = tokio::time::timeout(LIMIT, self.acks.recv()).await;
         received.expect("answers in time").expect("a runner")
     }
 
     /// Proposes the next batch of answers, as `driver/hooks.rs` does, and feeds the new view.
-    async fn propose(&mut self) -> Answers {
+    async fn propose(&mut self) -> HookAcks {
         let acks = self.answers().await;
         let (node, at) = (self.me, self.cluster.at());
         let stages = acks.synced.clone();

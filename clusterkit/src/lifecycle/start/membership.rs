@@ -167,7 +167,7 @@ pub(super) async fn bootstrap_or_join(
         let now = inner.clock.now();
         let next = inner.discovery.search().decide(false, now);
         let why = match next {
-            Next::Form => {
+            Next::Bootstrap => {
                 steps.ended("looking for a cluster");
                 let cluster = ClusterId::from_bytes(settings.environment.entropy.id());
                 create_ca(inner, cluster)?;
@@ -252,7 +252,7 @@ pub(super) fn start_driver(
     // Nodes that name each other as seeds are mostly started together.
     coordinator.expect_soon(settings.seeds.len());
     if has_bootstrapped {
-        coordinator.leases().found();
+        coordinator.leases().bootstrap();
     }
     let seeds = settings.seeds.iter();
     let part = MemberSettings {

@@ -4,20 +4,20 @@
 
 use clusterkit_core::id::TokenId;
 use clusterkit_core::security::{
-    Authority, Grant, KeyProof, Proof, Signer, Standing, Stranger, TokenFlaw, Trust,
+    AuthError, Authority, Grant, InvalidToken, Issuer, KeyProof, Principal, Proof, Trust,
 };
 use clusterkit_core::time::UnixMillis;
 use clusterkit_http::backend::Access;
 use clusterkit_http::net::Expect;
 use clusterkit_http::server::Request;
-use clusterkit_tls::{Anchors, Authenticator, Token};
+use clusterkit_tls::{Authenticator, Token, TrustAnchors};
 
 use super::Credentials;
 
 impl Credentials {
     /// Returns the principal that holds the key in `proof`.
-    pub(crate) fn authenticate(&self, proof: &KeyProof) -> Result<Standing, Stranger> {
-        self.with_trust(|trust, now| trust.judge(proof, now))
+    pub(crate) fn authenticate(&self, proof: &KeyProof) -> Result<Principal, AuthError> {
+        self.with_trust(|trust, now| trust.authenticate(proof, now))
     }
 
     fn with_trust<T>(&self, check: impl FnOnce(&Trust<'_>, UnixMillis) -> T) -> T {
@@ -45,24 +45,24 @@ impl Credentials {
         let (result, token) = match (&head.caller().proof, given) {
             (Proof::Plain, Some(_)) => {
                 let advice = "this token has crossed the network without encryption: revoke it, and use https";
-                return Access::Unproven(String::from(advice));
+                return Access::Unauthenticated(String::from(advice));
             }
             (Proof::Plain, None) => return Access::Plain { may_read: false },
             (_, Some(token)) => match token.parse::<Token>() {
                 Ok(token) if token.grant() == Grant::Join => {
                     let advice = "this token is only for joining: create another one for requests";
-                    return Access::Unproven(String::from(advice));
+                    return Access::Unauthenticated(String::from(advice));
                 }
                 Ok(token) => {
                     let id = token.id();
-                    let result = self.with_trust(|trust, now| trust.judge_token(id, now));
+                    let result = self.with_trust(|trust, now| trust.authenticate_token(id, now));
                     (result, Some(id))
                 }
-                Err(error) => return Access::Unproven(error.to_string()),
+                Err(error) => return Access::Unauthenticated(error.to_string()),
             },
             (Proof::Key(proof), None) => {
-                let token = match proof.signer {
-                    Some(Signer::Token(token)) => Some(token),
+                let token = match proof.issuer {
+                    Some(Issuer::Token(token)) => Some(token),
                     _ => None,
                 };
                 (self.authenticate(proof), token)
@@ -70,8 +70,8 @@ impl Credentials {
             _ => return Access::Anonymous { may_read: false },
         };
         match result {
-            Ok(standing) => Access::Known(standing),
-            Err(unknown @ Stranger::Token(TokenFlaw::Unknown)) => {
+            Ok(principal) => Access::Known(principal),
+            Err(unknown @ AuthError::Token(InvalidToken::Unknown)) => {
                 Access::Later(unknown.to_string())
             }
             // This node may not have opened its Raft log yet.
@@ -81,14 +81,18 @@ impl Credentials {
                 let known = token.and_then(|id| state.security().token(&id));
                 let name = known.map_or_default(|it| format!(" `{}`", it.name));
                 let reason = error.to_string();
-                Access::Unproven(reason.replacen("the token", &format!("the token{name}"), 1))
+                Access::Unauthenticated(reason.replacen(
+                    "the token",
+                    &format!("the token{name}"),
+                    1,
+                ))
             }
         }
     }
 }
 
 impl Authenticator for Credentials {
-    fn anchors(&self) -> Anchors {
+    fn anchors(&self) -> TrustAnchors {
         let (state, known) = (self.state(), self.known.load());
         let mut authorities = state.security().authorities.clone();
         let is_new =
@@ -108,7 +112,7 @@ impl Authenticator for Credentials {
             true => tokens.push(self.operator_id),
             false => tokens.extend(known.token.as_ref().map(|(_, id)| *id)),
         }
-        Anchors {
+        TrustAnchors {
             authorities,
             tokens,
         }
@@ -149,7 +153,7 @@ impl Authenticator for Credentials {
             )),
             (
                 Expect::Member(wanted),
-                Standing::Member(found) | Standing::Newer(found) | Standing::Former(found),
+                Principal::Member(found) | Principal::Newer(found) | Principal::Former(found),
             ) => match found == wanted {
                 true => Ok(()),
                 false => Err(format!(
@@ -158,7 +162,7 @@ impl Authenticator for Credentials {
             },
             (
                 Expect::Any | Expect::Holder(_),
-                Standing::Member(_) | Standing::Newer(_) | Standing::Joining(_),
+                Principal::Member(_) | Principal::Newer(_) | Principal::Joining(_),
             ) => Ok(()),
             _ => Err(String::from("the peer is not the expected member")),
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use clusterkit_core::id::{ClusterId, LogIndex, RaftId};
 use clusterkit_core::security::{Authority, Claim};
 use clusterkit_raft::storage::StorageError;
-use clusterkit_tls::{AuthorityKey, KeyError, MemberCertificate, NodeKey};
+use clusterkit_tls::{CaKey, KeyError, MemberCertificate, NodeKey};
 
 use super::{AUTHORITY, Certified, Credentials, CredentialsError, authorities, lock, save};
 use crate::security::keygen::new_key;
@@ -20,7 +20,7 @@ impl Credentials {
         cluster: ClusterId,
         hosts: &[&str],
     ) -> Result<(), CredentialsError> {
-        let authority = AuthorityKey::new(new_key(&*self.entropy)?, cluster);
+        let authority = CaKey::new(new_key(&*self.entropy)?, cluster);
         let now = self.clock.wall();
         let record = Authority {
             key: authority.key().id(),
@@ -37,7 +37,7 @@ impl Credentials {
             hosts,
         };
         let certificate = authority.issue(&member, now)?;
-        self.add_ca_secret(&authority.key().secret())?;
+        self.add_ca_secret(&authority.key().private_key())?;
         self.store_certificate(&Certified {
             certificate,
             at: now,
@@ -46,13 +46,13 @@ impl Credentials {
     }
 
     /// Returns the newest CA, if this node holds its key.
-    pub(crate) fn authority(&self) -> Option<(Authority, AuthorityKey)> {
+    pub(crate) fn authority(&self) -> Option<(Authority, CaKey)> {
         let (known, state) = (self.known.load(), self.state());
         let newest = authorities(&known, &state).last()?;
         let secrets = self.ca_secrets.load();
         let mut keys = secrets
             .iter()
-            .filter_map(|secret| AuthorityKey::read(secret, &newest.certificate).ok());
+            .filter_map(|secret| CaKey::read(secret, &newest.certificate).ok());
         let key = keys.find(|it| it.key().id() == newest.key)?;
         Some((newest.clone(), key))
     }
@@ -71,7 +71,7 @@ impl Credentials {
 
     /// Stores a CA key. Call it before proposing the CA: otherwise a crash could lose the key.
     pub(crate) fn add_ca_secret(&self, secret: &[u8]) -> Result<(), CredentialsError> {
-        let current = self.authority().map(|(_, key)| key.key().secret());
+        let current = self.authority().map(|(_, key)| key.key().private_key());
         self.ca_secrets.rcu(|known| {
             let mut known = Vec::clone(known);
             if known.len() >= CA_KEYS_MAX

@@ -60,8 +60,8 @@ fn a_new_ca_key_survives_the_concurrent_removal_of_a_retired_one() {
     let storage: Arc<dyn Storage> = Arc::new(MemoryStorage::new());
     let opened = Credentials::open(&storage, &directory, &Environment::default(), None, false);
     let credentials = opened.unwrap();
-    let secret = NodeKey::generate().unwrap().secret();
-    let undecided = NodeKey::generate().unwrap().secret();
+    let secret = NodeKey::generate().unwrap().private_key();
+    let undecided = NodeKey::generate().unwrap().private_key();
     for _ in 0..300 {
         // A key that cannot be read is removed like a retired one.
         let before = vec![undecided.clone(), undecided.clone(), vec![0]];

@@ -205,7 +205,7 @@ impl Backend for Script {
     fn unready_because(&self) -> Option<String> { only_peers() }
     fn unhealthy_because(&self) -> Option<String> { only_peers() }
     fn unsettled_because(&self) -> Option<String> { only_peers() }
-    fn has_majority(&self) -> bool { only_peers() }
+    fn has_quorum(&self) -> bool { only_peers() }
     fn status(&self, _: &View) -> StatusDocument { only_peers() }
     fn operations(&self) -> (Vec<Operation>, Option<bool>) { only_peers() }
     async fn join(&self, _: JoinDocument) -> Result<JoinReplyDocument, Problem> { only_peers() }
@@ -216,7 +216,7 @@ impl Backend for Script {
     async fn preview(&self, _: &Adjustment) -> Result<RebalanceDocument, Problem> { only_peers() }
     async fn adjust(&self, _: &Adjustment, _: Option<&str>) -> Result<Applied, Problem> { only_peers() }
     async fn write_data(&self, _: String, _: Option<Arc<[u8]>>, _: Expected, _: Option<&str>) -> Result<Applied, Problem> { only_peers() }
-    async fn give_up(&self, _: &[NodeId], _: bool) -> Result<Vec<PartitionId>, Problem> { only_peers() }
+    async fn recover(&self, _: &[NodeId], _: bool) -> Result<Vec<PartitionId>, Problem> { only_peers() }
     async fn may_stop(&self, _: &[NodeId]) -> Result<MayStop, Problem> { only_peers() }
     async fn explain(&self, _: Option<PartitionId>, _: Option<&NodeId>) -> Result<ExplainDocument, Problem> { only_peers() }
     async fn plans(&self) -> Result<PlansDocument, Problem> { only_peers() }

@@ -170,7 +170,7 @@ async fn a_forwarded_call_has_less_time_and_grpc_web_is_plain_http() {
 async fn the_applications_503_has_no_effect_and_that_of_a_proxy_between_nodes_may_have() {
     let pair = Pair::start(false).await;
     let is_retryable = async |address: &str| {
-        let request = HttpRequest::get(format!("/api/{}/busy", pair.key)).within(LIMIT);
+        let request = HttpRequest::get(format!("/api/{}/busy", pair.key)).timeout(LIMIT);
         let response = HttpClient::default().send(address, request).await.unwrap();
         assert_eq!(response.status(), 503);
         response

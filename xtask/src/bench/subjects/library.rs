@@ -34,7 +34,7 @@ struct Writes {
 /// Lets the first node run the measurement `name`.
 async fn measure<T: DeserializeOwned>(nodes: &Nodes, name: &str) -> anyhow::Result<T> {
     let address = nodes.cluster.member(FIRST)?.address();
-    let request = HttpRequest::post(format!("/measure/{name}")).within(MEASUREMENT_TIMEOUT);
+    let request = HttpRequest::post(format!("/measure/{name}")).timeout(MEASUREMENT_TIMEOUT);
     Ok(HttpClient::default().json(&address, request).await?)
 }
 

@@ -254,7 +254,7 @@ async fn ask(http: &HttpClient, address: &str, number: usize) -> anyhow::Result<
         0 => HttpRequest::new(Method::Put, "/v1/data/load").body(vec![1]),
         _ => HttpRequest::get("/v1/topology"),
     };
-    let response = http.send(address, request.within(REQUEST_TIMEOUT)).await?;
+    let response = http.send(address, request.timeout(REQUEST_TIMEOUT)).await?;
     response.require_success(address)?;
     Ok(())
 }

@@ -1,12 +1,12 @@
 //! Heartbeats to the leader: when they are sent, what they contain, and how the responses are handled.
 //!
-//! Each heartbeat requests a lease renewal. The leader's side is in [`crate::coordinator`], in `report.rs`.
+//! Each heartbeat requests a lease renewal. The leader's side is in [`crate::coordinator`], in `heartbeat.rs`.
 
 use alloc::boxed::Box;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use super::message::{CopiesSeen, CopyNews, Report, ReportReply};
+use super::message::{CopiesSeen, CopyNews, Heartbeat, HeartbeatReply};
 use super::pace::Urgency;
 use super::parts::{News, Purpose};
 use super::{Member, NoReply, Participation, PeerReply, PeerRequest, Receiver, Time};
@@ -19,7 +19,7 @@ const UNANSWERED_MAX: usize = 4;
 
 impl Member {
     /// Reports to the leader if a report is due. Returns when the next one is due.
-    pub(super) fn report(&mut self, time: Time) -> Instant {
+    pub(super) fn heartbeat(&mut self, time: Time) -> Instant {
         if self.status != Participation::Member {
             return Instant::FAR_FUTURE;
         }
@@ -43,11 +43,11 @@ impl Member {
     }
 
     pub(super) fn send_report(&mut self, to: RaftId, time: Time) {
-        let (report, copies_upto) = self.next_report(time);
+        let (heartbeat, copies_upto) = self.next_heartbeat(time);
         self.reporting.unanswered += 1;
         let limit = self.response_timeout(time.now);
-        let (purpose, to) = (Purpose::Report { copies_upto }, Receiver::Member(to));
-        let request = PeerRequest::Report(Box::new(report));
+        let (purpose, to) = (Purpose::Heartbeat { copies_upto }, Receiver::Member(to));
+        let request = PeerRequest::Heartbeat(Box::new(heartbeat));
         self.send(purpose, to, request, (time.now, limit));
     }
 
@@ -71,7 +71,7 @@ impl Member {
     }
 
     /// Returns the report to send now, and how much of the own copies the leader knows with it.
-    fn next_report(&mut self, Time { now, wall }: Time) -> (Report, u64) {
+    fn next_heartbeat(&mut self, Time { now, wall }: Time) -> (Heartbeat, u64) {
         let term = self.leadership.term;
         let reporting = &mut self.reporting;
         if reporting.told.term != term {
@@ -79,7 +79,7 @@ impl Member {
         }
         reporting.own.retain_awaited(&self.state);
         let (copies, copies_upto) = reporting.own.after(reporting.told.seen);
-        let report = Report {
+        let heartbeat = Heartbeat {
             node: self.settings.me,
             incarnation: self.settings.spec.incarnation,
             applied: self.state.applied(),
@@ -90,14 +90,14 @@ impl Member {
             copies_seen: reporting.seen,
             sightings: self.sightings(now),
         };
-        (report, copies_upto)
+        (heartbeat, copies_upto)
     }
 
     /// Handles the report of this node itself, which is the leader.
     fn report_to_oneself(&mut self, time: Time) {
-        let (report, copies_upto) = self.next_report(time);
-        let reply = self.hear(&report, time);
-        self.take_report_reply(copies_upto, reply, time);
+        let (heartbeat, copies_upto) = self.next_heartbeat(time);
+        let reply = self.hear(&heartbeat, time);
+        self.take_heartbeat_reply(copies_upto, reply, time);
         if self.health.health == Health::Down {
             // A leader is never marked down, so another node has to lead first.
             self.hand_over(Vec::new());
@@ -105,23 +105,23 @@ impl Member {
     }
 
     /// Handles the answer to a report, or its absence.
-    pub(super) fn report_answered(
+    pub(super) fn heartbeat_answered(
         &mut self,
         copies_upto: u64,
         reply: Result<PeerReply, NoReply>,
         time: Time,
     ) {
         self.reporting.unanswered -= 1;
-        if let Ok(PeerReply::Report(reply)) = reply {
-            self.take_report_reply(copies_upto, reply, time);
+        if let Ok(PeerReply::Heartbeat(reply)) = reply {
+            self.take_heartbeat_reply(copies_upto, reply, time);
         }
     }
 
-    fn take_report_reply(&mut self, copies_upto: u64, reply: ReportReply, time: Time) {
+    fn take_heartbeat_reply(&mut self, copies_upto: u64, reply: HeartbeatReply, time: Time) {
         match reply {
-            ReportReply::Removed => self.end(Participation::Left),
-            ReportReply::Superseded => self.end(Participation::Superseded),
-            ReportReply::Counted { grant, copies } => {
+            HeartbeatReply::Removed => self.end(Participation::Left),
+            HeartbeatReply::Superseded => self.end(Participation::Superseded),
+            HeartbeatReply::Counted { grant, copies } => {
                 if let Some(grant) = grant {
                     let wall = self.system_wall.unwrap_or(time.wall);
                     let now = self.lease.view().clock(time.now, wall);
@@ -136,7 +136,7 @@ impl Member {
                 told.seen = told.seen.max(copies_upto);
                 self.take_copies(copies);
             }
-            ReportReply::NotLeader | ReportReply::Unknown => {}
+            HeartbeatReply::NotLeader | HeartbeatReply::Unknown => {}
         }
     }
 

@@ -1,4 +1,4 @@
-//! [`SimpleClient`]: round-robin over a fixed list of nodes.
+//! [`RoundRobinClient`]: round-robin over a fixed list of nodes.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -12,14 +12,13 @@ use crate::{CallFailure, CallOutcome};
 ///
 /// It is the baseline for comparison with [`Client`](crate::Client), which sends each request directly to the node that
 /// serves the key, and follows the cluster when nodes join, leave or fail.
-#[doc(alias = "RoundRobinClient")]
 #[derive(Debug)]
-pub struct SimpleClient {
+pub struct RoundRobinClient {
     addresses: Vec<String>,
     next: AtomicUsize,
 }
 
-impl SimpleClient {
+impl RoundRobinClient {
     /// Returns a client for 1 to 256 nodes (`host:port`).
     ///
     /// # Errors

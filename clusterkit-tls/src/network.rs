@@ -1,4 +1,4 @@
-//! [`Secured`]: mutual TLS over any network, and the [`Keyring`] that selects the chain to present to each peer.
+//! [`TlsNetwork`]: mutual TLS over any network, and the [`Keyring`] that selects the chain to present to each peer.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Debug};
@@ -10,7 +10,7 @@ use std::time::Duration;
 use arc_swap::{ArcSwap, ArcSwapOption};
 use async_trait::async_trait;
 use clusterkit_core::id::TokenId;
-use clusterkit_core::security::{Authority, KeyProof, Proof, Signer};
+use clusterkit_core::security::{Authority, Issuer, KeyProof, Proof};
 use clusterkit_core::time::UnixMillis;
 use clusterkit_http::net::{Arrival, BoxStream, Destination, Expect, Listener, Network, Peeked};
 use rustls::SignatureScheme;
@@ -22,10 +22,10 @@ use tokio::time::timeout;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::certificate::NodeKey;
-use crate::chain::{self, Anchors};
+use crate::chain::{self, TrustAnchors};
 use crate::config;
 use crate::error::KeyError;
-use crate::external_cert::OwnCertificate;
+use crate::external_cert::ExternalCertificate;
 use crate::rate_limit::HandshakeLimiter;
 use crate::token::{JOIN_NAME_SUFFIX, join_name};
 
@@ -41,7 +41,7 @@ const MEMBER_NAME: &str = "member.clusterkit";
 /// Supplies the trust anchors, and decides which peers are acceptable.
 pub trait Authenticator: Debug + Send + Sync + 'static {
     /// Returns the current trust anchors.
-    fn anchors(&self) -> Anchors;
+    fn anchors(&self) -> TrustAnchors;
 
     /// Returns the current time, for checking validity periods.
     fn now(&self) -> UnixMillis;
@@ -68,15 +68,13 @@ pub struct Keyring {
 }
 
 /// The certificates that a node presents to its peers.
-#[doc(alias = "CertificateChain")]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[allow(clippy::exhaustive_structs, reason = "nodes build it")]
-pub struct Shown {
+pub struct CertificateChain {
     /// The leaf certificate.
     pub certificate: Vec<u8>,
     /// Intermediate certificates, for verifiers that do not have them.
-    #[doc(alias = "intermediates")]
-    pub more: Vec<Vec<u8>>,
+    pub intermediates: Vec<Vec<u8>>,
     /// For each token, the CA certificate cross-signed by it. Presented to that token's holders.
     pub introductions: Vec<(TokenId, Vec<u8>)>,
     /// The token with which the node joins, until the CA has issued it a certificate.
@@ -100,14 +98,14 @@ impl Debug for Keyring {
 }
 
 impl Keyring {
-    /// Returns a keyring for `key` that presents `shown`.
+    /// Returns a keyring for `key` that presents `chain`.
     ///
     /// # Errors
     /// [`KeyError::Damaged`].
-    pub fn new(key: &NodeKey, shown: &Shown) -> Result<Self, KeyError> {
-        let key = config::signing_key(key.secret());
+    pub fn new(key: &NodeKey, chain: &CertificateChain) -> Result<Self, KeyError> {
+        let key = config::signing_key(key.private_key());
         let key = key.ok_or_else(|| KeyError::Damaged(String::from("rustls rejects it")))?;
-        let chains = ArcSwap::from_pointee(Chains::new(&key, shown));
+        let chains = ArcSwap::from_pointee(Chains::new(&key, chain));
         Ok(Self {
             key,
             chains,
@@ -117,7 +115,7 @@ impl Keyring {
 
     /// Presents `certificate` from now on to browsers and other clients that connect neither as a member nor with a
     /// token. Open connections are unaffected.
-    pub fn show_to_clients(&self, certificate: OwnCertificate) {
+    pub fn show_to_clients(&self, certificate: ExternalCertificate) {
         self.external.store(Some(certificate.0));
     }
 
@@ -137,25 +135,25 @@ impl Keyring {
     }
 
     /// Replaces the certificates that the node presents. Open connections are unaffected.
-    pub fn show(&self, shown: &Shown) {
-        self.chains.store(Arc::new(Chains::new(&self.key, shown)));
+    pub fn show(&self, chain: &CertificateChain) {
+        self.chains.store(Arc::new(Chains::new(&self.key, chain)));
     }
 }
 
 impl Chains {
-    fn new(key: &Arc<dyn SigningKey>, shown: &Shown) -> Self {
-        let certified = |more: &[Vec<u8>]| {
-            let chain = [&shown.certificate].into_iter().chain(more);
+    fn new(key: &Arc<dyn SigningKey>, chain: &CertificateChain) -> Self {
+        let certified = |intermediates: &[Vec<u8>]| {
+            let chain = [&chain.certificate].into_iter().chain(intermediates);
             let chain = chain.map(|it| CertificateDer::from(it.clone()));
             Arc::new(CertifiedKey::new(chain.collect(), Arc::clone(key)))
         };
-        let own = certified(&shown.more);
-        let introduced = shown.introductions.iter().map(|(token, introduction)| {
-            let chain = [introduction].into_iter().chain(&shown.more);
+        let own = certified(&chain.intermediates);
+        let introduced = chain.introductions.iter().map(|(token, introduction)| {
+            let chain = [introduction].into_iter().chain(&chain.intermediates);
             let chain = certified(&chain.cloned().collect::<Vec<_>>());
             (join_name(token), chain)
         });
-        let name = shown
+        let name = chain
             .token
             .as_ref()
             .map_or_else(|| MEMBER_NAME.to_owned(), join_name);
@@ -203,9 +201,8 @@ impl ResolvesClientCert for Keyring {
 /// Mutual TLS over another network. Both sides present certificates; the [`Authenticator`] decides which are trusted.
 ///
 /// Plaintext connections are accepted with [`Proof::Plain`]: the server decides what they may do.
-#[doc(alias("TlsNetwork", "mTLS"))]
 #[derive(Clone)]
-pub struct Secured {
+pub struct TlsNetwork {
     network: Arc<dyn Network>,
     keyring: Arc<Keyring>,
     authenticator: Arc<dyn Authenticator>,
@@ -215,13 +212,13 @@ pub struct Secured {
     limiter: Arc<HandshakeLimiter>,
 }
 
-impl Debug for Secured {
+impl Debug for TlsNetwork {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Secured").field(&self.network).finish()
+        f.debug_tuple("TlsNetwork").field(&self.network).finish()
     }
 }
 
-impl Secured {
+impl TlsNetwork {
     /// Returns TLS over `network`.
     #[must_use]
     pub fn over(
@@ -255,7 +252,7 @@ impl Secured {
             proof.ok_or_else(|| io::Error::other("the peer's certificate cannot be parsed"))
         };
         let proof = verify()?;
-        if let (Some(Signer::Token(_)), Some(introduction)) = (proof.signer, chain.get(1))
+        if let (Some(Issuer::Token(_)), Some(introduction)) = (proof.issuer, chain.get(1))
             && let Some(authority) = chain::authority(introduction).filter(|_| learn_ca)
         {
             authenticator.introduced(authority);
@@ -299,7 +296,7 @@ impl Secured {
     /// Runs the server side of the handshake, unless the caller speaks plaintext.
     async fn handshake(self, arrival: Arrival) -> io::Result<(BoxStream, Proof)> {
         let address = arrival.address.ip();
-        let (stream, _) = arrival.greet.await?;
+        let (stream, _) = arrival.handshake.await?;
         let mut stream = Peeked::new(stream);
         if !stream.begins_with(TLS_HANDSHAKE_RECORD).await? {
             return Ok((Box::new(stream), Proof::Plain));
@@ -320,7 +317,7 @@ impl Secured {
 }
 
 #[async_trait]
-impl Network for Secured {
+impl Network for TlsNetwork {
     async fn connect(&self, to: &Destination<'_>) -> io::Result<(BoxStream, Proof)> {
         self.open(to, &self.connector).await
     }
@@ -355,7 +352,7 @@ impl Network for Secured {
 #[derive(Debug)]
 struct SecuredListener {
     listener: Box<dyn Listener>,
-    network: Secured,
+    network: TlsNetwork,
 }
 
 #[async_trait]
@@ -368,7 +365,7 @@ impl Listener for SecuredListener {
         let arrival = self.listener.accept().await?;
         Ok(Arrival {
             address: arrival.address,
-            greet: Box::pin(self.network.clone().handshake(arrival)),
+            handshake: Box::pin(self.network.clone().handshake(arrival)),
         })
     }
 }
@@ -383,7 +380,7 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
-    use crate::certificate::{AuthorityKey, MemberCertificate, introduce};
+    use crate::certificate::{CaKey, MemberCertificate, introduce};
     use crate::token::Token;
 
     const NOW: UnixMillis = UnixMillis(1_800_000_000_000);
@@ -392,10 +389,10 @@ mod tests {
 
     /// Has fixed trust anchors, and accepts any chain that leads to one.
     #[derive(Debug)]
-    struct FixedAnchors(Anchors, Mutex<Vec<KeyProof>>, Mutex<Vec<KeyId>>);
+    struct FixedAnchors(TrustAnchors, Mutex<Vec<KeyProof>>, Mutex<Vec<KeyId>>);
 
     impl Authenticator for FixedAnchors {
-        fn anchors(&self) -> Anchors {
+        fn anchors(&self) -> TrustAnchors {
             self.0.clone()
         }
 
@@ -410,15 +407,15 @@ mod tests {
         fn accept(&self, proof: &KeyProof, _: Expect) -> Result<(), String> {
             self.1.lock().unwrap().push(*proof);
             proof
-                .signer
+                .issuer
                 .map(|_| ())
                 .ok_or_else(|| String::from("untrusted issuer"))
         }
     }
 
-    fn network(key: &NodeKey, shown: &Shown, anchors: Anchors) -> Secured {
-        let keyring = Arc::new(Keyring::new(key, shown).unwrap());
-        Secured::over(
+    fn network(key: &NodeKey, chain: &CertificateChain, anchors: TrustAnchors) -> TlsNetwork {
+        let keyring = Arc::new(Keyring::new(key, chain).unwrap());
+        TlsNetwork::over(
             TcpNetwork::shared(),
             keyring,
             Arc::new(FixedAnchors(anchors, Mutex::default(), Mutex::default())),
@@ -426,7 +423,7 @@ mod tests {
     }
 
     /// Connects `client` to `server`. Returns the proofs of the client and of the server.
-    async fn connect_once(client: &Secured, server: &Secured) -> io::Result<(Proof, Proof)> {
+    async fn connect_once(client: &TlsNetwork, server: &TlsNetwork) -> io::Result<(Proof, Proof)> {
         let listener = server.bind("127.0.0.1", 0).await?;
         let to = Destination {
             host: "127.0.0.1",
@@ -434,7 +431,7 @@ mod tests {
             expect: Expect::Any,
         };
         let serving = async {
-            let (mut stream, proof) = listener.accept().await?.greet.await?;
+            let (mut stream, proof) = listener.accept().await?.handshake.await?;
             let mut received = String::new();
             stream.read_to_string(&mut received).await?;
             io::Result::Ok((received, proof))
@@ -454,7 +451,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_token_introduces_a_new_node_and_the_cluster_to_each_other() {
-        let authority = AuthorityKey::new(NodeKey::generate().unwrap(), CLUSTER);
+        let authority = CaKey::new(NodeKey::generate().unwrap(), CLUSTER);
         let [token, other] = [1, 2].map(|_| Token::generate(Grant::Join).unwrap());
         let record = Authority {
             key: authority.key().id(),
@@ -476,45 +473,45 @@ mod tests {
         );
         let certificate = certificate.unwrap();
         let introduction = introduce(&record, &token, NOW).unwrap();
-        let shown = Shown {
+        let chain = CertificateChain {
             certificate,
             introductions: vec![(token.id(), introduction)],
-            ..Shown::default()
+            ..CertificateChain::default()
         };
-        let anchors = Anchors {
+        let anchors = TrustAnchors {
             authorities: vec![record],
             tokens: vec![token.id()],
         };
-        let inside = network(&member, &shown, anchors.clone());
+        let inside = network(&member, &chain, anchors.clone());
 
         let joins_with = |token: &Token| {
             let key = NodeKey::generate().unwrap();
-            let shown = Shown {
+            let chain = CertificateChain {
                 certificate: key.certificate_by(token, NOW).unwrap(),
                 token: Some(token.id()),
-                ..Shown::default()
+                ..CertificateChain::default()
             };
-            let anchors = Anchors {
+            let anchors = TrustAnchors {
                 authorities: Vec::new(),
                 tokens: vec![token.id()],
             };
-            (key.id(), network(&key, &shown, anchors))
+            (key.id(), network(&key, &chain, anchors))
         };
         let (key, joining) = joins_with(&token);
         let (client, server) = connect_once(&joining, &inside).await.unwrap();
-        let signer = Some(Signer::Token(token.id()));
+        let issuer = Some(Issuer::Token(token.id()));
         assert_eq!(
             client,
             Proof::Key(KeyProof {
                 key,
                 claim: None,
-                signer
+                issuer
             })
         );
         let known = KeyProof {
             key: member.id(),
             claim: Some(claim),
-            signer,
+            issuer,
         };
         assert_eq!(server, Proof::Key(known));
         // The joining node also authenticates a member that connects to it.
@@ -522,33 +519,33 @@ mod tests {
         assert_eq!(client, Proof::Key(known));
 
         // Members authenticate each other through the CA.
-        let signer = Some(Signer::Authority(authority.key().id()));
-        let known = Proof::Key(KeyProof { signer, ..known });
+        let issuer = Some(Issuer::Authority(authority.key().id()));
+        let known = Proof::Key(KeyProof { issuer, ..known });
         assert_eq!(
             connect_once(&inside, &inside).await.unwrap(),
             (known.clone(), known.clone())
         );
 
         // After a CA rotation, token holders still authenticate the cluster through the old introduction.
-        let successor = AuthorityKey::new(NodeKey::generate().unwrap(), CLUSTER);
+        let successor = CaKey::new(NodeKey::generate().unwrap(), CLUSTER);
         let claimed = MemberCertificate {
             public: &member.public(),
             claim,
             hosts: &[],
         };
-        let mut renewed = Shown {
+        let mut renewed = CertificateChain {
             certificate: successor.issue(&claimed, NOW).unwrap(),
-            more: vec![successor.signed_by(&authority, NOW, WEEK).unwrap()],
-            ..shown.clone()
+            intermediates: vec![successor.cross_sign(&authority, NOW, WEEK).unwrap()],
+            ..chain.clone()
         };
         let linked = network(&member, &renewed, anchors.clone());
         let (_, server) = connect_once(&joining, &linked).await.unwrap();
-        let introduced = Signer::Token(token.id());
-        assert!(matches!(server, Proof::Key(proof) if proof.signer == Some(introduced)));
+        let introduced = Issuer::Token(token.id());
+        assert!(matches!(server, Proof::Key(proof) if proof.issuer == Some(introduced)));
         // So do members that trust only the previous CA.
         let (_, server) = connect_once(&inside, &linked).await.unwrap();
         assert_eq!(server, known);
-        renewed.more.clear();
+        renewed.intermediates.clear();
         let refused = connect_once(&inside, &network(&member, &renewed, anchors)).await;
         assert_eq!(refused.unwrap_err().to_string(), "untrusted issuer");
 
