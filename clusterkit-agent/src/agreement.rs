@@ -168,7 +168,7 @@ pub(crate) async fn leave_if_empty(node: &ClusterKit) {
         return;
     }
     if !matches!(timeout(LEAVE_TIMEOUT, node.leave()).await, Ok(Ok(()))) {
-        let id = clusterkit::proxy::shell_word(node.node_id().as_str());
+        let id = clusterkit::internal::shell_word(node.node_id().as_str());
         tracing::warn!(
             "this node is still a member: start it with the right flags, or run `clusterkit remove {id}`"
         );

@@ -244,7 +244,7 @@ fn switch(text: &str) -> Result<bool, &'static str> {
     if input::clean(text).is_empty() {
         return Ok(false);
     }
-    clusterkit::proxy::switch(text).map_err(|_| "must be true or false")
+    clusterkit::internal::switch(text).map_err(|_| "must be true or false")
 }
 
 fn hook_count(text: &str) -> Result<u32, String> {

@@ -10,7 +10,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::{Request, StatusCode};
 use clusterkit::ClusterKit;
 use clusterkit::cluster::Node;
-use clusterkit::replica::{Impact, Notice};
+use clusterkit::internal::{Impact, Notice};
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 use tokio::time::sleep;

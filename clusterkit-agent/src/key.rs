@@ -8,7 +8,7 @@ use axum::http::header::{ACCESS_CONTROL_REQUEST_METHOD, COOKIE};
 use axum::http::request::Parts;
 use axum::http::{HeaderName, Method};
 use clusterkit::input;
-use clusterkit::proxy::rules::reads_as;
+use clusterkit::internal::rules::reads_as;
 use percent_encoding::{percent_decode, percent_decode_str};
 
 use crate::problem::Problem;

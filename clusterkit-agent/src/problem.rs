@@ -9,8 +9,8 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use clusterkit::error::{NodeError, ProposeError};
-use clusterkit::proxy::is_grpc;
-use clusterkit::proxy::rules::FromNode;
+use clusterkit::internal::is_grpc;
+use clusterkit::internal::rules::FromNode;
 use futures_util::future::BoxFuture;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 

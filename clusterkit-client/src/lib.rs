@@ -92,5 +92,5 @@ pub use round_robin::RoundRobinClient;
 pub use routing::{Candidate, DefaultRouting, ReadFrom, RouteRequest, RoutingPolicy, ZoneRouting};
 pub use source::{SourceError, TopologyFeed, TopologySource};
 pub use target::{Target, TargetRole};
-#[doc(hidden)]
+#[doc(hidden)] // for the simulator
 pub use tasks::without_threads;

@@ -43,9 +43,7 @@ pub trait TopologySource: fmt::Debug + Send + Sync + 'static {
     ) -> Result<Box<dyn TopologyFeed>, SourceError>;
 
     /// Returns the HTTP client with which this source reaches the nodes, if it has one.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
+    #[doc(hidden)] // for typed calls
     fn http(&self) -> Option<HttpClient> {
         None
     }

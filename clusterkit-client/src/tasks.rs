@@ -47,7 +47,6 @@ tokio::task_local! {
 }
 
 /// Runs `work`, whose access to files then blocks the calling task. A simulation has no other threads.
-#[doc(hidden)]
 pub async fn without_threads<T>(work: impl Future<Output = T>) -> T {
     INLINE.scope((), work).await
 }

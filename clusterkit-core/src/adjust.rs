@@ -76,14 +76,11 @@ pub enum Adjustment {
     /// Lets the replicated partitions whose timestamps are in the future return to the present.
     ResetTime,
     /// Raises the epochs for a restore: see [`Command::RaiseEpochs`].
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
-    RaiseEpochs { above: Epoch },
+    RaiseEpochs {
+        /// The highest epoch of the backup.
+        above: Epoch,
+    },
     /// Records that a backup is complete.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     RecordBackup,
     /// Changes the write policy, together with the settings of [`Self::Config`].
     Policy(WritePolicy, ConfigChange),

@@ -95,8 +95,7 @@ pub struct Alarm {
 }
 
 impl Alarm {
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
+    /// Creates an alarm about this number of `partitions`.
     #[must_use]
     pub fn new(kind: AlarmKind, text: &str, partitions: usize, since: UnixMillis) -> Self {
         let text = Arc::from(text);

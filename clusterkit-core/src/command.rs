@@ -520,13 +520,14 @@ pub enum Command {
         at: UnixMillis,
     },
     /// Replaces what a process reports about its application.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     ReportApplication {
+        /// The node.
         node: RaftId,
+        /// Its process.
         incarnation: Incarnation,
+        /// The report.
         report: ApplicationReport,
+        /// Wall-clock time.
         at: UnixMillis,
     },
     /// Clears the alarms that need an acknowledgement.
@@ -537,9 +538,6 @@ pub enum Command {
         by: Option<Arc<str>>,
     },
     /// Sets the length of leases.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     SetLeaseTerms {
         /// The terms.
         terms: LeaseTerms,
@@ -561,44 +559,44 @@ pub enum Command {
         at: UnixMillis,
     },
     /// Records that a backup is complete.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
-    RecordBackup { at: UnixMillis },
+    RecordBackup {
+        /// Wall-clock time.
+        at: UnixMillis,
+    },
     /// Lets the primaries of these epochs act without comparing their logs with the replicas that are down.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     GiveUpReplicas {
+        /// The partitions, each with the epoch of its primary.
         partitions: Vec<(PartitionId, Epoch)>,
+        /// Wall-clock time.
         at: UnixMillis,
     },
     /// Changes the write policy, together with the settings of [`Self::UpdateConfig`].
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     UpdatePolicy {
+        /// The new policy.
         policy: WritePolicy,
+        /// The other settings to change.
         change: ConfigChange,
+        /// Wall-clock time.
         at: UnixMillis,
+        /// The operator who requested the command: see [`Self::by`].
         by: Option<Arc<str>>,
     },
     /// Records that the primaries of these epochs have found too few replicas to be sure of all quorum writes.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     LoseQuorumWrites {
+        /// The partitions, each with the epoch of its primary.
         partitions: Vec<(PartitionId, Epoch)>,
+        /// Wall-clock time.
         at: UnixMillis,
     },
     /// Records that `resource` makes `node` slow, or with `None` that the node is fast again.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     MarkSlow {
+        /// The node.
         node: RaftId,
+        /// What makes it slow.
         resource: Option<Resource>,
+        /// The new primaries of its partitions.
         promotions: Vec<(PartitionId, RaftId)>,
+        /// Wall-clock time.
         at: UnixMillis,
     },
 }

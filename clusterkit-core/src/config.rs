@@ -156,9 +156,6 @@ macro_rules! changeable {
 
         impl ConfigChange {
             /// Returns the part of this change that would alter `config`.
-            ///
-            /// Unstable: only for the crates of ClusterKit.
-            #[doc(hidden)]
             #[must_use]
             pub fn differing_from(self, config: &ClusterConfig) -> Self {
                 Self { $($field: self.$field.filter(|value| *value != config.$field),)+ }

@@ -189,7 +189,6 @@ pub trait ControlPlane: Send + Sync + core::fmt::Debug + 'static {
     async fn changed(&self, after: u64) -> Arc<View>;
 
     /// As [`Self::changed`], but may sleep through changes of custom data, except those of `key`.
-    #[doc(hidden)]
     async fn changed_for(&self, after: u64, key: Option<&str>) -> Arc<View> {
         let _ = key;
         self.changed(after).await

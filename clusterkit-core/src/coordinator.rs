@@ -61,9 +61,6 @@ pub(crate) use request::compute;
 pub use request::{PlanRequest, fair_shares, plan_request};
 
 /// How long a member without data may be down before it is removed, by default.
-///
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 pub const FORGET_DELAY: Duration = Duration::from_hours(1);
 
 /// How long the set of nodes must stay unchanged before a plan is computed, so that nodes that join
@@ -200,8 +197,7 @@ impl Coordinator {
         self
     }
 
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
+    /// Sets how long a member without data may be down before it is removed. Default [`FORGET_DELAY`].
     #[must_use]
     pub const fn with_forget_delay(mut self, delay: Duration) -> Self {
         self.forget_delay = delay;

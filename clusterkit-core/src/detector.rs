@@ -52,7 +52,6 @@ mod sighting;
 mod tests;
 
 pub use config::DetectorConfig;
-#[doc(hidden)]
 pub use local_health::LocalHealth;
 pub use mesh::{Mesh, PROBES_PER_NODE};
 use sighting::{Sighting, Stranded, Vouched};

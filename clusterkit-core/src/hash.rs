@@ -211,7 +211,6 @@ impl Reduction {
     }
 
     /// Returns the partition of `before` partitions that has the keys of `child`, one of `after`, a multiple of `before`.
-    #[doc(hidden)]
     #[must_use]
     pub const fn parent(self, child: PartitionId, before: u32, after: u32) -> PartitionId {
         PartitionId(match self {

@@ -118,15 +118,9 @@ impl UnhealthyReport {
 }
 
 /// The last version of a state, in which it has no data.
-///
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 pub const RETIRED: u32 = u32::MAX;
 
 /// What a process reports about its application: see `state/replicas/application.rs`.
-///
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
@@ -135,6 +129,7 @@ pub struct ApplicationReport {
     pub versions: BTreeMap<String, u32>,
     /// Whether this node keeps the versions of the cluster from rising.
     pub holds_version: bool,
+    /// The partitions whose replicas have halted at an entry that this build cannot apply.
     pub halted: BTreeSet<PartitionId>,
     /// Whether the node does not return after its process has ended.
     #[serde(skip_serializing_if = "core::ops::Not::not")]
@@ -145,6 +140,7 @@ pub struct ApplicationReport {
     /// Whether primaries must wait for a missing replica without a limit, if this node says so: see `state/replicas/awaited.rs`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub awaits_replicas: Option<bool>,
+    /// The waits and failures that the node reports.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub notices: Vec<Notice>,
     /// The machine on which the process runs: see `state/membership/machines.rs`.

@@ -1,5 +1,8 @@
 //! The sans-IO core of ClusterKit: membership, failure detection, partition placement and leases.
 //!
+//! **This crate is internal, and any release may change it.** Its API is the modules [`hash`], [`placement`] and [`id`],
+//! and the items that `clusterkit` and `clusterkit-client` re-export.
+//!
 //! This example forms a cluster by applying its first command, without a network or a clock:
 //!
 //! ```
@@ -65,16 +68,12 @@ extern crate alloc;
 pub mod adjust;
 pub mod alarm;
 mod bytes;
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 pub mod collections;
 pub mod command;
 pub mod config;
 pub mod control;
 pub mod coordinator;
 pub mod copying;
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 pub mod departure;
 pub mod detector;
 pub mod event;
@@ -92,24 +91,17 @@ pub mod member;
 pub mod merge;
 mod model;
 pub mod node;
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 pub mod notice;
 pub mod operation;
 pub mod partition;
 pub mod pause;
 pub mod placement;
-#[doc(hidden)]
 pub mod planted;
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 pub mod platform;
 mod row;
 #[cfg(feature = "schema")]
 mod schema;
 pub mod security;
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 pub mod slowness;
 pub mod state;
 pub mod status;

@@ -95,9 +95,6 @@ impl NodeSpec {
     }
 
     /// Returns whether the application has declared a store that outlives its process.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_durable_store(&self) -> bool {
         self.store.is_some_and(|store| !store.is_volatile())

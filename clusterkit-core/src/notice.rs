@@ -28,17 +28,20 @@ pub enum Impact {
     Unready,
 }
 
+/// A wait, a failure or a setting that a node reports. The status shows it as a finding.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Notice {
     /// The code of its finding. It is text, so that a new kind needs no feature level.
     pub kind: Arc<str>,
+    /// What it means for the cluster.
     #[serde(rename = "severity")]
     pub impact: Impact,
     /// What waits or fails, and for whom.
     pub text: Arc<str>,
     /// `None` for a setting.
     pub since: Option<UnixMillis>,
+    /// The text of the last error.
     pub last_error: Option<Arc<str>>,
     /// What ends it, unless the text says so.
     pub next: Option<Arc<str>>,
@@ -59,18 +62,21 @@ impl Notice {
         }
     }
 
+    /// Sets what it means for the cluster.
     #[must_use]
     pub const fn with_impact(mut self, impact: Impact) -> Self {
         self.impact = impact;
         self
     }
 
+    /// Sets when the wait or the failure began.
     #[must_use]
     pub const fn since(mut self, since: UnixMillis) -> Self {
         self.since = Some(since);
         self
     }
 
+    /// Sets the last error.
     #[must_use]
     pub fn with_error(mut self, error: &dyn Display) -> Self {
         let error = error.to_string();
@@ -78,6 +84,7 @@ impl Notice {
         self
     }
 
+    /// Sets what happens next, or what the operator can do.
     #[must_use]
     pub fn with_next(mut self, next: impl Into<Arc<str>>) -> Self {
         self.next = Some(next.into());

@@ -173,9 +173,6 @@ impl Partition {
     }
 
     /// Returns whether the replica on `node` was lost, or comes from an old backup, and has not caught up since.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_lost_data(&self, node: RaftId) -> bool {
         self.behind

@@ -9,7 +9,6 @@
 /// `planted!(Bug => expression)` evaluates the expression, which is usually a `return`.
 /// `planted!(Bug => let name = value)` shadows the variable `name`.
 #[macro_export]
-#[doc(hidden)]
 macro_rules! planted {
     ($bug:ident $(if $when:expr)? => let $name:ident = $wrong:expr) => {
         #[cfg(any(test, clusterkit_planted))]

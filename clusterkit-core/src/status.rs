@@ -25,8 +25,6 @@ use alloc::vec::Vec;
 use crate::alarm::Alarm;
 use crate::collections::CollectTree as _;
 use crate::copying::ProgressTracker;
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 pub use crate::model::codes;
 use crate::operation::operations;
 use crate::state::ClusterState;
@@ -34,8 +32,6 @@ use crate::text::counted;
 use crate::time::UnixMillis;
 use facts::Facts;
 pub use facts::Votes;
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 pub use facts::{ExternalOutage, LocalFacts};
 pub use finding::{Finding, Severity};
 
@@ -161,8 +157,7 @@ impl Status {
         Self::on_node(state, votes, &local, now)
     }
 
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
+    /// Returns the status with the findings that need the `local` facts of the responding node.
     #[must_use]
     pub fn on_node(
         state: &ClusterState,

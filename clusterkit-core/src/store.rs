@@ -32,13 +32,9 @@ pub struct StoreSpec {
 
 impl StoreSpec {
     /// The [`Self::since`] of a store that keeps nothing when its process ends.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     pub const VOLATILE: u64 = u64::MAX;
 
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
+    /// Returns whether the store keeps nothing when its process ends.
     #[must_use]
     pub const fn is_volatile(self) -> bool {
         self.since == Self::VOLATILE
@@ -88,9 +84,6 @@ impl Label {
     }
 
     /// Returns the label for this store after it has lost writes. The cluster treats it as an old backup.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     #[must_use]
     pub const fn after_lost_writes(mut self) -> Self {
         self.since = self.until.saturating_add(1);

@@ -64,9 +64,6 @@ pub fn describe(error: &(dyn Error + 'static)) -> String {
 }
 
 /// Returns `word` as one argument of a shell command, in quotes if it needs them.
-///
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 #[must_use]
 pub fn shell_word(word: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.:/@%+,=".contains(c);

@@ -31,7 +31,7 @@ use axum::{Json, Router};
 use clap::ValueEnum;
 use clusterkit::error::ConfigError;
 use clusterkit::id::{Epoch, PartitionId};
-use clusterkit::replica::Pool;
+use clusterkit::internal::Pool;
 use clusterkit::{ClusterKit, Options};
 use clusterkit_http::headers::{EPOCH, IDEMPOTENCY_KEY};
 use clusterkit_http::input;
@@ -503,9 +503,6 @@ pub struct KvLimits {
     /// The memory for the history of `/kv/watch`, in bytes. Default 32 MiB; 0 turns the feed off.
     pub feed_bytes: usize,
     /// The longest id of an event of `/kv/watch`. The default is half of the 8 KiB that proxies allow for a header.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     pub event_id_max_len: usize,
 }
 

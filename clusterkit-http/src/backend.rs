@@ -118,7 +118,6 @@ pub enum Access {
 ///
 /// A snapshot is a string of bytes that travels in chunks. The caller chooses the number of a `transfer`, begins it at
 /// `offset` 0, and starts over after any error.
-#[doc(hidden)]
 #[async_trait]
 pub trait Snapshots: Send + Sync + 'static {
     /// Returns whether `partition` has no data.
@@ -167,7 +166,6 @@ pub trait Snapshots: Send + Sync + 'static {
 }
 
 /// The load of the whole cluster, and its balancer.
-#[doc(hidden)]
 #[async_trait]
 pub trait Balancer: Send + Sync + 'static {
     /// Returns the load with at most `limit` partitions.
@@ -255,17 +253,11 @@ pub trait Backend: Send + Sync + 'static {
     fn unready_because(&self) -> Option<String>;
 
     /// Returns which replicas this ready node still waits for since its start; none by default.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     fn unsynced_because(&self) -> Option<String> {
         None
     }
 
     /// Takes the next step towards the stop of this node. Returns what it waits for, `None` when it may stop.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     async fn prestop(&self, _desired: Option<DesiredSize>) -> Result<Option<String>, Problem> {
         Err(Problem::new(
             ProblemCode::NotFound,
@@ -283,25 +275,16 @@ pub trait Backend: Send + Sync + 'static {
     fn has_quorum(&self) -> bool;
 
     /// Returns whether this node has had no contact with a quorum for longer than an election takes.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     fn is_cut_off(&self) -> bool {
         false
     }
 
     /// Waits until this node is cut off.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     async fn cut_off(&self) {
         std::future::pending().await
     }
 
     /// Returns whether this process may still lack entries that its predecessor had applied.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     fn is_resuming(&self) -> bool {
         false
     }
@@ -320,27 +303,21 @@ pub trait Backend: Send + Sync + 'static {
     }
 
     /// Returns the metrics that layers above the node have registered; none by default.
-    #[doc(hidden)]
     fn registered_metrics(&self) -> Vec<crate::metrics::Metric> {
         Vec::new()
     }
 
     /// Returns the replicated partitions, if the application has them; none by default.
-    #[doc(hidden)]
     fn snapshots(&self) -> Option<Arc<dyn Snapshots>> {
         None
     }
 
     /// Returns the typed calls of the application; none by default.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     fn calls(&self) -> Option<Arc<dyn crate::calls::CallService>> {
         None
     }
 
     /// Returns the access to the load; none by default.
-    #[doc(hidden)]
     fn balancer(&self) -> Option<Arc<dyn Balancer>> {
         None
     }

@@ -61,9 +61,6 @@ impl DurationHistogram {
     }
 
     /// Returns the series with these labels, for code that records too often to look it up each time.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     #[must_use]
     pub fn series(&self, labels: &[(&'static str, &str)]) -> DurationSeries {
         DurationSeries(self.series.get_or_create(&owned(labels)).clone())
@@ -76,9 +73,6 @@ impl DurationHistogram {
 }
 
 /// One series of [`DurationHistogram`].
-///
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct DurationSeries(Histogram);
 

@@ -24,9 +24,6 @@ pub const NODE: &str = "x-clusterkit-node";
 /// The id of the node that forwarded a client's request.
 pub const FORWARDED: &str = "x-clusterkit-forwarded";
 /// Asks the receiver of a forwarded request to pass it on, because the sender cannot reach the owner.
-///
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 pub const RELAY: &str = "x-clusterkit-relay";
 /// The address of the owner of the key, on responses with status 421, and on redirects to it.
 pub const OWNER: &str = "x-clusterkit-owner";

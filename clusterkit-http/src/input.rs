@@ -10,8 +10,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clusterkit_core::text::is_blank;
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 pub use clusterkit_core::text::shell_word;
 pub use clusterkit_core::text::{clean, escaped};
 use jiff::{Span, SpanRelativeTo};

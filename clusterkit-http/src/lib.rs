@@ -1,5 +1,8 @@
 //! The HTTP and JSON interfaces of a ClusterKit node.
 //!
+//! **This crate is internal, and any release may change it.** Its API is the items that `clusterkit` and
+//! `clusterkit-client` re-export, such as [`client`], [`net`] and `transport`.
+//!
 //! [`api`] has all JSON documents, [`client`] is a small keep-alive HTTP/1.1 client with
 //! server-sent events. The default feature `server` adds `server` (the listener), `routes` (the endpoints
 //! of a node, over a `backend::Backend`) and `transport` (requests between nodes). Clients turn this
@@ -52,8 +55,6 @@
 pub mod api;
 #[cfg(feature = "server")]
 pub mod backend;
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 pub mod calls;
 pub mod client;
 mod clock;
@@ -65,8 +66,6 @@ pub mod headers;
 #[cfg(feature = "http2")]
 pub mod http2;
 pub mod input;
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 #[cfg(feature = "server")]
 pub mod limit;
 #[cfg(feature = "server")]

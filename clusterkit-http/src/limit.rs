@@ -81,9 +81,6 @@ impl ProcessLimit {
 }
 
 /// Tells one reader about the limits that are reached.
-///
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 #[derive(Debug, Default)]
 pub struct LimitWatch(BTreeMap<ProcessLimit, u64>);
 

@@ -8,10 +8,7 @@ pub(crate) mod ending;
 mod event_source;
 mod fields;
 mod multiplexed;
-#[doc(hidden)]
 pub mod proxy;
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 pub mod rules;
 mod upload;
 
@@ -85,7 +82,6 @@ pub type WholeBody = UnsyncBoxBody<Bytes, Infallible>;
 pub type StreamedBody = UnsyncBoxBody<Bytes, io::Error>;
 
 /// The target of a request as the server received it, before a router has removed a prefix. An extension of requests.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 #[allow(clippy::exhaustive_structs, reason = "it only names its content")]
 pub struct ReceivedUri(pub Uri);

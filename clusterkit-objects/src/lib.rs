@@ -1,6 +1,7 @@
 //! The durable objects of `clusterkit-agent --state`, without HTTP, so that the simulator runs them too.
 //!
-//! Unstable: only for the crates of ClusterKit. Applications use the agent's local API, which the manual's page "Durable objects" describes.
+//! **This crate is internal, and any release may change it.** Applications use the agent's local API,
+//! which the manual's page "Durable objects" describes.
 //!
 //! The objects are one `OnDisk` state of `clusterkit-replica`, which replicates, moves and backs them up.
 //!

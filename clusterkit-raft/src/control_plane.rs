@@ -394,7 +394,6 @@ impl RaftControlPlane {
 
     /// Adds the result of `grace` to the timeouts by which this member judges its peers: see
     /// [`LocalHealth`](clusterkit_core::detector::LocalHealth). It must not block. Only the first call has an effect.
-    #[doc(hidden)]
     pub fn set_grace(&self, grace: impl Fn() -> Duration + Send + Sync + 'static) {
         let _ = self.inner.node.grace.source.set(Box::new(grace));
     }

@@ -1,5 +1,8 @@
 //! The embedded control plane of ClusterKit: Raft with its own storage, behind core's traits.
 //!
+//! **This crate is internal, and any release may change it.** Its API is the conformance suites for a storage in
+//! [`testing`], and the items that `clusterkit` re-exports, such as [`storage`], [`disk`] and [`engine`].
+//!
 //! [`RaftControlPlane`] is the main type, built on openraft. The members use it to agree on a durable log
 //! of commands, on the state that these commands produce, and on a leader. Storage and transport are
 //! traits ([`storage::Storage`], [`transport::Transport`]). This crate has an on-disk storage, an in-memory
@@ -59,8 +62,6 @@ pub use control_plane::{InitializeError, OpenError, RaftControlPlane};
 pub use membership::standbys::{StandbyCandidate, choose_standbys};
 pub use membership::voters::{VoterCandidate, choose_voters};
 pub use options::{COMMAND_MAX_BYTES, DATA_TOTAL_MAX_BYTES, RaftOptions, STANDBYS_MAX, WallClock};
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 pub use recovery::previous::{forget_previous_state, forked_state};
 pub use recovery::quorum_loss::{is_recovery_ordered, order_recovery, recover, withdraw_recovery};
 pub use recovery::reversion::{Rejoin, clear_reverted, find_rejoin, is_reverted, mark_reverted};

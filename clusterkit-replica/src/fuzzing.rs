@@ -40,18 +40,12 @@ pub fn replay(directory: &Arc<dyn Directory>) -> Result<(), StorageError> {
 }
 
 /// Returns `content` with a valid checksum, as the text of a cursor or of a bookmark's key.
-///
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 #[must_use]
 pub fn seal(content: &[u8]) -> String {
     data_encoding::BASE64URL_NOPAD.encode(&[content, &checksum(content)].concat())
 }
 
 /// Parses a bookmark, and returns its text again.
-///
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 pub fn rewrite_bookmark(text: &str) -> Result<String, Error> {
     Ok(text.parse::<Bookmark>()?.to_string())
 }

@@ -81,7 +81,7 @@ mod compaction;
 mod engine;
 mod error;
 pub mod feed;
-#[doc(hidden)]
+#[doc(hidden)] // for the fuzz targets
 pub mod fuzzing;
 mod host;
 pub mod idempotency;

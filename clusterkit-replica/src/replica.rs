@@ -333,9 +333,6 @@ impl<S: Store> Replica<S> {
     }
 
     /// Returns the failure of the store or the WAL that has stopped the node, if there is one.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     pub fn check_storage(&self) -> io::Result<()> {
         self.0.engine.check_storage()
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use clusterkit::Options;
 use clusterkit::error::{ConfigError, StartError};
-use clusterkit::replica::Pool;
+use clusterkit::internal::Pool;
 use clusterkit_core::health::RETIRED;
 use clusterkit_raft::codec;
 use serde::Serialize;

@@ -6,9 +6,6 @@ use std::fmt;
 use crate::{Checker, Level, SeedOutcome};
 
 /// The verdicts of a batch of runs.
-///
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 #[derive(Debug, Default)]
 pub struct CheckTable {
     runs: u64,
@@ -45,6 +42,7 @@ impl CheckTable {
         table
     }
 
+    /// Counts the verdicts of one run.
     pub fn add(&mut self, outcome: &SeedOutcome) {
         self.runs += 1;
         let (checks, failed) = (&outcome.checks, outcome.failed_check());

@@ -54,9 +54,11 @@
 //! The example `failover` of this crate is a complete application with an invariant to check.
 //!
 //! `cargo xtask sim` runs many seeds in parallel processes, using the binary of this crate.
+//!
+//! The API is [`Program`], [`Simulation`], the types in their signatures, and the checkers in [`check`]. The rest serves
+//! ClusterKit's own tests: it is internal, and any release may change it.
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-#[doc(hidden)]
 pub mod balancing;
 pub mod check;
 mod check_table;
@@ -73,11 +75,7 @@ mod standing;
 mod trace;
 mod violation;
 
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 pub use check_table::CheckTable;
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 pub use coverage::{CheckRecord, Checker};
 pub use full::{Failure, Observer, Process, Program, ProgramError, SimClient, Simulation, Totals};
 pub use outcome::{Level, MalformedOutcome, OpenChecks, SeedOutcome};

@@ -102,8 +102,7 @@ pub struct SeedOutcome {
     pub trace_hash: u64,
     /// The checks that gave no verdict.
     pub open_checks: OpenChecks,
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
+    /// Which checks have passed, and which were skipped.
     pub checks: CheckRecord,
 }
 
@@ -147,9 +146,6 @@ impl SeedOutcome {
     }
 
     /// Returns the check that has found the violation, unless it is one of the application's own.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     pub fn failed_check(&self) -> Option<Checker> {
         Checker::of(&self.violation.as_ref()?.rule)
     }

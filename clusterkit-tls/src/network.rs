@@ -120,9 +120,6 @@ impl Keyring {
     }
 
     /// Returns when the first certificate in the chain of [`Self::show_to_clients`] expires.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     #[must_use]
     pub fn external_expiry(&self) -> Option<UnixMillis> {
         self.external

@@ -77,9 +77,6 @@ impl TlsClient {
     }
 
     /// Presents what `renewed` returns at each handshake, or else the first certificate.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     #[must_use]
     pub fn renewing(
         mut self,

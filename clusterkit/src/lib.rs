@@ -212,24 +212,15 @@ pub mod metrics {
     pub use crate::node::NodeMetrics;
 }
 
-/// Unstable: only for the crates of ClusterKit.
+/// What the other crates of ClusterKit need from this one beyond its API. Any release may change it.
 #[doc(hidden)]
-#[cfg(feature = "tower")]
-pub mod proxy {
+pub mod internal {
+    pub use clusterkit_core::platform::DesiredSize;
     pub use clusterkit_http::input::{shell_word, switch};
     pub use clusterkit_http::limit::ProcessLimit;
+    #[cfg(feature = "tower")]
     pub use clusterkit_http::tower::{is_grpc, rules};
-}
 
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
-pub mod platform {
-    pub use clusterkit_core::platform::DesiredSize;
-}
-
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
-pub mod replica {
     pub use crate::config::memory::{MemoryBudget, Pool};
     pub use crate::node::replica_handle::ReplicaHandle;
     pub use crate::node::requests::{Attempt, WaitPermit};

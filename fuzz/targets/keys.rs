@@ -11,7 +11,7 @@ mod key;
 mod problem;
 
 use axum::http::Request;
-use clusterkit::proxy::rules;
+use clusterkit::internal::rules;
 use percent_encoding::percent_decode_str;
 
 const HEADERS: [&str; 6] = ["cookie", "x-k", "x_k", "connection", "upgrade", "te"];

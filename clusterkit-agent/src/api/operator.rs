@@ -8,7 +8,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::http::request::Parts;
 use axum::routing::{get, post, put};
-use clusterkit::replica::{ALARMS_PAUSED_KEY, OPERATOR_PATH};
+use clusterkit::internal::{ALARMS_PAUSED_KEY, OPERATOR_PATH};
 use clusterkit_objects::model::AlarmRepair;
 
 use super::state::{self, missing, object_id, objects};

@@ -13,7 +13,7 @@ use axum::body::Body;
 use axum::http::header::{Entry, HOST, TE};
 use axum::http::uri::{Authority, Scheme};
 use axum::http::{HeaderName, HeaderValue, Request, Response, Uri, Version};
-use clusterkit::proxy::{ProcessLimit, is_grpc, rules};
+use clusterkit::internal::{ProcessLimit, is_grpc, rules};
 use futures_util::future::BoxFuture;
 use http_body_util::BodyExt;
 use hyper_util::client::legacy::Client;

@@ -68,7 +68,6 @@ impl PlanHistory {
     }
 
     /// [`Self::apply`]. Without `returns_events`, [`Applied::events`] is empty.
-    #[doc(hidden)]
     pub fn apply_with(
         &mut self,
         state: &mut ClusterState,

@@ -31,7 +31,7 @@ use crate::state::{ClusterState, Dropped};
 use crate::time::{Instant, UnixMillis};
 
 pub use call::{Change, DueCall, EventsMissed, HookAck, HookAcks, HookKind, OpenStage};
-pub use io::{End, HookCounters, Limits};
+pub use io::{DispatchCounts, End, Limits};
 use stale::StaleReplicas;
 
 /// The maximum number of acknowledgements of all kinds in one [`HookAcks`].
@@ -185,7 +185,7 @@ pub struct HookOrder {
     /// The answers returned to the driver, in order of time.
     sent: VecDeque<(Instant, OpenStage)>,
     outputs: VecDeque<HookOutput>,
-    figures: HookCounters,
+    figures: DispatchCounts,
 }
 
 impl HookOrder {
@@ -217,13 +217,12 @@ impl HookOrder {
             due: BTreeSet::new(),
             sent: VecDeque::new(),
             outputs: VecDeque::new(),
-            figures: HookCounters::default(),
+            figures: DispatchCounts::default(),
         }
     }
 
     /// Declares whether the hook for partitions observes all changes. If not, it is called only for the stages that
     /// this node has to acknowledge. Default `true`.
-    #[doc(hidden)]
     #[must_use]
     pub const fn with_observer(mut self, observes: bool) -> Self {
         self.observes &= observes;
@@ -383,7 +382,7 @@ impl HookOrder {
 
     /// Returns the counters.
     #[must_use]
-    pub const fn figures(&self) -> HookCounters {
+    pub const fn figures(&self) -> DispatchCounts {
         self.figures
     }
 

@@ -44,9 +44,6 @@ impl StaleReplicas {
 
 impl HookOrder {
     /// Declares whether a rejoin of this node asks it to delete its stale replicas. Default `false`.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     #[must_use]
     pub const fn with_stale_cleanup(mut self, cleans_up: bool) -> Self {
         self.cleans_up = cleans_up;

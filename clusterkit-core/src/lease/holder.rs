@@ -365,9 +365,6 @@ impl LeaseView {
     }
 
     /// Returns when the last granted request was sent.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     #[must_use]
     pub fn renewed_at(&self) -> Option<Instant> {
         self.sent.map(|(sent, _)| sent)

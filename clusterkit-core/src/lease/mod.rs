@@ -120,8 +120,6 @@ use serde::{Deserialize, Serialize};
 use crate::id::{Epoch, Incarnation, RaftId};
 use crate::time::Instant;
 
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 pub use crate::model::lease_terms::LeaseTerms;
 pub use crate::model::lease_terms::LeaseTiming;
 pub use book::{LeaseRefused, LeaseTable};

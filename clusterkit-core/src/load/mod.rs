@@ -21,7 +21,6 @@ pub use crate::model::balancing::{
 };
 
 /// What nodes and the simulator need to measure and to balance.
-#[doc(hidden)]
 pub mod rules {
     pub use super::book::{LoadBook, Point};
     pub use super::manual::manual_step;

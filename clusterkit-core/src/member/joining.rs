@@ -222,9 +222,6 @@ impl ClusterSearch {
     }
 
     /// Sets whether more nodes must agree on a bootstrap than seeds are unreachable. By default, they need not.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     #[must_use]
     pub const fn needs_seed_majority(mut self, is_needed: bool) -> Self {
         self.needs_seed_majority = is_needed;

@@ -145,9 +145,6 @@ impl Member {
     }
 
     /// Sets the reading of the wall clock by which the lease notices a suspend, for the next inputs.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     pub const fn set_system_wall(&mut self, wall: UnixMillis) {
         self.system_wall = Some(wall);
     }
@@ -283,7 +280,6 @@ impl Member {
     }
 
     /// Returns how late the driver calls this state machine.
-    #[doc(hidden)]
     #[must_use]
     pub const fn local_health(&self) -> LocalHealth {
         self.local_health

@@ -59,7 +59,6 @@ impl Balancing {
     }
 
     /// Returns the load above which a node is hot, in permille of its share.
-    #[doc(hidden)]
     #[must_use]
     pub const fn hot_limit(&self) -> u32 {
         1_000 + self.threshold_percent * 10

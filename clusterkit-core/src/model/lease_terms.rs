@@ -100,9 +100,6 @@ impl Default for LeaseTiming {
 }
 
 /// The length of all leases. It is zero in a new cluster, until the first leader has set it.
-///
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct LeaseTerms {
@@ -129,8 +126,6 @@ impl LeaseTerms {
     }
 }
 
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 impl From<LeaseTiming> for LeaseTerms {
     fn from(timing: LeaseTiming) -> Self {
         Self {

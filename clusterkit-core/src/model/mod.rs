@@ -5,12 +5,8 @@
 
 pub(crate) mod balancing;
 pub(crate) mod clocks;
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 pub mod codes;
 pub(crate) mod credentials;
 pub(crate) mod lease_terms;
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 pub(crate) mod slow_node;
 pub(crate) mod stop_risk;

@@ -21,13 +21,18 @@ const DOUBLINGS_MAX: u32 = 7;
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Resource {
+    /// Its fsyncs take long.
     Disk,
+    /// Its messages are delayed.
     Network,
+    /// Its messages are lost.
     PacketLoss,
+    /// Its threads are scheduled late.
     Cpu,
 }
 
 impl Resource {
+    /// Returns the name in documents and metrics.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -52,7 +57,9 @@ impl Resource {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct SlowNode {
+    /// The node.
     pub node: RaftId,
+    /// What makes it slow.
     pub resource: Resource,
     pub(crate) since: UnixMillis,
     /// `None` while the node is slow.

@@ -33,9 +33,6 @@ impl MayStop {
     }
 
     /// Returns `risk` as a sentence, with its cause.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     #[must_use]
     pub fn describe(&self, risk: &StopRisk) -> String {
         let full = Vec::from_iter(self.full_disks.iter().map(NodeId::as_str)).join(", ");

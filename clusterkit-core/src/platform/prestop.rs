@@ -29,12 +29,17 @@ const STAYING_MIN: usize = 3;
 
 /// The next step of a node that is about to be stopped.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[allow(clippy::exhaustive_enums, reason = "unstable")]
+#[allow(clippy::exhaustive_enums, reason = "internal")]
 pub enum Prestop {
     /// The node may stop now.
     Stop,
-    /// Declare its restart. With `force`, there are risks that nothing can remove.
-    Reserve { ttl_ms: u64, force: bool },
+    /// Declare its restart.
+    Reserve {
+        /// How long the declaration is valid.
+        ttl_ms: u64,
+        /// Whether there are risks that no wait can remove.
+        force: bool,
+    },
     /// Drain these nodes, so that they leave.
     Leave(Vec<RaftId>),
     /// Wait, for this reason.
@@ -43,8 +48,9 @@ pub enum Prestop {
 
 /// The size to which the platform is bringing the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[allow(clippy::exhaustive_structs, reason = "unstable")]
+#[allow(clippy::exhaustive_structs, reason = "internal")]
 pub struct DesiredSize {
+    /// The number of nodes.
     pub nodes: u32,
     /// The members that it will not start again. Ephemeral ones need not be named.
     pub surplus: Vec<NodeId>,
@@ -52,11 +58,13 @@ pub struct DesiredSize {
 
 /// What a node knows about its stop, besides the state.
 #[derive(Clone, Copy, Debug, Default)]
-#[allow(clippy::exhaustive_structs, reason = "unstable")]
+#[allow(clippy::exhaustive_structs, reason = "internal")]
 pub struct StopFacts<'a> {
+    /// Whether the node leaves the cluster when it stops.
     pub is_ephemeral: bool,
     /// Whether the platform may still start new nodes after it has asked all ephemeral ones to stop.
     pub expects_successor: bool,
+    /// The size that the platform wants, if it is known.
     pub desired: Option<&'a DesiredSize>,
     /// The Raft voters, none on an external control plane.
     pub voters: &'a [RaftId],

@@ -53,14 +53,9 @@ pub(crate) use membership::stop_risks::{FullDisks, risks_of_stopping};
 pub use records::{
     ActivePlan, BrokenLink, CancelledMoves, DataEntry, DrainBegun, Handover, Outages,
 };
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 pub use replicas::alarms::Loss;
 
 /// The key of custom data that exists while a restore is unfinished.
-///
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 pub const RESTORE_KEY: &str = "clusterkit:restore";
 
 /// Number of former members whose records are kept, so that old events can be resolved.
@@ -196,8 +191,7 @@ impl ClusterState {
         self.feature_level
     }
 
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
+    /// Returns the length of leases, unless the cluster has not recorded it.
     #[must_use]
     pub fn lease_terms(&self) -> Option<LeaseTerms> {
         self.lease_terms.map(|(terms, _)| terms)
@@ -314,9 +308,6 @@ impl ClusterState {
 
     /// Tells whether the data directory of the former member `raft_id` may join as a new node. That of a member which an
     /// operator has removed may not.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     #[must_use]
     pub fn may_join_again(&self, raft_id: RaftId) -> bool {
         let has_left = self.node(raft_id).is_none()

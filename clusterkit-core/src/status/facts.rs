@@ -29,16 +29,16 @@ pub struct Votes {
 }
 
 /// What the responding node knows besides the replicated state.
-///
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 #[derive(Debug, Default)]
 #[allow(clippy::exhaustive_structs, reason = "nodes build it for each request")]
 pub struct LocalFacts {
+    /// The responding node.
     pub node: Option<NodeId>,
     /// Its own notices. The log lacks them without a quorum, and below feature level 10.
     pub notices: Vec<Notice>,
+    /// The operations in progress.
     pub operations: Vec<Operation>,
+    /// The configured number of voters.
     pub max_voters: usize,
     /// When it last heard from a leader.
     pub last_contact: Option<UnixMillis>,
@@ -48,18 +48,19 @@ pub struct LocalFacts {
     pub has_ordered_recovery: bool,
     /// Why its application reports it as down.
     pub down_reason: Option<Arc<str>>,
+    /// Why the external control plane commits nothing, during an outage.
     pub external_outage: Option<ExternalOutage>,
+    /// Whether the node runs on Kubernetes, which changes the advice.
     pub is_on_kubernetes: bool,
 }
 
 /// Why a control plane other than Raft commits nothing.
-///
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 #[derive(Debug)]
 #[allow(clippy::exhaustive_structs, reason = "nodes build it for each request")]
 pub struct ExternalOutage {
+    /// The name of the control plane.
     pub control_plane: String,
+    /// The cause, as text for the operator.
     pub cause: String,
     /// Whether the control plane has lost the cluster's log, so that its repair is not enough.
     pub needs_recovery: bool,

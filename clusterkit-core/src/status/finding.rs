@@ -30,13 +30,9 @@ pub struct Finding {
     pub advice: Option<String>,
     /// The code of an earlier finding of which this one is a symptom. The advice of that one ends both.
     pub part_of: Option<String>,
-    /// Its kind in the field `notices` of `/v1/status`, which is older than the findings.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
+    /// Its kind in the field `notices` of `/v1/status`.
     pub notice_kind: Option<Arc<str>>,
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
+    /// The last error that the reporting node has seen.
     pub last_error: Option<Arc<str>>,
 }
 

@@ -20,7 +20,6 @@ pub const RESTORE_KEY: &str = clusterkit_core::state::RESTORE_KEY;
 
 /// An uploaded snapshot may begin with this byte and a big-endian number of 32 bits: the number of partitions in the backup.
 /// The partition then takes only its own keys from the snapshot that follows, which is that of its parent.
-#[doc(hidden)]
 pub const SPLIT_PREFIX: u8 = 0xff;
 
 /// `GET /v1/backup`: the manifest of a backup that begins now.

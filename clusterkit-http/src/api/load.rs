@@ -280,7 +280,6 @@ impl StepDocument {
 
 impl LoadDocument {
     /// Creates the document with at most `limit` partitions. `round` is the next one.
-    #[doc(hidden)]
     #[must_use]
     pub fn new(
         state: &ClusterState,
@@ -370,7 +369,6 @@ fn headline(state: &ClusterState, summary: &Summary) -> String {
 
 impl LoadPlanDocument {
     /// Creates the preview of `round`.
-    #[doc(hidden)]
     #[must_use]
     pub fn new(state: &ClusterState, book: &LoadBook, round: &Round, now: UnixMillis) -> Self {
         let summary = Summary::new(state, book, Some(round), now);

@@ -9,8 +9,6 @@ pub mod compat;
 pub(crate) mod delta;
 mod events;
 pub mod load;
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 pub mod objects;
 mod operations;
 mod placement;

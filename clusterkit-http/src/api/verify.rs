@@ -39,7 +39,7 @@ pub struct ReplicaDigest {
 }
 
 impl ReplicaDigest {
-    #[doc(hidden)]
+    /// Creates the digest of the replica on `node`.
     #[must_use]
     pub const fn new(node: NodeId, digest: Option<String>) -> Self {
         Self { node, digest }
@@ -47,7 +47,7 @@ impl ReplicaDigest {
 }
 
 impl Comparison {
-    #[doc(hidden)]
+    /// Creates the comparison of the `replicas` of `partition` at `position`.
     #[must_use]
     pub const fn new(
         partition: PartitionId,

@@ -38,7 +38,7 @@ const CLOSING: u8 = 5;
 
 /// What has arrived on a channel.
 #[derive(Debug, PartialEq, Eq)]
-#[allow(clippy::exhaustive_enums, reason = "unstable")]
+#[allow(clippy::exhaustive_enums, reason = "internal")]
 pub enum CallFrame {
     /// A complete message, with its id.
     Message(u32, Bytes),

@@ -36,7 +36,7 @@ const STALE: u8 = 3;
 
 /// What identifies a command, as with an idempotent producer of Kafka.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[allow(clippy::exhaustive_structs, reason = "unstable")]
+#[allow(clippy::exhaustive_structs, reason = "internal")]
 pub struct SequenceNumber {
     /// The random id of the client.
     pub client: u64,
@@ -48,7 +48,7 @@ pub struct SequenceNumber {
 
 /// What the calls of a request do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[allow(clippy::exhaustive_enums, reason = "unstable")]
+#[allow(clippy::exhaustive_enums, reason = "internal")]
 pub enum CallMode {
     /// They write.
     Command(SequenceNumber),
@@ -58,7 +58,7 @@ pub enum CallMode {
 
 /// What comes before the calls of a request.
 #[derive(Clone, Copy, Debug)]
-#[allow(clippy::exhaustive_structs, reason = "unstable")]
+#[allow(clippy::exhaustive_structs, reason = "internal")]
 pub struct CallHead<'a> {
     /// The name of the calls, of at most [`NAME_MAX_BYTES`].
     pub name: &'a str,
@@ -142,7 +142,7 @@ pub(super) fn take_route<'a>(message: &mut &'a [u8]) -> Option<(CallMode, &'a [[
 
 /// Why a request or a call has no answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[allow(clippy::exhaustive_structs, reason = "unstable")]
+#[allow(clippy::exhaustive_structs, reason = "internal")]
 pub struct CallRefusal {
     /// As in HTTP. Only after 500 and 504 may a command have been applied.
     pub status: u16,

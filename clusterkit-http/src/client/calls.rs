@@ -17,11 +17,9 @@ const REFUSAL_MAX_BYTES: usize = 64 << 10;
 impl HttpClient {
     /// Opens a connection for typed calls to the node of `cluster` at `address`.
     ///
-    /// Unstable: only for the crates of ClusterKit.
-    ///
     /// # Errors
     /// As [`Self::json`].
-    #[doc(hidden)]
+    #[doc(hidden)] // for clusterkit-client
     pub async fn open_calls(
         &self,
         address: &str,

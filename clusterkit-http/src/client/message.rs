@@ -71,7 +71,6 @@ impl HttpRequest {
     }
 
     /// Adds a header, unless the request has one of this name.
-    #[doc(hidden)]
     pub fn header_unless_set(self, name: &'static str, value: String) -> Self {
         match self
             .headers

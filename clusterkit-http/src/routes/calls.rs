@@ -15,11 +15,8 @@ use crate::{headers, input};
 impl ClusterApi {
     /// Returns what runs the typed calls that `head` asks for.
     ///
-    /// Unstable: only for the crates of ClusterKit.
-    ///
     /// # Errors
     /// The node has no typed calls, or is not in the cluster of the caller.
-    #[doc(hidden)]
     pub fn call_service(&self, head: &Request) -> Result<Arc<dyn CallService>, Problem> {
         let own = self.formed()?.view.topology.cluster();
         if let Some(wanted) = head.header(headers::CLUSTER)

@@ -59,9 +59,6 @@ impl Default for ServerLimits {
 
 impl ServerLimits {
     /// Returns the limits for a process that may have `open_files` open.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     #[must_use]
     pub fn within(mut self, open_files: Option<usize>) -> Self {
         let share = open_files.map_or(usize::MAX, |files| (files / 4).max(1));
@@ -122,21 +119,16 @@ pub trait Handler: Send + Sync + 'static {
     }
 
     /// Returns the runtime that serves the link which the RPC `head` offers, if this handler takes it.
-    #[doc(hidden)]
     fn links_on(&self, head: &Request) -> Option<tokio::runtime::Handle> {
         self.takes_link(head).then(tokio::runtime::Handle::current)
     }
 
     /// Returns the runtime that serves the shared links of forwarding nodes, if this handler takes them.
-    #[doc(hidden)]
     fn multiplexes_on(&self) -> Option<tokio::runtime::Handle> {
         None
     }
 
     /// Returns what runs the typed calls of the connection that `head` opens, and on which runtime.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     fn calls_on(&self, head: &Request) -> Option<(Arc<dyn CallService>, tokio::runtime::Handle)> {
         let _ = head;
         None

@@ -145,9 +145,6 @@ impl RunningServer {
     }
 
     /// Resolves when the server no longer accepts connections: at its shutdown, or after a panic.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     pub fn closed(&self) -> impl Future<Output = ()> + use<> {
         self.closing.clone().cancelled_owned()
     }

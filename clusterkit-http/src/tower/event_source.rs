@@ -7,9 +7,6 @@ use hyper::header::{
 };
 
 /// The request of a browser's `EventSource`, which reconnects after the end of a stream, but never after an error status.
-///
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct EventSource {
     origin: Option<HeaderValue>,

@@ -153,9 +153,6 @@ impl Outgoing {
     }
 
     /// Sets whether the next attempt goes to a relay.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     pub fn set_relayed(&mut self, is_relayed: bool) {
         if is_relayed {
             self.headers.insert(&RELAY_NAME, 1.into());

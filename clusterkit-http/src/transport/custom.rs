@@ -69,7 +69,7 @@ pub trait CustomTransport: Debug + Send + Sync + 'static {
 }
 
 /// The implementation of [`Transport`] over a [`CustomTransport`]. Nodes create it; applications do not need it.
-#[doc(hidden)]
+#[doc(hidden)] // for the node
 #[derive(Clone, Debug)]
 pub struct FramedTransport {
     custom: Arc<dyn CustomTransport>,

@@ -36,7 +36,6 @@ pub struct Inbox {
 
 impl Inbox {
     /// Returns `server` with a new inbox. Requests wait until the server runs.
-    #[doc(hidden)]
     pub async fn attach(server: Server) -> Result<(Server, Self), BindError> {
         let (connections, arrivals) = unbounded_channel();
         let pipes = Pipes {

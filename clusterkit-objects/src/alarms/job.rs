@@ -8,7 +8,7 @@ use std::time::Duration;
 use clusterkit::ClusterKit;
 use clusterkit::cluster::{Instant, UnixMillis};
 use clusterkit::id::PartitionId;
-use clusterkit::replica::ALARMS_PAUSED_KEY;
+use clusterkit::internal::ALARMS_PAUSED_KEY;
 use clusterkit_core::planted;
 use clusterkit_replica::{DiskView, Error, OnDisk, OwnedPartition};
 use futures_util::FutureExt;

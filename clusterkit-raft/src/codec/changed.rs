@@ -28,9 +28,6 @@ struct Item<'a> {
 }
 
 /// Describes a changed value of `record`. `recode` decodes a record and encodes it again, and `again` is its result for `record`.
-///
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 pub fn changed_value(
     record: &[u8],
     again: &[u8],

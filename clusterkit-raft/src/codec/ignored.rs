@@ -24,9 +24,6 @@ struct Field<'a> {
 
 /// Returns an ignored field of `record`. `again` is its value encoded again, and `decodes` tells whether the type
 /// accepts a record.
-///
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 pub fn ignored_field<'a>(
     record: &'a [u8],
     again: &[u8],
@@ -50,9 +47,6 @@ pub fn ignored_field<'a>(
 }
 
 /// Returns whether `record` and `again`, its value encoded again, have other fields or widths. Another type has then written it.
-///
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 #[must_use]
 pub fn has_other_fields(record: &[u8], again: &[u8]) -> bool {
     record != again

@@ -16,11 +16,7 @@ use clusterkit_core::state::ClusterState;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 pub use changed::changed_value;
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 pub use ignored::{has_other_fields, ignored_field};
 
 /// The version byte in front of every frame.
@@ -126,7 +122,6 @@ pub fn decode<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T
 
 /// [`decode`] for the types of this library, with a fraction of the code for each. It is stricter: a value must have
 /// the kind that its type writes.
-#[doc(hidden)]
 pub fn decode_own<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T, CodecError> {
     let mut reader = reader::Reader::new(body(what, bytes, RECORD)?);
     let value = T::deserialize(&mut reader).map_err(|error| CodecError::Malformed {
@@ -138,14 +133,12 @@ pub fn decode_own<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Resu
 }
 
 /// [`encode`] for the cluster state. Each crate that calls the generic function gets a copy of its code, which is large.
-#[doc(hidden)]
 #[inline(never)]
 pub fn encode_state(what: &'static str, state: &ClusterState) -> Result<Vec<u8>, CodecError> {
     encode(what, state)
 }
 
 /// [`decode`] for the cluster state, for the reason of [`encode_state`].
-#[doc(hidden)]
 #[inline(never)]
 pub fn decode_state(what: &'static str, bytes: &[u8]) -> Result<ClusterState, CodecError> {
     decode_own(what, bytes)

@@ -42,7 +42,7 @@ mod claim;
 mod os;
 #[cfg(any(test, not(unix)))]
 mod scanners;
-#[doc(hidden)]
+#[doc(hidden)] // for clusterkit-replica; applications see this module as `clusterkit::disk`
 pub mod wal;
 #[cfg(not(unix))]
 mod windows;

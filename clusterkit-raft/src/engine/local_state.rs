@@ -118,7 +118,6 @@ impl LocalState {
     }
 
     /// See `ControlPlane::changed_for`.
-    #[doc(hidden)]
     pub async fn changed_for(&self, after: u64, key: Option<&str>) -> Arc<View> {
         self.views.changed_for(after, key).await
     }

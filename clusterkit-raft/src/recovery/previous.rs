@@ -28,9 +28,6 @@ pub(super) fn keep_state(storage: &dyn Storage) -> Result<(), StorageError> {
 }
 
 /// Returns the state from before the rejoin, if it has forked from `current`. Otherwise forgets it.
-///
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 pub fn forked_state(
     storage: &dyn Storage,
     current: &ClusterState,
@@ -47,8 +44,7 @@ pub fn forked_state(
     forget_previous_state(storage).map(|()| None)
 }
 
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
+/// Deletes the state that was kept from before a rejoin.
 pub fn forget_previous_state(storage: &dyn Storage) -> Result<(), StorageError> {
     let value = Bytes::new();
     storage.write(&[WriteOp::SetMeta { key: KEY, value }])

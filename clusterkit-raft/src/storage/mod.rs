@@ -25,8 +25,7 @@ pub use self::memory::MemoryStorage;
 pub use self::redb::{DATABASE_FILE, RedbStorage};
 use crate::disk::{Directory, DirectoryLock, LockId};
 
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
+/// The name of the WAL file in the data directory.
 pub const WAL_FILE: &str = wal::FILE;
 
 /// Creates `directory` if it is missing, and takes the lock `name`.
@@ -128,17 +127,11 @@ pub trait Storage: fmt::Debug + Send + Sync + 'static {
     }
 
     /// Returns whether writes that were durable have been found missing.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     fn has_lost_writes(&self) -> Result<bool, StorageError> {
         Ok(false)
     }
 
     /// Records that the lost writes no longer matter.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     fn forget_lost_writes(&self) -> Result<(), StorageError> {
         Ok(())
     }

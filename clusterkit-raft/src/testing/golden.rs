@@ -36,7 +36,6 @@ where
 }
 
 /// [`check_golden`] for a type of this library, which `codec::decode_own` must read too.
-#[doc(hidden)]
 pub fn check_own_golden<T>(
     directory: &Path,
     name: &str,

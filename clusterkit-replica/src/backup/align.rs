@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clusterkit::id::{PartitionId, RaftId};
-use clusterkit::replica::Pool;
+use clusterkit::internal::Pool;
 use clusterkit_core::level::ALARMS;
 use clusterkit_http::api::verify::Comparison;
 use clusterkit_http::api::{Problem, ProblemCode};

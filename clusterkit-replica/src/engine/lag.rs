@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clusterkit::replica::Pool;
+use clusterkit::internal::Pool;
 use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::detector::LocalHealth;
 

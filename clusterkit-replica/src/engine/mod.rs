@@ -19,8 +19,8 @@ pub(crate) mod writes;
 
 use std::sync::Arc;
 
+use clusterkit::internal::Pool;
 use clusterkit::options::Execution;
-use clusterkit::replica::Pool;
 use non_structural_derive::non_structural_derive;
 use tokio::sync::Mutex as AsyncMutex;
 

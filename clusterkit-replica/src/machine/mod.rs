@@ -31,8 +31,8 @@ use std::sync::{Arc, OnceLock};
 
 use clusterkit::error::{ConfigError, StartError};
 use clusterkit::id::{Epoch, PartitionId};
+use clusterkit::internal::MemoryBudget;
 use clusterkit::options::Execution;
-use clusterkit::replica::MemoryBudget;
 use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::health::RETIRED;
 use clusterkit_core::planted;

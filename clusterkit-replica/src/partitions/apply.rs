@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use clusterkit::error::describe;
 use clusterkit::id::PartitionId;
-use clusterkit::replica::Pool;
+use clusterkit::internal::Pool;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::RwLockWriteGuard;

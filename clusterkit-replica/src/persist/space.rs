@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 use clusterkit::id::PartitionId;
-use clusterkit::replica::{MemoryBudget, Pool};
+use clusterkit::internal::{MemoryBudget, Pool};
 
 use crate::store::PAGE_BYTES;
 

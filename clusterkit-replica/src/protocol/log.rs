@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use bytes::{Bytes, BytesMut};
 use clusterkit::cluster::UnixMillis;
 use clusterkit::id::Epoch;
-use clusterkit::replica::{MemoryBudget, Pool};
+use clusterkit::internal::{MemoryBudget, Pool};
 use clusterkit_core::planted;
 use serde::{Deserialize, Serialize};
 

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use clusterkit::alarm::AlarmKind;
 use clusterkit::id::{PartitionId, RaftId};
-use clusterkit::replica::Pool;
+use clusterkit::internal::Pool;
 use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::level::ALARMS;
 use clusterkit_core::text::counted;

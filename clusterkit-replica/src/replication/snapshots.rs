@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use clusterkit::cluster::Instant;
 use clusterkit::id::{PartitionId, RaftId, StageId};
-use clusterkit::replica::Pool;
+use clusterkit::internal::Pool;
 
 use crate::machine::pages::Purpose;
 use crate::net::envelope::Response;

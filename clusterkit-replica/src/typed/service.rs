@@ -7,7 +7,7 @@ use bytes::Bytes;
 use clusterkit::client::Client;
 use clusterkit::error::StartError;
 use clusterkit::id::Epoch;
-use clusterkit::replica::Pool;
+use clusterkit::internal::Pool;
 use clusterkit_http::api::{Problem, ProblemCode};
 use clusterkit_http::calls::{
     CallMode, CallRefusal, CallReplies, CallRequest, CallService, JsonCall,

@@ -62,9 +62,6 @@ pub fn run(seed: u64) -> Result<(), Violation> {
 }
 
 /// Runs the seed of `outcome`, unless it has failed already, and adds the result.
-///
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 pub fn run_after(outcome: &mut SeedOutcome) {
     if outcome.violation.is_none() {
         coverage::begin();

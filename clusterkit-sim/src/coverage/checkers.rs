@@ -5,18 +5,17 @@ use std::fmt;
 macro_rules! checkers {
     ($($checker:ident = $name:literal $floors:tt $($rule:literal)*;)*) => {
         /// A check of the simulator.
-        ///
-        /// Unstable: only for the crates of ClusterKit.
-        #[doc(hidden)]
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         #[non_exhaustive]
         pub enum Checker {
-            $($checker,)*
+            $(#[doc = concat!("The check `", $name, "`.")] $checker,)*
         }
 
         impl Checker {
+            /// Every check.
             pub const ALL: &'static [Self] = &[$(Self::$checker,)*];
 
+            /// Returns the name in violations and in the table.
             pub const fn name(self) -> &'static str {
                 match self {
                     $(Self::$checker => $name,)*

@@ -10,20 +10,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 pub(crate) use causes::{Cause, HINDERS};
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 pub use checkers::Checker;
 
 use crate::FaultSchedule;
 
 /// The verdicts of one run. A check that is in both collections was skipped only for some partitions or times. One that
 /// is in neither has failed, or has found nothing to examine.
-///
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CheckRecord {
+    /// The checks that have examined something and found no violation.
     pub passed: BTreeSet<Checker>,
     /// Each skipped check with the name of the injected fault that justifies the skip.
     pub skipped: BTreeMap<Checker, String>,

@@ -244,9 +244,6 @@ impl SimDisk {
 
     /// Lets [`Directory::reserve`] take up space. By default it does nothing, because ballast would absorb the few writes
     /// of most tests.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     pub fn allow_ballast(&self) {
         self.lock().allows_ballast = true;
     }

@@ -100,9 +100,6 @@ pub fn run_on_etcd(seed: u64, options: &RunOptions) -> SeedReport {
 }
 
 /// Runs `seed` as [`run`] does, always with the store `OnDisk`.
-///
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 #[must_use]
 pub fn run_on_disk(seed: u64, options: &RunOptions, is_on_etcd: bool) -> SeedReport {
     run_as(seed, options.clone(), move |rng, nodes| Cast {
@@ -112,9 +109,6 @@ pub fn run_on_disk(seed: u64, options: &RunOptions, is_on_etcd: bool) -> SeedRep
 }
 
 /// Runs `seed` with the durable objects of the agent as the application.
-///
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 #[must_use]
 pub fn run_objects(seed: u64, options: &RunOptions, is_on_etcd: bool) -> SeedReport {
     run_as(seed, options.clone(), move |rng, nodes| {

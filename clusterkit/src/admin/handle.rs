@@ -28,9 +28,7 @@ pub struct Admin<'a> {
 
 impl ClusterKit {
     /// Takes the next step of `clusterkit prestop`. Returns what this node waits for, `None` when it may stop.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
+    #[doc(hidden)] // for the simulator
     pub async fn prestop(&self, desired: Option<DesiredSize>) -> Option<String> {
         self.inner.prestop.step(desired).await
     }
@@ -234,9 +232,7 @@ impl Admin<'_> {
     }
 
     /// Raises `min_in_sync` to that of this node's options, as long as one replica may still fail.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
+    #[doc(hidden)] // for the agent
     pub async fn raise_min_in_sync(self) -> Result<(), NodeError> {
         let (wanted, view) = (
             self.node.inner.settings.config.min_in_sync,

@@ -320,9 +320,7 @@ impl ClusterKit {
     }
 
     /// As [`Self::set_health`], for a report that may be [blocked](HealthReport::is_blocked).
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
+    #[doc(hidden)] // for the agent
     pub fn set_health_report(&self, report: HealthReport) {
         self.inner.health.send_if_modified(|known| {
             let changed = known.reported != report;

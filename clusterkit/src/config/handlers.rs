@@ -30,9 +30,7 @@ pub trait Answerer: Send + Sync + 'static {
     async fn answer(&self, from: RaftId, message: Bytes) -> Result<Bytes, String>;
 
     /// Returns whether a message may come through a third member, which could forge its sender.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
+    #[doc(hidden)] // for clusterkit-replica and the agent
     fn accepts_relayed(&self) -> bool {
         false
     }

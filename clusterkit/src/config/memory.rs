@@ -5,23 +5,18 @@ use std::path::Path;
 use crate::config::files::read_file;
 
 /// The memory that the process may use, in bytes. The default has no limit.
-///
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MemoryBudget(pub(crate) Option<usize>);
 
 /// Memory that grows with the load, or with a fault of another node.
-///
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug)]
-#[allow(clippy::exhaustive_enums, reason = "unstable")]
+#[allow(clippy::exhaustive_enums, reason = "internal")]
 pub enum Pool {
     /// The bodies of requests.
     Bodies,
     /// The write buffer and the cache of one store.
     Store,
+    /// The remembered request ids.
     RequestIds,
     /// The operations in flight. Partitions that wait for an unresponsive peer have as much again.
     Writes,

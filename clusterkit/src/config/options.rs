@@ -28,6 +28,7 @@ use crate::hooks::{HookSettings, Subscriber};
 mod etcd;
 #[cfg(feature = "clap")]
 mod flags;
+mod internal;
 mod settings;
 #[cfg(test)]
 mod tests;

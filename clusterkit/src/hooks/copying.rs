@@ -214,7 +214,6 @@ impl PartitionChange {
     }
 
     /// Returns whether the application acknowledges later. For simulations, which check the calls of hooks.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_left_for_later(&self) -> bool {
         let call = self.copy.as_ref();

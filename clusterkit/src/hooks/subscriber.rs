@@ -32,16 +32,14 @@ pub trait Subscriber: Send + Sync + 'static {
     }
 
     /// Returns whether [`Self::on_partition_change`] needs more than the changes that this node has to acknowledge.
-    #[doc(hidden)]
+    #[doc(hidden)] // for clusterkit-replica
     fn observes_partitions(&self) -> bool {
         true
     }
 
     /// Returns whether the data is copied and deleted as [`Self::on_partition_change`] is told, and not by a protocol with
     /// rules of its own.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
+    #[doc(hidden)] // for clusterkit-replica and the agent
     fn moves_data(&self) -> bool {
         self.handles(HookKind::PartitionChange)
     }

@@ -31,11 +31,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 impl Settings {
     /// Refuses a data directory that this node must not use, and changes no file.
     ///
-    /// Unstable: only for the crates of ClusterKit.
-    ///
     /// # Errors
     /// [`StartError::Storage`]. Other defects of the directory are found when it is opened.
-    #[doc(hidden)]
     pub fn check_directory(&self) -> Result<(), StartError> {
         let read = |name| {
             let content = self

@@ -109,9 +109,7 @@ impl Delegation {
 
     /// Runs a request of the other process. Its guarded writes to the partition belong to this ownership, so they do not
     /// wait for a handover that waits for that process.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
+    #[doc(hidden)] // for the objects of the agent
     pub async fn within<T, E>(&self, work: impl Future<Output = Result<T, E>>) -> Result<T, E> {
         let inner = &self.node.inner;
         let call = Call::begin(inner, Some(self.partition()), Some(self.node.now()));

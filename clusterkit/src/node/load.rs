@@ -45,9 +45,6 @@ impl Load<'_> {
     }
 
     /// Counts one use of `key`, which belongs to `partition`, in the search for hot keys.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     pub fn count_key(self, partition: PartitionId, key: &[u8]) {
         self.0.inner.balancer.meter.add_key(partition, key);
     }
@@ -70,16 +67,13 @@ impl Load<'_> {
     }
 
     /// Returns the time between two samples.
-    #[doc(hidden)]
     #[must_use]
     pub fn interval(self) -> Duration {
         self.0.inner.settings.load.interval
     }
 
     /// Counts the further `calls` of a batch that was counted as one request, or as one read on any replica.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
+    #[doc(hidden)] // for clusterkit-replica
     pub fn add_batched(self, partition: PartitionId, calls: usize, is_on_any_replica: bool) {
         if let Some(counters) = self
             .0
@@ -99,7 +93,6 @@ impl Load<'_> {
     }
 
     /// Counts a read that any replica can serve and that has taken `latency`, unless it is part of guarded work.
-    #[doc(hidden)]
     pub fn add_read(self, partition: PartitionId, latency: Duration, is_error: bool) {
         let inner = &self.0.inner;
         let is_outermost = |_: &_| !inner.ownership.is_within_work(partition);

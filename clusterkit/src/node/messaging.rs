@@ -35,21 +35,4 @@ impl ClusterKit {
             .count_bytes(message.len() + response.len());
         Ok(response)
     }
-
-    /// As [`Self::ask`], but through another member while the link is broken.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    ///
-    /// # Errors
-    /// [`RpcError`], which says whether the message may have been delivered.
-    #[doc(hidden)]
-    pub async fn ask_or_relay(
-        &self,
-        to: RaftId,
-        protocol: &str,
-        message: Bytes,
-        timeout: Duration,
-    ) -> Result<Bytes, RpcError> {
-        self.inner.relays.ask(to, protocol, message, timeout).await
-    }
 }

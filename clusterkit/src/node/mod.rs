@@ -5,6 +5,7 @@
 
 pub(crate) mod delegation;
 pub(crate) mod inner;
+mod internal;
 mod jobs;
 pub(crate) mod load;
 mod messaging;
@@ -16,7 +17,6 @@ mod work;
 
 use std::fmt;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
-use std::time::Duration;
 
 use clusterkit_core::command::Command;
 use clusterkit_core::config::AckMode;
@@ -510,33 +510,6 @@ impl ClusterKit {
         let mut phase = self.inner.local.phase.subscribe();
         // The sender lives as long as `self`.
         let _ = phase.wait_for(|phase| *phase >= Phase::Left).await;
-    }
-
-    /// Returns the applied Raft state of this node. For the simulator's checkers; applications use
-    /// [`topology`](Self::topology).
-    #[doc(hidden)]
-    #[must_use]
-    pub fn log_view(&self) -> Arc<View> {
-        self.view()
-    }
-
-    /// Returns the time to add to a timeout by which this node judges a peer, because it is scheduled late itself.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn grace(&self) -> Duration {
-        self.inner.member.local_health().grace(self.now())
-    }
-
-    /// Waits for a view after the one with the version `after`: see [`Self::log_view`].
-    #[doc(hidden)]
-    pub async fn log_changed(&self, after: u64) -> Arc<View> {
-        self.inner.raft.control().changed(after).await
-    }
-
-    /// As [`Self::log_changed`], but may sleep through changes of custom data, except those of `key`.
-    #[doc(hidden)]
-    pub async fn log_changed_for(&self, after: u64, key: Option<&str>) -> Arc<View> {
-        self.inner.raft.control().changed_for(after, key).await
     }
 
     /// Returns the time of the cluster: the wall clock of this machine, unless the other nodes disagree with it.

@@ -41,9 +41,6 @@ impl ClusterKit {
     }
 
     /// Returns whether `GET /v1/ready?synced=true` would succeed.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_synced(&self) -> bool {
         self.is_ready() && self.inner.unsynced().is_none()

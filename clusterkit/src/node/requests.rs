@@ -24,9 +24,6 @@ const CLIENT_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
 /// A request in progress. It counts as failed if it is dropped after a long wait for the cluster: clients often have a
 /// shorter timeout than the node.
-///
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct Attempt<'a> {
     node: &'a Inner,
@@ -79,9 +76,6 @@ impl Drop for Attempt<'_> {
 }
 
 /// Lets one request wait for as long as it exists.
-///
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct WaitPermit {
     node: ClusterKit,
@@ -91,11 +85,9 @@ pub struct WaitPermit {
 impl ClusterKit {
     /// Admits a request of `caller` that may keep its connection for long.
     ///
-    /// Unstable: only for the crates of ClusterKit.
-    ///
     /// # Errors
     /// The text for a response with status 503.
-    #[doc(hidden)]
+    #[doc(hidden)] // for locks and watches
     pub fn admit_waiting(&self, caller: &Caller) -> Result<WaitPermit, String> {
         let open_files = self.inner.settings.environment.network.open_file_limit();
         // The server gives one address half of the slots.

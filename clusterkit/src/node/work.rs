@@ -67,7 +67,6 @@ impl ClusterKit {
     }
 
     /// As [`Self::guard`]. The request counts as an error if `is_error` says so of its result.
-    #[doc(hidden)]
     pub async fn guard_checked<T>(
         &self,
         partition: PartitionId,

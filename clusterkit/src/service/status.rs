@@ -72,9 +72,7 @@ impl ClusterKit {
     }
 
     /// Returns the response to `GET /v1/status`.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
+    #[doc(hidden)] // for the simulator and tests
     #[must_use]
     pub fn status_document(&self) -> StatusDocument {
         self.inner.status_document(&self.inner.view())

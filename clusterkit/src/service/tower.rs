@@ -204,9 +204,6 @@ impl OwnerLayer {
     }
 
     /// Returns whether another node has forwarded `head`.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_forwarded(&self, head: &Parts) -> bool {
         // Nodes do not authenticate to the port of a service.

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use clusterkit::replica::ReplicaHandle;
+use clusterkit::internal::ReplicaHandle;
 use futures_util::future::join;
 use tracing::subscriber;
 

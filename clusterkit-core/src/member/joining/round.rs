@@ -23,9 +23,6 @@ const FANOUT: usize = 5;
 impl ClusterSearch {
     /// Returns whether this node waits for a cluster that it has heard of, although all seeds have responded in this round,
     /// and none of them belongs to a cluster.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_outlived_cluster(&self) -> bool {
         self.member_of_stopped().is_some()

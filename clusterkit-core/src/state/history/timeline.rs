@@ -36,9 +36,6 @@ impl Timeline {
 impl ClusterState {
     /// Returns whether this state, as far as it is `committed`, and `other` are known to have different entries at the
     /// same index.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_forked_from(&self, other: &Self, committed: LogIndex) -> bool {
         planted!(IgnoreFork => return false);

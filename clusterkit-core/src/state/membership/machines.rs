@@ -7,8 +7,7 @@ use crate::node::Node;
 use crate::state::ClusterState;
 
 impl ClusterState {
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
+    /// Returns the machine that `node` runs on, if it has named one.
     #[must_use]
     pub fn machine_of(&self, node: RaftId) -> Option<&Arc<str>> {
         self.application.machines.get(&node)
@@ -16,9 +15,6 @@ impl ClusterState {
 
     /// Returns a function that gives the domain of a node, over which replicas and voters are spread. That is its zone, or its
     /// machine if all nodes are in one zone. A node that names no machine is then taken to have one of its own.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     pub fn failure_domains(&self) -> impl Fn(&Node) -> Arc<str> {
         let are_machines = !self.application.machines.is_empty()
             && self

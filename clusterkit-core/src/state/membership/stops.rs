@@ -17,9 +17,6 @@ use crate::state::change::Change;
 
 impl ClusterState {
     /// Returns whether `node` is going away, and what the cluster may still ask of it.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     #[must_use]
     pub fn departure(&self, node: &Node) -> Departure {
         let id = node.raft_id;
@@ -28,9 +25,6 @@ impl ClusterState {
     }
 
     /// Returns the departure of the member `node`.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     #[must_use]
     pub fn departure_of(&self, node: RaftId) -> Option<Departure> {
         self.node(node).map(|node| self.departure(node))
@@ -59,9 +53,6 @@ impl ClusterState {
     }
 
     /// Tells whether `node` transfers the leadership whenever it has it.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     #[must_use]
     pub fn hands_over_leadership(&self, node: RaftId) -> bool {
         self.departure_of(node)

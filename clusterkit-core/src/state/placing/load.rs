@@ -50,7 +50,6 @@ impl ClusterState {
     }
 
     /// Returns the command that takes `steps`, which were decided on this state.
-    #[doc(hidden)]
     #[must_use]
     pub const fn load_plan(&self, steps: Vec<LoadStep>, at: UnixMillis) -> Command {
         Command::LoadPlan {

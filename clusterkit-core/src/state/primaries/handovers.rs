@@ -66,9 +66,6 @@ impl ClusterState {
     }
 
     /// Returns when the primary must drop its jobs on `partition`, so that its hook can make a final copy.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     #[must_use]
     pub fn final_copy_due(&self, partition: PartitionId) -> Option<UnixMillis> {
         self.final_copy(partition)?;

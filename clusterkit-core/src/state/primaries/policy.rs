@@ -29,9 +29,6 @@ impl ClusterState {
 
     /// Returns whether `node` may have acknowledged writes that only a majority of the replicas has. Such writes outlast
     /// the setting [`AckMode::Quorum`] if the node has failed before it could pass them on.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     #[must_use]
     pub fn may_hold_quorum_writes(&self, node: &Node) -> bool {
         planted!(ForgetQuorumWrites => return self.ack_mode() == AckMode::Quorum);

@@ -22,9 +22,6 @@ const RELAPSE_WITHIN: Duration = Duration::from_hours(1);
 
 impl ClusterState {
     /// Returns the slow node. There is one at most.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     #[must_use]
     pub fn slow_node(&self) -> Option<SlowNode> {
         self.slow_nodes
@@ -34,9 +31,6 @@ impl ClusterState {
     }
 
     /// A slow node that is down keeps its record, until it returns or another node turns slow.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     #[must_use]
     pub fn live_slow_node(&self) -> Option<SlowNode> {
         self.slow_node().filter(|slow| self.is_live(slow.node))
@@ -46,17 +40,13 @@ impl ClusterState {
         self.slow_node().is_some_and(|slow| slow.node == node)
     }
 
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
+    /// Returns whether the cluster searches for a slow node.
     #[must_use]
     pub fn finds_slow_nodes(&self) -> bool {
         self.bypasses_slow_nodes() && self.feature_level >= LIVENESS
     }
 
     /// Returns the slow node, if it is a replica of `id` that is to stay outside the ISR.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     #[must_use]
     pub fn bypassed_replica(&self, id: PartitionId) -> Option<RaftId> {
         let (slow, partition) = (self.live_slow_node()?.node, self.partition(id)?);

@@ -58,13 +58,12 @@ struct PresumedLoss {
 }
 
 /// The moment from which a partition has continued without some of its writes.
-///
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Loss {
+    /// The epoch of the loss.
     pub epoch: Epoch,
+    /// The time of the loss.
     pub at: UnixMillis,
 }
 
@@ -96,9 +95,6 @@ impl ClusterState {
     }
 
     /// Returns the alarms of the current process of `node` that end with their cause.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     #[must_use]
     pub fn current_alarms(&self, node: RaftId) -> &[Alarm] {
         match self.alarms.current.get(&node).zip(self.node(node)) {
@@ -107,17 +103,13 @@ impl ClusterState {
         }
     }
 
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
+    /// Returns the last recorded loss of writes in `partition`.
     #[must_use]
     pub fn last_loss(&self, partition: PartitionId) -> Option<Loss> {
         self.alarms.losses.get(&partition).copied()
     }
 
     /// Returns the last loss of `partition` that has not been disproved.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     #[must_use]
     pub fn last_possible_loss(&self, partition: PartitionId) -> Option<Loss> {
         match self.alarms.presumed.get(&partition) {
@@ -127,9 +119,6 @@ impl ClusterState {
     }
 
     /// Returns the epoch before which a primary of `partition` may have committed no-op entries that no successor has.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     #[must_use]
     pub fn last_takeover(&self, partition: PartitionId) -> Option<Epoch> {
         self.alarms.takeovers.get(&partition).copied()
@@ -222,15 +211,13 @@ impl ClusterState {
         }
     }
 
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
+    /// Returns the epoch and time of the last restore from a backup.
     #[must_use]
     pub fn last_restore(&self) -> Option<Loss> {
         self.alarms.restore
     }
 
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
+    /// Returns when a node last found writes that the cluster has lost, in any partition.
     #[must_use]
     pub fn last_set_aside(&self) -> Option<Loss> {
         self.alarms.set_aside
@@ -272,8 +259,7 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
+    /// Returns when an operator last reset the time of the partitions.
     #[must_use]
     pub fn time_reset_at(&self) -> Option<UnixMillis> {
         self.alarms.time_reset_at
@@ -283,8 +269,7 @@ impl ClusterState {
         Arc::make_mut(&mut self.alarms).time_reset_at = Some(at);
     }
 
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
+    /// Returns when the last backup was completed.
     #[must_use]
     pub fn last_backup_at(&self) -> Option<UnixMillis> {
         self.alarms.backup_at

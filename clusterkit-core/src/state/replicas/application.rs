@@ -22,16 +22,12 @@ use crate::time::UnixMillis;
 
 impl ClusterState {
     /// Returns the version of each state that has one.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     #[must_use]
     pub fn application_versions(&self) -> &BTreeMap<String, u32> {
         &self.application.versions
     }
 
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
+    /// Returns what `node` last reported about its application.
     #[must_use]
     pub fn application_report(&self, node: RaftId) -> Option<&ApplicationReport> {
         self.application
@@ -40,8 +36,7 @@ impl ClusterState {
             .map(|(_, report)| report)
     }
 
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
+    /// Returns whether `node` reports that its replica of `partition` has halted.
     #[must_use]
     pub fn is_halted(&self, node: RaftId, partition: PartitionId) -> bool {
         self.application_report(node)
@@ -49,9 +44,6 @@ impl ClusterState {
     }
 
     /// Returns the notices of the live nodes.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     pub fn notices(&self) -> impl Iterator<Item = (&Arc<Node>, &Notice)> {
         self.application
             .reports
@@ -129,9 +121,6 @@ impl ClusterState {
     }
 
     /// Returns the highest version of each state among the builds of the members.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     #[must_use]
     pub fn newest_versions(&self) -> BTreeMap<String, u32> {
         let mut newest = BTreeMap::new();

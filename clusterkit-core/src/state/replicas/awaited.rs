@@ -19,9 +19,6 @@ use crate::state::change::Change;
 impl ClusterState {
     /// Returns how long a primary waits for such a replica, `None` if there is no limit. If the settings of the members
     /// differ, the one that cannot lose a write applies.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
     #[must_use]
     pub fn replica_wait_limit(&self) -> Option<Duration> {
         planted!(AwaitReplicaForever => return None);

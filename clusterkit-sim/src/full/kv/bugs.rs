@@ -18,9 +18,6 @@ enum Bug {
 static PLANTED: OnceLock<Bug> = OnceLock::new();
 
 /// Plants the bug `name` for the life of this process. Returns false if `kv` has no such bug.
-///
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
 pub fn plant_in_kv(name: &str) -> bool {
     let bug = match name {
         "hide-alarms" => Bug::HideAlarms,

@@ -59,22 +59,6 @@ impl Options {
         self
     }
 
-    /// Gives backups access to the replicated partitions. `clusterkit-replica` calls it.
-    #[doc(hidden)]
-    pub fn snapshots(mut self, snapshots: impl clusterkit_http::backend::Snapshots) -> Self {
-        self.answerers.snapshots = Some(Arc::new(snapshots));
-        self
-    }
-
-    /// Serves the typed calls of the application.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
-    pub fn call_service(mut self, calls: impl clusterkit_http::calls::CallService) -> Self {
-        self.answerers.calls = Some(Arc::new(calls));
-        self
-    }
-
     /// Allows [`delegate`](crate::ClusterKit::delegate). The death of this process then does not prove that the work
     /// under its lease has ended, so every failover after a crash waits for the lease.
     pub fn delegates_ownership(mut self) -> Self {
@@ -86,13 +70,6 @@ impl Options {
     /// holders of locks with at most this time to live. The longest setting among the nodes applies.
     pub const fn lock_grace(mut self, time: Duration) -> Self {
         self.lock_grace = time;
-        self
-    }
-
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
-    pub const fn request_id_window(mut self, window: Duration) -> Self {
-        self.request_id_window = window;
         self
     }
 }

@@ -3,10 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clusterkit_raft::Execution;
-
 use super::Options;
-use crate::config::memory::MemoryBudget;
 
 /// # Disk and memory
 impl Options {
@@ -31,34 +28,10 @@ impl Options {
         self
     }
 
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
-    pub const DEFAULT_STORE_MEMORY: usize = 64 << 20;
-
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn memory_budget(&self) -> MemoryBudget {
-        // A simulation must not depend on its machine.
-        if self.memory.is_some() || self.environment.execution == Execution::Inline {
-            return MemoryBudget(self.memory);
-        }
-        MemoryBudget::of_cgroup()
-    }
-
     /// Sets the shortest time in which `clusterkit-replica` checks all data of this node for damage and divergence. Default
     /// 1 hour; zero turns that off. A pass takes longer if it would otherwise slow the node down.
     pub const fn scrub_interval(mut self, time: Duration) -> Self {
         self.scrub_interval = time;
-        self
-    }
-
-    /// Names a file in the data directory that, if it exists, must stay while the node runs.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
-    pub fn lasting_file(mut self, name: String) -> Self {
-        self.lasting_files.push(name);
         self
     }
 }

@@ -27,14 +27,6 @@ impl Options {
         self
     }
 
-    /// Replaces the lease of the profile. With a lease that outlasts it, a test shows that a failover did not wait.
-    #[cfg(feature = "testing")]
-    #[doc(hidden)]
-    pub fn lease_for_tests(mut self, lease: Duration) -> Self {
-        self.lease = Some(lease);
-        self
-    }
-
     /// Sets how long the application's async runtime may be blocked before this node reports itself as
     /// unhealthy, so that its primaries move to other nodes. Default 10 s; 1 s to 1 hour. The node
     /// itself runs on threads of its own and stays a member. A short timeout moves primaries because
@@ -59,15 +51,6 @@ impl Options {
     /// restart.
     pub fn stop_limit(mut self, limit: Duration) -> Self {
         self.stop_limit = Some(limit);
-        self
-    }
-
-    /// Sets [`Self::stop_limit`] unless the user has.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
-    pub fn default_stop_limit(mut self, limit: Duration) -> Self {
-        self.stop_limit.get_or_insert(limit);
         self
     }
 

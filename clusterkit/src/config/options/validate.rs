@@ -44,7 +44,7 @@ impl Options {
     ///
     /// # Errors
     /// As [`Self::validate`].
-    #[doc(hidden)]
+    #[doc(hidden)] // for clusterkit-replica
     pub fn validate_for_start(&self) -> Result<Settings, ConfigError> {
         self.to_settings(check_peer_transport(&self.peer_transport, true).is_err())
     }

@@ -13,14 +13,6 @@ impl Options {
         self.state_version("default", version)
     }
 
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
-    pub fn state_version(mut self, name: &str, version: u32) -> Self {
-        self.application.versions.insert(name.to_owned(), version);
-        self.application.versions.retain(|_, version| *version > 0);
-        self
-    }
-
     /// Sets whether this node keeps the cluster at its current version of the application, so that a rollback stays
     /// possible. Default false.
     pub const fn hold_version(mut self, holds: bool) -> Self {
@@ -46,12 +38,5 @@ impl Options {
                 seq.parse().ok()?,
             ))
         })
-    }
-
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn skipped_entries(&self) -> &[(PartitionId, Epoch, u64)] {
-        &self.skipped_entries
     }
 }

@@ -1,0 +1,51 @@
+//! The methods of [`ClusterKit`] with which the other crates of ClusterKit follow the Raft log and reach peers.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use clusterkit_core::control::View;
+use clusterkit_core::id::RaftId;
+
+use crate::node::ClusterKit;
+use crate::peers::messenger::RpcError;
+
+#[doc(hidden)]
+impl ClusterKit {
+    /// Returns the applied Raft state of this node. For the simulator's checkers; applications use
+    /// [`topology`](Self::topology).
+    #[must_use]
+    pub fn log_view(&self) -> Arc<View> {
+        self.view()
+    }
+
+    /// Waits for a view after the one with the version `after`: see [`Self::log_view`].
+    pub async fn log_changed(&self, after: u64) -> Arc<View> {
+        self.inner.raft.control().changed(after).await
+    }
+
+    /// As [`Self::log_changed`], but may sleep through changes of custom data, except those of `key`.
+    pub async fn log_changed_for(&self, after: u64, key: Option<&str>) -> Arc<View> {
+        self.inner.raft.control().changed_for(after, key).await
+    }
+
+    /// Returns the time to add to a timeout by which this node judges a peer, because it is scheduled late itself.
+    #[must_use]
+    pub fn grace(&self) -> Duration {
+        self.inner.member.local_health().grace(self.now())
+    }
+
+    /// As [`Self::ask`], but through another member while the link is broken.
+    ///
+    /// # Errors
+    /// [`RpcError`], which says whether the message may have been delivered.
+    pub async fn ask_or_relay(
+        &self,
+        to: RaftId,
+        protocol: &str,
+        message: Bytes,
+        timeout: Duration,
+    ) -> Result<Bytes, RpcError> {
+        self.inner.relays.ask(to, protocol, message, timeout).await
+    }
+}
