@@ -264,7 +264,7 @@ impl Coordinator {
 
     /// Sets the nodes that can take over Raft leadership, from
     /// [`ControlPlane::successors`](crate::control::ControlPlane::successors).
-    pub fn handle_successors(&mut self, successors: Option<Vec<RaftId>>) {
+    pub(crate) fn handle_successors(&mut self, successors: Option<Vec<RaftId>>) {
         self.successors = successors;
     }
 
@@ -289,7 +289,7 @@ impl Coordinator {
     /// After a restart of all nodes, the state cannot accept the start of one node while the others
     /// still count as live. The coordinator then marks all of them down together, without waiting
     /// for the heartbeat timeout. Returns whether this process was unknown before.
-    pub fn handle_new_process(
+    pub(crate) fn handle_new_process(
         &mut self,
         (node, process): (RaftId, Incarnation),
         farewell: Option<Farewell>,
@@ -307,7 +307,7 @@ impl Coordinator {
 
     /// Records a progress report of a copying node. The next decision drops reports about transfers
     /// that the cluster does not wait for.
-    pub fn handle_copy(&mut self, report: CopyReport, now: Instant, wall: UnixMillis) {
+    pub(crate) fn handle_copy(&mut self, report: CopyReport, now: Instant, wall: UnixMillis) {
         let (partition, stage) = (report.partition, report.stage);
         if Arc::make_mut(&mut self.copies).heed(report, wall) {
             self.deadlines.advanced(partition, stage, now);
@@ -322,7 +322,7 @@ impl Coordinator {
 
     /// Records a sighting: node `by` probed node `of` at `age` before `now`, by its own clock, and
     /// the process `incarnation` responded. Call it only after an accepted heartbeat of `by`.
-    pub fn handle_sighting(
+    pub(crate) fn handle_sighting(
         &mut self,
         by: RaftId,
         of: RaftId,
@@ -364,7 +364,12 @@ impl Coordinator {
     /// this leadership. Before that the start of `node` must not be committed: it could promote
     /// nodes that are dead and not marked down yet.
     #[must_use]
-    pub fn has_heard_all_except(&self, state: &ClusterState, node: RaftId, me: RaftId) -> bool {
+    pub(crate) fn has_heard_all_except(
+        &self,
+        state: &ClusterState,
+        node: RaftId,
+        me: RaftId,
+    ) -> bool {
         let mut live = state.nodes().filter(|other| other.status.is_live());
         live.all(|other| {
             other.raft_id == node || other.raft_id == me || self.has_heard(other.raft_id)
@@ -428,7 +433,7 @@ impl Coordinator {
     /// Returns the command that records this leader in the replicated state, until it is applied. The leader proposes
     /// nothing else before that.
     #[must_use]
-    pub fn unnamed(&self, state: &ClusterState, at: UnixMillis) -> Option<Command> {
+    pub(crate) fn unnamed(&self, state: &ClusterState, at: UnixMillis) -> Option<Command> {
         let (node, term) = (self.detector.leading()?, self.leases.term()?);
         let lead = Command::Lead { node, term, at };
         let is_known = lead.needs_level() <= state.feature_level();

@@ -332,7 +332,7 @@ impl Detector {
 
     /// Returns whether this process is the leader.
     #[must_use]
-    pub const fn is_leading(&self) -> bool {
+    pub(crate) const fn is_leading(&self) -> bool {
         self.leading.is_some()
     }
 
@@ -363,7 +363,7 @@ impl Detector {
     }
 
     /// Removes the last strike of `node`: the node shut down gracefully.
-    pub fn remove_strike(&mut self, node: RaftId) {
+    pub(crate) fn remove_strike(&mut self, node: RaftId) {
         if let Some(node) = self.nodes.get_mut(&node) {
             node.strikes = node.strikes.saturating_sub(1);
         }

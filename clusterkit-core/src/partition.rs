@@ -67,7 +67,7 @@ pub struct Migration {
 impl Migration {
     /// Returns the role that the target node `node` will have after the switch.
     #[must_use]
-    pub fn role_of(&self, node: RaftId) -> Role {
+    pub(crate) fn role_of(&self, node: RaftId) -> Role {
         if self.target.first() == Some(&node) {
             Role::Primary
         } else {

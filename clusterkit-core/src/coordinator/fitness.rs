@@ -22,7 +22,7 @@ impl Coordinator {
     /// Records the health report of `node`, and whether its event loops were `late`. Returns `false`
     /// if the node reports itself down: the caller must then not pass its heartbeat to
     /// [`Self::handle_heartbeat`].
-    pub fn handle_health(
+    pub(crate) fn handle_health(
         &mut self,
         node: RaftId,
         incarnation: Incarnation,

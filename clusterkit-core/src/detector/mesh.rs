@@ -57,7 +57,8 @@ impl Mesh {
     }
 
     /// Returns the nodes that probe `node`.
-    pub fn probers(&self, node: RaftId) -> impl Iterator<Item = RaftId> + '_ {
+    #[cfg(test)]
+    fn probers(&self, node: RaftId) -> impl Iterator<Item = RaftId> + '_ {
         let (at, count) = self.place(node);
         (1..=count).map(move |step| self.ring[(at + self.ring.len() - step) % self.ring.len()])
     }

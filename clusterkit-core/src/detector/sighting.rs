@@ -48,7 +48,7 @@ pub(crate) struct Stranded {
 impl Detector {
     /// Records a sighting: node `by` probed node `of` at `age` before `now`, and the process
     /// `incarnation` responded. Call it after each accepted heartbeat of `by`.
-    pub fn handle_sighting(
+    pub(crate) fn handle_sighting(
         &mut self,
         by: RaftId,
         of: RaftId,

@@ -205,7 +205,7 @@ impl HookAck {
     /// Returns whether the call is obsolete once its stage has ended. It is then cancelled, and it is not repeated
     /// for the same stage after a restart.
     #[must_use]
-    pub const fn ends_with_stage(self) -> bool {
+    pub(crate) const fn ends_with_stage(self) -> bool {
         matches!(self, Self::Synced | Self::WorkEnded)
     }
 

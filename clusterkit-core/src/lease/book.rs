@@ -342,7 +342,7 @@ impl LeaseTable {
     }
 
     /// Records a fence that some process has received from an earlier leader.
-    pub fn handle_earlier_fence(&mut self, fence: Epoch) {
+    pub(crate) fn handle_earlier_fence(&mut self, fence: Epoch) {
         if let Some(era) = &mut self.era {
             era.earlier_fence = era.earlier_fence.max(fence);
         }
@@ -350,7 +350,7 @@ impl LeaseTable {
 
     /// Handles the farewell of a process of `node`, received at `now`: the process has relinquished its
     /// lease, or is proven dead. `state` is the state applied here.
-    pub fn handle_farewell(
+    pub(crate) fn handle_farewell(
         &mut self,
         node: RaftId,
         farewell: Farewell,
@@ -488,7 +488,7 @@ impl LeaseTable {
     /// Returns whether every primary has received a fence that is high enough for its token. Also
     /// true while this leader cannot send a fence yet: the next leader could not either.
     #[must_use]
-    pub fn owners_can_prove(&self, state: &ClusterState, now: Instant) -> bool {
+    pub(crate) fn owners_can_prove(&self, state: &ClusterState, now: Instant) -> bool {
         let Some(era) = &self.era else { return true };
         if now < era.since + self.predecessors_wait() {
             return true;
@@ -514,7 +514,7 @@ impl LeaseTable {
     /// Returns the time from which no process of `node` can hold a live lease, unless it requests a
     /// renewal.
     #[must_use]
-    pub fn over_at(&self, node: RaftId) -> Instant {
+    pub(crate) fn over_at(&self, node: RaftId) -> Instant {
         let wait = self.wait();
         let Some(era) = &self.era else {
             return Instant::FAR_FUTURE;
@@ -530,14 +530,14 @@ impl LeaseTable {
     /// Returns whether `node` may be marked down at `now`: all leases that it may have been granted have
     /// expired.
     #[must_use]
-    pub fn may_commit_down(&self, node: RaftId, now: Instant) -> bool {
+    pub(crate) fn may_commit_down(&self, node: RaftId, now: Instant) -> bool {
         self.over_at(node) <= now
     }
 
     /// Stops granting leases to `nodes` until they have been marked down and up again. Call it
     /// when their `MarkDown` is proposed at `now`: the proposal may take effect at any later time
     /// in this leadership.
-    pub fn stop_renewing(&mut self, nodes: &[RaftId], now: Instant) {
+    pub(crate) fn stop_renewing(&mut self, nodes: &[RaftId], now: Instant) {
         let Some(era) = &mut self.era else { return };
         era.looked = None;
         for &node in nodes {
@@ -553,7 +553,7 @@ impl LeaseTable {
     }
 
     /// Records that the command at log index `index` has marked `nodes` down.
-    pub fn note_down(&mut self, nodes: &[RaftId], index: LogIndex) {
+    pub(crate) fn note_down(&mut self, nodes: &[RaftId], index: LogIndex) {
         let Some(era) = &mut self.era else { return };
         era.looked = None;
         for node in nodes {
@@ -566,7 +566,7 @@ impl LeaseTable {
     /// Allows leases for `nodes` again: Raft definitely did not commit the last proposal to mark
     /// them down. A node that was proposed earlier too gets none, because that proposal may still
     /// take effect.
-    pub fn renew_again(&mut self, nodes: &[RaftId]) {
+    pub(crate) fn renew_again(&mut self, nodes: &[RaftId]) {
         let Some(era) = &mut self.era else { return };
         era.marking_down.retain(|node, marking_down| {
             marking_down.marked || marking_down.repeated || !nodes.contains(node)

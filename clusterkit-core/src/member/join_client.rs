@@ -90,7 +90,7 @@ impl JoinClient {
 
     /// Returns whether the next request begins a new round.
     #[must_use]
-    pub const fn is_between_rounds(&self) -> bool {
+    pub(crate) const fn is_between_rounds(&self) -> bool {
         self.at == 0 && self.asked.is_none() && self.leader.is_none()
     }
 

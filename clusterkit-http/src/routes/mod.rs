@@ -174,7 +174,7 @@ impl ClusterApi {
 
     /// Returns the number of requests served.
     #[must_use]
-    pub fn request_count(&self) -> u64 {
+    pub(crate) fn request_count(&self) -> u64 {
         self.requests.load(Ordering::Relaxed)
     }
 

@@ -87,7 +87,7 @@ impl ClusterState {
 
     /// Returns the newest kept event of the commands before `index`, 0 if there is none.
     #[must_use]
-    pub fn last_event_before(&self, index: LogIndex) -> EventSeq {
+    pub(crate) fn last_event_before(&self, index: LogIndex) -> EventSeq {
         let known = self.older_events.iter().chain(self.events.iter());
         let before = known.take_while(|event| event.index < index);
         before.last().map_or(EventSeq(0), |event| event.seq)

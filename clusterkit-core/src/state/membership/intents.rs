@@ -38,7 +38,7 @@ impl ClusterState {
     /// Returns the partitions of which `node` is primary and for which no other in-sync member may become
     /// primary.
     #[must_use]
-    pub fn without_successor(&self, node: RaftId) -> Vec<PartitionId> {
+    pub(crate) fn without_successor(&self, node: RaftId) -> Vec<PartitionId> {
         let owned = self
             .partitions_by_id()
             .filter(|(_, partition)| partition.primary == Some(node));

@@ -47,7 +47,7 @@ impl ClusterState {
     /// Tells whether `node` hands its roles over: its process stops, or an operator has announced a
     /// handover or a restart.
     #[must_use]
-    pub fn hands_over_primaries(&self, node: RaftId) -> bool {
+    pub(crate) fn hands_over_primaries(&self, node: RaftId) -> bool {
         self.departure_of(node)
             .is_some_and(|departure| !departure.may_be_primary())
     }

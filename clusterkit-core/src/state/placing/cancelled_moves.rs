@@ -29,7 +29,7 @@ impl ClusterState {
 
     /// Returns when the drain of `node` started and the number of its replicas at that time.
     #[must_use]
-    pub fn drain_begun(&self, node: RaftId) -> Option<DrainBegun> {
+    pub(crate) fn drain_begun(&self, node: RaftId) -> Option<DrainBegun> {
         self.drains.get(&node).copied()
     }
 

@@ -36,7 +36,12 @@ impl ClusterState {
 
     /// Tells whether `node` is asked under `stage` to finish its work as primary of `partition`.
     #[must_use]
-    pub fn is_handing_over(&self, node: RaftId, partition: PartitionId, stage: StageId) -> bool {
+    pub(crate) fn is_handing_over(
+        &self,
+        node: RaftId,
+        partition: PartitionId,
+        stage: StageId,
+    ) -> bool {
         self.handover(partition)
             .is_some_and(|handover| (handover.primary, handover.stage) == (node, stage))
     }

@@ -21,7 +21,7 @@ impl ClusterState {
     }
 
     /// Returns the broken links that block writes to `partition`. Empty if its primary reaches enough replicas.
-    pub fn blocking_links<'a>(
+    pub(crate) fn blocking_links<'a>(
         &'a self,
         partition: &'a Partition,
     ) -> impl Iterator<Item = &'a BrokenLink> {
