@@ -6,7 +6,7 @@
 //! - **Raft** replicates the cluster's metadata: the members, and the placement of partitions. The Raft leader detects
 //!   failed nodes from their heartbeats, and plans failovers and rebalances.
 //! - **Partitions.** A key hashes to one of a fixed number of partitions, each with a primary and replicas. Every node
-//!   has the whole [`Topology`], so [`locate`](ClusterKit::locate) is a local lookup.
+//!   has the whole [`Topology`](cluster::Topology), so [`locate`](ClusterKit::locate) is a local lookup.
 //! - **Leases** ensure that at most one process acts as the primary of a partition. [`guard`](ClusterKit::guard) runs a
 //!   write under the lease, and supplies a fencing token for shared storage.
 //! - **Hooks** ([`Hooks`]) tell the application when the cluster changes, and when to copy or delete a partition.
