@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::finding::Finding;
 
-/// Our crates share unstable items, so Cargo must not combine two versions of them.
+/// Our crates share internal items, so Cargo must not combine two versions of them.
 const EXACT_VERSION: &str = concat!("=", env!("CARGO_PKG_VERSION"));
 
 /// Our crates, each with those of our crates that it may depend on, also for tests.

@@ -31,7 +31,7 @@ pub(crate) fn run(cli: &clap::Command) -> anyhow::Result<()> {
     let files = files(&root, Files::NotIgnored)?;
     let mut findings = layers::check(&metadata);
     findings.extend(features::check()?);
-    // What the front page of each crate re-exports.
+    // What each crate re-exports.
     let mut exports = BTreeMap::new();
     let mut sources = BTreeMap::new();
     let mut pages = BTreeMap::new();
@@ -48,8 +48,8 @@ pub(crate) fn run(cli: &clap::Command) -> anyhow::Result<()> {
             findings.extend(source::check(path, &content));
             let home = path.split_once("/src/").map_or("", |(home, _)| home);
             let reexported = exports.entry(home.to_owned()).or_insert_with(|| {
-                let page = std::fs::read_to_string(root.join(home).join("src/lib.rs"));
-                surface::reexported(&page.unwrap_or_default())
+                let src = root.join(home).join("src");
+                surface::reexported(|file| std::fs::read_to_string(src.join(file)).ok())
             });
             findings.extend(surface::check(path, &content, reexported));
         }

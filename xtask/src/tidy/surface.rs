@@ -3,7 +3,7 @@
 //!
 //! It reads one file at a time with `syn`. `pub` means reachable, because the lint
 //! `unreachable_pub` refuses every other use. It does not detect a type behind an alias from
-//! another file.
+//! another file. The signature of a `#[doc(hidden)]` method is no part of the API, and needs no re-exports.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -82,16 +82,21 @@ const INNER: &[&str] = &[
     "clusterkit_etcd",
 ];
 
-/// Returns the names that the front page `content` re-exports. A module stands for its types.
-pub(super) fn reexported(content: &str) -> BTreeSet<String> {
-    let file = syn::parse_file(content).ok();
-    let mut items = file.map(|file| file.items).unwrap_or_default();
+/// Returns the names that a crate re-exports from its root and its public modules. A module stands for its types.
+/// `read` returns the text of a file in the crate's `src`.
+pub(super) fn reexported(read: impl Fn(&str) -> Option<String>) -> BTreeSet<String> {
+    let items_of = |file: &str| Some(syn::parse_file(&read(file)?).ok()?.items);
+    let mut items = items_of("lib.rs").unwrap_or_default();
     let mut names = BTreeMap::new();
     while let Some(item) = items.pop() {
         match item {
             Item::Use(it) if is_public(&it.vis) => inner_names(&it.tree, "", &mut names),
-            Item::Mod(it) if is_public(&it.vis) => {
-                items.extend(it.content.into_iter().flat_map(|it| it.1));
+            Item::Mod(module) if is_public(&module.vis) => {
+                let name = module.ident;
+                let content = (module.content.map(|(_, inline)| inline))
+                    .or_else(|| items_of(&format!("{name}.rs")))
+                    .or_else(|| items_of(&format!("{name}/mod.rs")));
+                items.extend(content.unwrap_or_default());
             }
             _ => {}
         }
@@ -127,7 +132,7 @@ fn inner_names(tree: &UseTree, path: &str, names: &mut BTreeMap<String, String>)
     }
 }
 
-/// Checks one file. `reexported` are the names that the front page of its crate re-exports.
+/// Checks one file. `reexported` are the names that its crate re-exports.
 pub(super) fn check(path: &str, content: &str, reexported: &BTreeSet<String>) -> Vec<Finding> {
     let library = LIBRARIES.iter().any(|library| path.starts_with(library));
     if !library || path.contains("/bin/") || path.ends_with("/main.rs") {
@@ -210,6 +215,7 @@ impl Surface<'_> {
             surface: self,
             imports,
             owner: String::new(),
+            is_hidden: false,
         };
         match item {
             Item::Fn(item) if is_public(&item.vis) => names.signature(&item.sig),
@@ -256,6 +262,7 @@ impl Surface<'_> {
                     if let ImplItem::Fn(method) = member
                         && is_public(&method.vis)
                     {
+                        names.is_hidden = is_hidden(&item.attrs) || is_hidden(&method.attrs);
                         names.signature(&method.sig);
                     }
                 }
@@ -277,7 +284,7 @@ impl Surface<'_> {
         let is_reexported = path.split("::").any(|part| self.reexported.contains(part));
         if is_complete && !is_reexported {
             let place = format!("{}:{}", self.path, name.span().start().line);
-            let message = format!("`{owner}` needs `{path}`, which lib.rs does not re-export");
+            let message = format!("`{owner}` needs `{path}`, which no public module re-exports");
             self.findings
                 .push(Finding::error(place, "reexport", message));
         }
@@ -308,6 +315,15 @@ fn is_of_tests(attributes: &[syn::Attribute]) -> bool {
             && attribute
                 .parse_args::<Path>()
                 .is_ok_and(|condition| condition.is_ident("test"))
+    })
+}
+
+fn is_hidden(attributes: &[syn::Attribute]) -> bool {
+    attributes.iter().any(|attribute| {
+        attribute.path().is_ident("doc")
+            && attribute
+                .parse_args::<Path>()
+                .is_ok_and(|argument| argument.is_ident("hidden"))
     })
 }
 
@@ -369,6 +385,7 @@ struct Names<'a, 'b> {
     surface: &'a mut Surface<'b>,
     imports: &'a Imports,
     owner: String,
+    is_hidden: bool,
 }
 
 impl Names<'_, '_> {
@@ -397,7 +414,9 @@ impl<'ast> Visit<'ast> for Names<'_, '_> {
     fn visit_path(&mut self, path: &'ast Path) {
         if let Some(first) = path.segments.first() {
             let name = first.ident.to_string();
-            if let Some(path) = self.imports.inner.get(&name) {
+            if !self.is_hidden
+                && let Some(path) = self.imports.inner.get(&name)
+            {
                 self.surface.must_reexport(&first.ident, path, &self.owner);
             }
             let direct = path.segments.len() > 1 && self.imports.is_foreign_crate(&first.ident);
@@ -496,17 +515,25 @@ mod tests {
     #[test]
     fn a_crate_for_users_reexports_the_types_of_its_signatures() {
         let lib = "pub use clusterkit_core::placement; pub mod a { pub use clusterkit_core::id::Epoch; } \
-            use clusterkit_core::id::NodeId; mod b { pub use clusterkit_core::id::NodeId; }";
-        let reexported = reexported(lib);
+            use clusterkit_core::id::NodeId; mod b { pub use clusterkit_core::id::NodeId; } pub mod c;";
+        let reexported = reexported(|file| match file {
+            "lib.rs" => Some(lib.to_owned()),
+            "c/mod.rs" => Some("pub use clusterkit_core::id::PlanId;".to_owned()),
+            _ => None,
+        });
         let check = |code: &str| check("clusterkit/src/a.rs", code, &reexported).len();
-        let imports =
-            "use clusterkit_core::id::{Epoch, NodeId}; use clusterkit_core::placement::Rows;";
+        let imports = "use clusterkit_core::id::{Epoch, NodeId, PlanId}; use clusterkit_core::placement::Rows;";
         assert_eq!(
-            check(&format!("{imports} pub fn a(_: Epoch, _: Rows) {{}}")),
+            check(&format!(
+                "{imports} pub fn a(_: Epoch, _: Rows, _: PlanId) {{}}"
+            )),
             0
         );
         assert_eq!(check(&format!("{imports} pub fn a(_: &[NodeId]) {{}}")), 1);
         assert_eq!(check(&format!("{imports} fn a(_: &[NodeId]) {{}}")), 0);
+        let method = "impl A { pub fn a(_: NodeId) {} }";
+        assert_eq!(check(&format!("{imports} {method}")), 1);
+        assert_eq!(check(&format!("{imports} #[doc(hidden)] {method}")), 0);
     }
 
     #[test]
