@@ -175,21 +175,18 @@ impl Args {
 
 /// Returns the variables that lead to the credentials of the node, with which the application could join the cluster.
 pub(crate) fn node_credentials() -> Vec<OsString> {
-    let is_join_token = |text: &str| {
-        input::clean(text)
-            .parse::<Token>()
-            .is_ok_and(|token| token.grant() == Grant::Join)
-    };
+    let is_join_token = |token: Token| token.grant() == Grant::Join;
     let is_credential = |name: &str, value: &str| match name.strip_prefix("CLUSTERKIT_") {
         Some("ETCD_PASSWORD_FILE" | "ETCD_CERTIFICATE" | "CERTIFICATE") => true,
         // The application may use these names for a token of its own.
         short if short.unwrap_or(name) == "TOKEN_FILE" => {
-            let text = input::path(value)
+            let content = input::path(value)
                 .ok()
-                .and_then(|path| std::fs::read_to_string(path).ok());
-            text.is_some_and(|text| is_join_token(&text))
+                .and_then(|path| std::fs::read(path).ok());
+            content
+                .is_some_and(|content| Token::from_file_content(&content).is_ok_and(is_join_token))
         }
-        _ => is_join_token(value),
+        _ => value.parse().is_ok_and(is_join_token),
     };
     let variables = std::env::vars_os();
     let credentials = variables

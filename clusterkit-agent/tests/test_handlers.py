@@ -199,7 +199,7 @@ def test_an_operator_repairs_objects_and_restores_them_without_alarms(cluster):
         return refused.value.returncode
 
     odd = ["a/b c", "--name", "x"]
-    version = cli(first, "objects", "set", *odd, "\ufeff[1]").split()[-1]
+    version = cli(first, "objects", "set", *odd, "[1]").split()[-1]
     cli(second, "objects", "set", *odd, "[2]", "--if-version", version)
     assert refuses("objects", "delete", *odd, "--if-version", version) == 4
     assert [refuses("objects", "set", *odd, "{oops"), refuses("objects", "retry", *odd)] == [2, 1]

@@ -402,7 +402,9 @@ async fn read_value(uri: &mut Uri, body: Body) -> Result<Bytes, Rejection> {
     if !query_parameter(uri, "key").is_empty() {
         return Ok(body);
     }
-    let document: Document = serde_json::from_slice(&input::text_file(&body)).map_err(|error| {
+    input::check_json_encoding(&body)
+        .map_err(|limit| bad_request(format!("the body must be {limit}")))?;
+    let document: Document = serde_json::from_slice(&body).map_err(|error| {
         let expected = r#"the body must be {"key": text, "value": text}"#;
         bad_request(format!("{expected}: {error}"))
     })?;

@@ -228,19 +228,28 @@ pub fn is_in_use(path: &Path) -> bool {
     }
 }
 
-/// Returns the content of a text file or a JSON body without its byte order mark. Converts UTF-16, which Windows
-/// PowerShell writes, to UTF-8.
-#[must_use]
-pub fn text_file(content: &[u8]) -> Cow<'_, [u8]> {
-    let (rest, unit): (_, fn([u8; 2]) -> u16) = match content {
-        [0xef, 0xbb, 0xbf, rest @ ..] => return rest.into(),
-        [0xff, 0xfe, rest @ ..] => (rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => (rest, u16::from_be_bytes),
-        _ => return content.into(),
-    };
-    let units: Vec<u16> = rest.as_chunks().0.iter().copied().map(unit).collect();
-    // Invalid text stays as it is, and its parser refuses it.
-    String::from_utf16(&units).map_or(Cow::Borrowed(content), |text| text.into_bytes().into())
+/// Decodes a file that a user has saved. Without a byte order mark, it is UTF-8.
+///
+/// # Errors
+/// The file is binary, or has another encoding.
+pub fn text_file(content: &[u8]) -> Result<Cow<'_, str>, &'static str> {
+    let (text, _, is_malformed) = encoding_rs::UTF_8.decode(content);
+    // UTF-32, and UTF-16 without a byte order mark, decode to text with NUL characters.
+    if is_malformed || text.contains('\0') {
+        return Err("text in UTF-8, or in UTF-16 with a byte order mark");
+    }
+    Ok(text)
+}
+
+/// Checks that a JSON body has no byte order mark, which a JSON parser would report only as a syntax error.
+///
+/// # Errors
+/// It has one.
+pub fn check_json_encoding(body: &[u8]) -> Result<(), &'static str> {
+    match encoding_rs::Encoding::for_bom(body) {
+        Some(_) => Err("JSON in UTF-8 without a byte order mark"),
+        None => Ok(()),
+    }
 }
 
 /// Returns the token in the value of an `Authorization` header with the scheme `Bearer`.
@@ -375,14 +384,32 @@ mod tests {
     }
 
     #[test]
-    fn byte_order_marks_are_decoded() {
+    fn a_file_has_the_same_text_in_every_supported_encoding() {
+        let text = "Müller 🦀\r\n";
+        let marked = format!("\u{feff}{text}");
+        let utf16 = |unit: fn(u16) -> [u8; 2]| marked.encode_utf16().flat_map(unit).collect();
+        assert_eq!(text_file(text.as_bytes()).unwrap(), text);
+        assert_eq!(check_json_encoding(text.as_bytes()), Ok(()));
         for saved in [
-            &b"{}"[..],
-            b"\xef\xbb\xbf{}",
-            b"\xff\xfe{\0}\0",
-            b"\xfe\xff\0{\0}",
+            marked.clone().into_bytes(),
+            utf16(u16::to_le_bytes),
+            utf16(u16::to_be_bytes),
         ] {
-            assert_eq!(*text_file(saved), *b"{}");
+            assert_eq!(text_file(&saved).unwrap(), text);
+            check_json_encoding(&saved).unwrap_err();
+        }
+    }
+
+    #[test]
+    fn a_file_in_another_encoding_is_refused() {
+        for (encoding, saved) in [
+            ("Latin-1", &b"M\xfcller"[..]),
+            ("Latin-1 after a UTF-8 mark", b"\xef\xbb\xbfM\xfcller"),
+            ("UTF-16 without a mark", b"a\0b\0"),
+            ("truncated UTF-16", b"\xff\xfea\0b"),
+            ("UTF-32", b"\xff\xfe\0\0a\0\0\0"),
+        ] {
+            assert!(text_file(saved).is_err(), "{encoding}");
         }
     }
 

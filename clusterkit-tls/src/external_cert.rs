@@ -1,5 +1,6 @@
 //! [`ExternalCertificate`]: an operator-supplied certificate, loaded from PEM.
 
+use std::borrow::Cow;
 use std::fmt;
 use std::sync::Arc;
 
@@ -31,7 +32,9 @@ impl ExternalCertificate {
         let unusable = |what: &str, error: &dyn fmt::Display| {
             KeyError::Unusable(format!("{what} cannot be used: {error}"))
         };
-        let (certificate, key) = (normalised(certificate), normalised(key));
+        let certificate =
+            pem_text(certificate).map_err(|error| unusable("the certificate", &error))?;
+        let key = pem_text(key).map_err(|error| unusable("the key", &error))?;
         let chain: Result<Vec<_>, _> =
             CertificateDer::pem_slice_iter(certificate.as_bytes()).collect();
         let mut chain = chain.map_err(|error| unusable("the certificate", &error))?;
@@ -65,13 +68,19 @@ impl ExternalCertificate {
     }
 }
 
-/// Returns the PEM text with each section on its own lines. Concatenated files may lack a line break between them, or
-/// have a byte order mark there.
-pub(crate) fn normalised(pem: &[u8]) -> String {
-    let text =
-        String::from_utf8_lossy(&input::text_file(pem)).replace("-----BEGIN", "\n-----BEGIN");
-    let lines = text.split(['\r', '\n']).map(input::clean);
-    lines.flat_map(|line| [line, "\n"]).collect()
+/// Decodes a PEM file. A section that does not begin its line is an error, because the parser would silently skip it.
+pub(crate) fn pem_text(content: &[u8]) -> Result<Cow<'_, str>, String> {
+    let text = input::text_file(content).map_err(|limit| format!("the file must be {limit}"))?;
+    for (start, _) in text.match_indices("-----BEGIN") {
+        let before = &text[..start];
+        if !before.is_empty() && !before.ends_with(['\r', '\n']) {
+            let line = before.lines().count();
+            return Err(format!(
+                "`-----BEGIN` must start line {line}: remove the indentation or byte order mark before it, or add a line break"
+            ));
+        }
+    }
+    Ok(text)
 }
 
 #[cfg(test)]
@@ -105,17 +114,43 @@ mod tests {
         let certificate = rcgen::CertificateParams::default().self_signed(&pair);
         let one = pem(certificate.unwrap().der());
         let key = pem(&key).replace("CERTIFICATE", "PRIVATE KEY");
-        let forms: [fn(&str) -> String; 5] = [
-            |text| text.trim_end().to_owned(),
-            |text| format!("\u{feff}{text}"),
-            |text| format!("\u{feff}{}", text.trim_end()),
-            |text| text.replace('\n', " \r\n"),
-            |text| text.replace('\n', "\n    "),
+        let forms: [fn(&str) -> Vec<u8>; 6] = [
+            |text| text.trim_end().into(),
+            |text| format!("\u{feff}{text}").into(),
+            |text| format!("\n# Müller\n{text}\n\n").into(),
+            |text| text.replace('\n', " \r\n").into(),
+            |text| text.replace('\n', "\r").into(),
+            |text| {
+                let saved = format!("\u{feff}{text}").replace('\n', "\r\n");
+                saved.encode_utf16().flat_map(u16::to_le_bytes).collect()
+            },
         ];
         for save in forms {
-            let chain = save(&one).repeat(2);
-            let read = ExternalCertificate::read(chain.as_bytes(), save(&key).as_bytes());
+            let chain = save(&one.repeat(2));
+            let read = ExternalCertificate::read(&chain, &save(&key));
             assert_eq!(read.unwrap().0.cert.len(), 2, "{chain:?}");
+        }
+        let lines = one.lines().count();
+        for (chain, cause) in [
+            (
+                one.trim_end().repeat(2).into_bytes(),
+                format!("must start line {lines}:"),
+            ),
+            (
+                format!("{one}\u{feff}{one}").into(),
+                format!("must start line {}:", lines + 1),
+            ),
+            (
+                format!("  {one}").into(),
+                String::from("must start line 1:"),
+            ),
+            (
+                [b"# M\xfcller\n", one.as_bytes()].concat(),
+                String::from("must be text in UTF-8"),
+            ),
+        ] {
+            let refused = ExternalCertificate::read(&chain, key.as_bytes()).unwrap_err();
+            assert!(refused.to_string().contains(&cause), "{refused}");
         }
         for (key, cause) in [
             (

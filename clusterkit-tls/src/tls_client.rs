@@ -16,7 +16,7 @@ use tokio_rustls::TlsConnector;
 
 use crate::config;
 use crate::error::KeyError;
-use crate::external_cert::{ExternalCertificate, normalised};
+use crate::external_cert::{ExternalCertificate, pem_text};
 
 /// A [`Network`] that connects with TLS, and verifies the server's certificate chain and host name against given CAs.
 ///
@@ -48,7 +48,7 @@ impl TlsClient {
         let unusable = |cause: &dyn fmt::Display| {
             KeyError::Unusable(format!("the CA cannot be used: {cause}"))
         };
-        let ca = normalised(ca);
+        let ca = pem_text(ca).map_err(|error| unusable(&error))?;
         let anchors: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(ca.as_bytes()).collect();
         let mut roots = RootCertStore::empty();
         // A system's bundle may contain old certificates that cannot be parsed.

@@ -65,6 +65,9 @@ pub enum TokenError {
     /// The token file is empty.
     #[error("the file is empty")]
     EmptyFile,
+    /// The token file is binary, or has an unsupported encoding.
+    #[error("the file must be {0}")]
+    Encoding(&'static str),
 }
 
 impl Token {
@@ -85,13 +88,13 @@ impl Token {
         Self { grant, seed }
     }
 
-    /// Parses the content of a token file, which may have a byte order mark.
+    /// Parses the content of a token file, in UTF-8 or in UTF-16 with a byte order mark.
     ///
     /// # Errors
     /// The file is empty, or contains anything other than one token.
     pub fn from_file_content(content: &[u8]) -> Result<Self, TokenError> {
-        let content = input::text_file(content);
-        match input::clean(&String::from_utf8_lossy(&content)) {
+        let content = input::text_file(content).map_err(TokenError::Encoding)?;
+        match input::clean(&content) {
             "" => Err(TokenError::EmptyFile),
             text => text.parse(),
         }

@@ -271,7 +271,7 @@ pub(crate) struct LocateArgs {
     /// The key is hex-encoded.
     #[arg(long)]
     pub(crate) hex: bool,
-    /// Read one key per line from standard input.
+    /// Read a list with one key per line from standard input.
     #[arg(long, conflicts_with = "key")]
     pub(crate) stdin: bool,
 }

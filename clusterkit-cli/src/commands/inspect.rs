@@ -13,7 +13,7 @@ use clusterkit_http::api::v1::{
     PausesDocument, PlansDocument, StatusDocument,
 };
 use clusterkit_http::api::{TopologyDocument, counted, rfc3339};
-use clusterkit_http::input::{clean, escaped};
+use clusterkit_http::input::{clean, escaped, text_file};
 use clusterkit_http::query::{escape, escape_bytes};
 use console::{Term, style};
 use futures_util::future::join_all;
@@ -452,8 +452,8 @@ pub(crate) async fn partitions(
     Ok(Answer::is(is_clean))
 }
 
-/// The longest key that `locate --stdin` reads.
-const LINE_MAX_BYTES: usize = 1 << 20;
+/// The longest list of keys that `locate --stdin` reads.
+const KEYS_MAX_BYTES: usize = 256 << 20;
 
 pub(crate) async fn locate(cluster: &Cluster, args: &LocateArgs) -> Result<Answer, Failure> {
     let read = |text: &str| match args.hex {
@@ -467,12 +467,11 @@ pub(crate) async fn locate(cluster: &Cluster, args: &LocateArgs) -> Result<Answe
     let path = |key: &[u8]| format!("/v1/locate?key={}", escape_bytes(key));
     let Some(key) = &args.key else {
         let (_, topology) = topology(cluster).await?;
-        let lines = bounded::lines(std::io::stdin().lock(), LINE_MAX_BYTES);
-        for (number, line) in lines.take_while(|_| !is_closed()).enumerate() {
-            let line =
-                line.map_err(|error| Failure::Refused(format!("line {}: {error}", number + 1)))?;
-            let without_bom = line.strip_prefix('\u{feff}').filter(|_| number == 0);
-            let line = without_bom.unwrap_or(&line);
+        let keys = bounded::read(std::io::stdin(), KEYS_MAX_BYTES)
+            .map_err(|error| Failure::Refused(format!("cannot read the keys: {error}")))?;
+        let keys = text_file(&keys)
+            .map_err(|limit| Failure::Usage(format!("standard input must be {limit}")))?;
+        for line in keys.lines().take_while(|_| !is_closed()) {
             let key = read(line)?;
             // Only the nodes have the function of a custom hash.
             let found = match topology.can_locate() {

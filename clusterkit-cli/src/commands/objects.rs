@@ -1,11 +1,13 @@
 //! The commands for the durable objects of `clusterkit-agent`, and for the pause of their alarms.
 
+use std::path::PathBuf;
+
 use clusterkit_client::http::{HttpRequest, HttpResponse};
 use clusterkit_core::time::UnixMillis;
 use clusterkit_http::Method;
 use clusterkit_http::api::objects::{ALARMS_PAUSED_KEY, OPERATOR_PATH};
 use clusterkit_http::api::rfc3339;
-use clusterkit_http::input::{clean, escaped};
+use clusterkit_http::input::{check_json_encoding, clean, escaped, text_file};
 use clusterkit_http::query::escape;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
@@ -63,10 +65,13 @@ pub(crate) async fn objects(cluster: &Cluster, command: ObjectsCommand) -> Resul
             raw,
             if_version,
         } => {
-            let value = read_value(value, file)?;
-            let value = if raw { &value } else { as_json(&value)? };
+            let value = if raw {
+                read_value(value, file)?
+            } else {
+                read_json(value, file)?.into()
+            };
             let build = |request: HttpRequest| {
-                on_version(request.body(value.to_vec()), if_version.as_deref())
+                on_version(request.body(value.clone()), if_version.as_deref())
             };
             let written = agents
                 .send(Method::Put, &path("objects", &object), build)
@@ -262,17 +267,23 @@ fn row(object: Listed) -> Vec<String> {
     ]
 }
 
-/// Returns `value` without an editor's byte order mark, if it is JSON.
-fn as_json(value: &[u8]) -> Result<&[u8], Failure> {
-    let value = value.strip_prefix("\u{feff}".as_bytes()).unwrap_or(value);
-    let parsed = str::from_utf8(value)
-        .map_err(serde::de::Error::custom)
-        .and_then(serde_json::from_str::<IgnoredAny>);
-    parsed.map(|_| value).map_err(|error| {
-        Failure::Usage(format!(
-            "the value must be JSON, unless --raw is given: {error}"
-        ))
-    })
+/// Returns the argument `value` unchanged, or the text of `file` or of standard input, if it is JSON.
+fn read_json(value: Option<String>, file: Option<PathBuf>) -> Result<String, Failure> {
+    let source = match (&value, &file) {
+        (Some(_), _) => String::from("the value"),
+        (None, Some(file)) => file.display().to_string(),
+        (None, None) => String::from("standard input"),
+    };
+    let refuse = |limit: &str| Failure::Usage(format!("without --raw, {source} must be {limit}"));
+    let text = match value {
+        Some(value) => value,
+        None => text_file(&read_value(None, file)?)
+            .map_err(refuse)?
+            .into_owned(),
+    };
+    check_json_encoding(text.as_bytes()).map_err(refuse)?;
+    serde_json::from_str::<IgnoredAny>(&text).map_err(|error| refuse(&format!("JSON: {error}")))?;
+    Ok(text)
 }
 
 fn on_version(request: HttpRequest, version: Option<&str>) -> HttpRequest {
@@ -287,4 +298,36 @@ fn version(response: &HttpResponse) -> &str {
         .header("etag")
         .unwrap_or("unknown")
         .trim_matches('"')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_json_file_is_decoded_and_an_argument_is_never_changed() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let read = |content: &[u8]| {
+            std::fs::write(&file, content).unwrap();
+            read_json(None, Some(file.path().into()))
+        };
+        for saved in [&b"[1]"[..], b"\xef\xbb\xbf[1]", b"\xff\xfe[\x001\0]\0"] {
+            assert_eq!(read(saved).ok().as_deref(), Some("[1]"));
+        }
+        for (read, cause) in [
+            (
+                read(b"\"M\xfcller\""),
+                format!("{} must be text", file.path().display()),
+            ),
+            (
+                read_json(Some("\u{feff}[1]".into()), None),
+                String::from("byte order mark"),
+            ),
+        ] {
+            let Err(Failure::Usage(refusal)) = read else {
+                panic!("no refusal with `{cause}`");
+            };
+            assert!(refusal.contains(&cause), "{refusal}");
+        }
+    }
 }

@@ -56,7 +56,7 @@ fn endless_input_is_refused_with_its_limit() {
     for (args, code, limit) in [
         (&["data", "set", "k"][..], 1, "1048576"),
         (&["data", "set", "k", "--file", "/dev/zero"], 1, "1048576"),
-        (&["locate", "--stdin"], 1, "1048576"),
+        (&["locate", "--stdin"], 1, "268435456"),
         (&["status", "--token-file", "/dev/zero"], 2, "65536"),
         (&["data", "get", &"k".repeat(100_000)], 2, "65534"),
     ] {

@@ -88,6 +88,7 @@ async fn a_token_file_is_read_as_saved() {
     for (content, code, expected) in [
         (saved.into_bytes(), 0, "Nothing is paused"),
         (utf16, 0, "Nothing is paused"),
+        (b"\xe4".to_vec(), 2, "saved: the file must be text in UTF-8"),
         (b"\n".to_vec(), 2, "saved: the file is empty"),
     ] {
         std::fs::write(dir.path().join("saved"), content).unwrap();

@@ -273,7 +273,9 @@ async fn the_answers_have_the_shapes_of_earlier_releases() {
         assert_eq!(send(&node, latin1).await.status(), 400, "{path}");
     }
     let with_bom = HttpRequest::post("/kv/set").body("\u{feff}{\"key\": \"k\", \"value\": \"v\"}");
-    assert_eq!(send(&node, with_bom).await.status(), 200);
+    let refused = send(&node, with_bom).await;
+    assert_eq!(refused.status(), 400);
+    assert!(String::from_utf8_lossy(refused.body()).contains("byte order mark"));
     assert_eq!(set(&node, "", "Jane").await.status(), 400);
     assert_eq!(set(&node, &"k".repeat(4_097), "Jane").await.status(), 400);
     node.shutdown().await;

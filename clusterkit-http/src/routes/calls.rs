@@ -10,7 +10,7 @@ use super::{ClusterApi, RouteResult, params};
 use crate::api::{Problem, ProblemCode};
 use crate::calls::{CallService, JsonCall};
 use crate::server::{Request, Response};
-use crate::{headers, input};
+use crate::headers;
 
 impl ClusterApi {
     /// Returns what runs the typed calls that `head` asks for.
@@ -48,7 +48,7 @@ impl ClusterApi {
         let request_id = request.headers.get(headers::IDEMPOTENCY_KEY);
         let call = JsonCall {
             name,
-            input: Bytes::copy_from_slice(&input::text_file(request.body())),
+            input: Bytes::copy_from_slice(params::json_body(request)?),
             request_id: request_id.map(|id| String::from_utf8_lossy(id.as_bytes()).into_owned()),
             partition: number("partition", count - 1)?.map(PartitionId),
             max_age: number("max_age_ms", u32::MAX)?.map(|ms| Duration::from_millis(ms.into())),

@@ -98,9 +98,16 @@ pub(super) fn flag(request: &Request, name: &str) -> Result<bool, Problem> {
     }
 }
 
+/// Returns the body, unless its encoding rules out JSON.
+pub(super) fn json_body(request: &Request) -> Result<&[u8], Problem> {
+    input::check_json_encoding(request.body())
+        .map_err(|limit| Problem::new(ProblemCode::BadJson, format!("the body must be {limit}")))?;
+    Ok(request.body())
+}
+
 /// Decodes the body as JSON. The error names the position.
 pub(super) fn json<T: DeserializeOwned>(request: &Request) -> Result<T, Problem> {
-    serde_json::from_slice(&input::text_file(request.body())).map_err(|error| {
+    serde_json::from_slice(json_body(request)?).map_err(|error| {
         // The message ends with "at line L column C".
         Problem::new(
             ProblemCode::BadJson,

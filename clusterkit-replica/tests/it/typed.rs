@@ -364,10 +364,11 @@ async fn a_request_id_is_shared_by_clients_the_json_route_and_write_once() {
         };
         let cases = [
             (
-                post("add?partition=0", "\u{feff} 1\n").header("idempotency-key", "first"),
+                post("add?partition=0", " 1\n").header("idempotency-key", "first"),
                 200,
                 "1",
             ),
+            (post("add?partition=0", "\u{feff}1"), 400, "byte order mark"),
             (
                 post("add?partition=0", "2").header("idempotency-key", "first"),
                 422,

@@ -35,9 +35,15 @@ async fn requests_are_read_as_typed() {
     let client = Client::connect([seed]).await.unwrap();
     assert_eq!(client.topology().nodes().len(), 1);
     let get = |path: &str| HttpRequest::get(path);
-    let change = HttpRequest::post("/v1/nodes/node-1%0D").body("\u{feff}{\"zone\": \"east\\r\"}");
+    let change = HttpRequest::post("/v1/nodes/node-1%0D").body("{\"zone\": \"east\\r\"}");
+    let post = |path: &str, body: &'static str| HttpRequest::post(path).body(body);
     for (request, status, expected) in [
         (change.header("x-clusterkit-operator", "José"), 200, ""),
+        (
+            post("/v1/nodes/node-1", "\u{feff}{}"),
+            400,
+            "without a byte order mark",
+        ),
         (get("/v1/nodes/%22node-1%22"), 200, r#""zone":"east""#),
         (
             get("/v1/events?type=Node-Changed,+node_left,&limit=+5"),

@@ -103,20 +103,20 @@ impl Value<'_> {
         }
     }
 
-    fn read(&self, file: &Path) -> Result<Vec<u8>, ConfigError> {
-        let content = read_file(file).map_err(|it| ConfigError::new(self.name, file.display(), it));
-        Ok(input::text_file(&content?).into_owned())
+    fn read(&self, file: &Path) -> Result<String, ConfigError> {
+        let refuse = |limit: &str| ConfigError::new(self.name, file.display(), limit);
+        let content = read_file(file).map_err(|limit| refuse(&limit))?;
+        Ok(input::text_file(&content).map_err(refuse)?.into_owned())
     }
 
     fn read_pair(&self) -> Result<(Vec<u8>, Vec<u8>), ConfigError> {
         let (certificate, key) = self.pair()?;
-        Ok((self.read(&certificate)?, self.read(&key)?))
+        Ok((self.read(&certificate)?.into(), self.read(&key)?.into()))
     }
 
     /// Returns the text of the file without its final line break. Other white space belongs to the password.
     fn read_password(&self) -> Result<String, ConfigError> {
-        let text = String::from_utf8(self.read(&self.parse(input::path)?)?);
-        let text = text.map_err(|_| self.refuse("a text file"))?;
+        let text = self.read(&self.parse(input::path)?)?;
         Ok(text.trim_end_matches(['\r', '\n']).to_owned())
     }
 }
@@ -232,7 +232,7 @@ variables! {
     "CLUSTERKIT_ETCD_PREFIX" "TEXT" "Prefix of the cluster's keys in etcd. Default: `/clusterkit/NAME/`, with the cluster's name",
         |it, value| it.with_etcd(|etcd| Ok(EtcdVariables { prefix: Some(value.text.into()), ..etcd }))?;
     "CLUSTERKIT_ETCD_CA" "FILE" "CA certificate of etcd, in PEM. Turns TLS on",
-        |it, value| it.with_etcd(|etcd| Ok(EtcdVariables { ca: Some(value.read(&value.parse(input::path)?)?), ..etcd }))?;
+        |it, value| it.with_etcd(|etcd| Ok(EtcdVariables { ca: Some(value.read(&value.parse(input::path)?)?.into()), ..etcd }))?;
     "CLUSTERKIT_ETCD_CERTIFICATE" "FILE,FILE" "Client certificate for etcd, and its key, in PEM",
         |it, value| it.with_etcd(|etcd| Ok(EtcdVariables { certificate: Some(value.read_pair()?), certificate_files: Some(value.pair()?), ..etcd }))?;
     "CLUSTERKIT_ETCD_USER" "TEXT" "Name of the etcd user",
