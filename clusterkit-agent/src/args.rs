@@ -115,7 +115,9 @@ impl Args {
             return Ok(None);
         };
         let given = std::env::var(TOKEN_VARIABLE).unwrap_or_default();
-        let token = match input::clean(&given) {
+        let token = match input::value(&given)
+            .map_err(|limit| anyhow::anyhow!("{TOKEN_VARIABLE} must be {limit}"))?
+        {
             "" if has_command => uuid::Uuid::new_v4().simple().to_string(),
             given => given.to_owned(),
         };

@@ -16,18 +16,28 @@ pub const fn is_blank(c: char) -> bool {
     c.is_whitespace() || matches!(c, '\u{feff}' | '\u{200b}' | '\u{2060}')
 }
 
-/// Returns `text` without the white space and the pairs of quotes around it.
+/// Returns `text` without the white space and the pairs of ASCII quotes around it.
 #[must_use]
-pub fn clean(mut text: &str) -> &str {
-    const QUOTES: [(char, char); 4] = [('"', '"'), ('\'', '\''), ('“', '”'), ('‘', '’')];
+pub fn clean(text: &str) -> &str {
+    unquoted(text, &[('"', '"'), ('\'', '\'')])
+}
+
+/// Returns the form in which the names of clusters, nodes and zones are compared. A stored name may have white space
+/// or quotes around it, also curly ones. Log entries are applied by this rule, so it can never change.
+#[must_use]
+pub fn canonical_name(name: &str) -> &str {
+    unquoted(name, &[('"', '"'), ('\'', '\''), ('“', '”'), ('‘', '’')])
+}
+
+fn unquoted<'a>(mut text: &'a str, quotes: &[(char, char)]) -> &'a str {
     loop {
         text = text.trim_matches(is_blank);
-        let unquoted = QUOTES.iter().find_map(|&(open, close)| {
+        let inner = quotes.iter().find_map(|&(open, close)| {
             let inner = text.strip_circumfix(open, close)?;
             // In `"a","b"`, the outer quotes are not a pair.
             (!inner.contains(close)).then_some(inner)
         });
-        match unquoted {
+        match inner {
             Some(inner) => text = inner,
             None => return text,
         }

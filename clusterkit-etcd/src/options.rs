@@ -142,6 +142,9 @@ impl Etcd {
     /// Checks the settings, and returns a client that has not connected yet.
     pub(crate) fn client(&self) -> Result<EtcdClient, ConfigError> {
         let urls = self.endpoints.as_ref().map_err(Clone::clone)?;
+        if let Some(prefix) = &self.prefix {
+            input::value(prefix).map_err(|limit| ConfigError::new("etcd_prefix", prefix, limit))?;
+        }
         if let Some(prefix) = &self.prefix
             && !(1..=PREFIX_MAX_BYTES).contains(&prefix.len())
         {
@@ -149,6 +152,7 @@ impl Etcd {
             return Err(ConfigError::new("etcd_prefix", prefix, limit));
         }
         if let Some(Credentials { user, password }) = &self.credentials {
+            input::value(user).map_err(|limit| ConfigError::new("etcd_user", user, limit))?;
             if user.is_empty() {
                 return Err(ConfigError::new("etcd_user", "", "the name of a user"));
             }
@@ -236,7 +240,8 @@ fn parse_endpoints(text: &str) -> Result<Vec<Url>, ConfigError> {
         let limit = "URLs without credentials; set the user and the password separately";
         return Err(ConfigError::new("etcd", format_args!("...@{rest}"), limit));
     }
-    let urls = input::words(text).map(|word| {
+    let words = input::words(text).map_err(|limit| ConfigError::new("etcd", text, limit))?;
+    let urls = words.into_iter().map(|word| {
         let limit =
             "`http://host:port`, `https://host:port` or `host:port`; etcd's port is usually 2379";
         parse_url(word).ok_or_else(|| ConfigError::new("etcd", word, limit))

@@ -71,9 +71,11 @@ impl EtcdSource {
     /// # Errors
     /// As [`Etcd::validate`].
     pub fn new(etcd: &Etcd, cluster_name: &str) -> Result<Self, ConfigError> {
+        let name = input::value(cluster_name)
+            .map_err(|limit| ConfigError::new("cluster_name", cluster_name, limit))?;
         Ok(Self {
             etcd: Arc::new(etcd.client()?),
-            keys: PublicKeys::new(&etcd.prefix_of(input::clean(cluster_name))),
+            keys: PublicKeys::new(&etcd.prefix_of(name)),
             nodes: Arc::new(HttpSource::default()),
         })
     }

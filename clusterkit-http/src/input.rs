@@ -6,11 +6,11 @@
 
 use std::borrow::Cow;
 use std::ffi::OsStr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
-use clusterkit_core::text::is_blank;
 pub use clusterkit_core::text::shell_word;
+use clusterkit_core::text::{canonical_name, is_blank};
 pub use clusterkit_core::text::{clean, escaped};
 use jiff::{Span, SpanRelativeTo};
 
@@ -32,6 +32,18 @@ pub fn is_set(name: &OsStr, value: &OsStr) -> bool {
     !is_injected && !clean(&value).is_empty()
 }
 
+/// Returns a name or another free text without the white space and the quotes around it.
+///
+/// # Errors
+/// It is in curly quotes, which a shell passes on as a part of the value.
+pub fn value(text: &str) -> Result<&str, &'static str> {
+    let value = clean(text);
+    if canonical_name(value) != value {
+        return Err("written without the curly quotes around it");
+    }
+    Ok(value)
+}
+
 /// Returns whether `text` is the keyword `name`, regardless of letter case, `-` and `_`.
 #[must_use]
 pub fn is_keyword(text: &str, name: &str) -> bool {
@@ -51,22 +63,19 @@ pub fn switch(text: &str) -> Result<bool, &'static str> {
     }
 }
 
-/// Splits a list at commas and line breaks, and skips empty items. It may be in brackets, as in YAML, or in Helm's braces.
-pub fn list(text: &str) -> impl Iterator<Item = &str> {
-    // Go, and so Helm, prints a list as `[east west]`.
-    let is_from_go = unbracketed(text).is_some_and(|inner| !inner.contains([',', '\n', '"', '\'']));
-    split(
-        text,
-        if is_from_go {
-            is_blank
-        } else {
-            |c| matches!(c, ',' | '\n')
-        },
-    )
+/// Splits a list at commas and line breaks, and skips empty items.
+///
+/// # Errors
+/// The list is in brackets or braces.
+pub fn list(text: &str) -> Result<Vec<&str>, &'static str> {
+    split(text, |c| matches!(c, ',' | '\n'))
 }
 
 /// Splits a list of addresses or keywords at commas, semicolons and white space.
-pub fn words(text: &str) -> impl Iterator<Item = &str> {
+///
+/// # Errors
+/// The list is in brackets or braces.
+pub fn words(text: &str) -> Result<Vec<&str>, &'static str> {
     split(text, separates_words)
 }
 
@@ -74,26 +83,13 @@ const fn separates_words(c: char) -> bool {
     matches!(c, ',' | ';') || is_blank(c)
 }
 
-fn split(text: &str, at: fn(char) -> bool) -> impl Iterator<Item = &str> {
-    let items = unbracketed(text)
-        .unwrap_or_else(|| clean(text))
-        .split(at)
-        .map(clean);
-    items.filter(|item| !item.is_empty())
-}
-
-/// Returns what the brackets around a list enclose. Those of an IPv6 address are none.
-fn unbracketed(text: &str) -> Option<&str> {
-    [('[', ']'), ('{', '}')]
-        .into_iter()
-        .find_map(|(open, close)| {
-            let inner = clean(text).strip_circumfix(open, close)?;
-            // In `[a],[b]`, the outer brackets are not a pair.
-            let is_pair = inner
-                .split_once(close)
-                .is_none_or(|(before, _)| before.contains(open));
-            (is_pair && inner.parse::<std::net::Ipv6Addr>().is_err()).then_some(inner)
-        })
+fn split(text: &str, at: fn(char) -> bool) -> Result<Vec<&str>, &'static str> {
+    let text = clean(text);
+    if text.starts_with(['[', '{']) && text.ends_with([']', '}']) {
+        return Err("a list without brackets or braces around it, like `a,b`");
+    }
+    let items = text.split(at).map(clean);
+    Ok(items.filter(|item| !item.is_empty()).collect())
 }
 
 /// Returns the `host:port` of an address, which may be a URL. The caller validates the result.
@@ -192,23 +188,14 @@ pub fn bytes<T: TryFrom<u64>>(text: &str) -> Result<T, &'static str> {
     parse().ok_or("a size below 2^64: bytes, or a number with KB, MB, GB, TB, KiB, MiB, GiB or TiB, like `1.5GiB`")
 }
 
-/// Parses a path. A leading `~` or `$HOME` is the home directory. A path that [`is_in_use`] exactly as typed is not
-/// changed.
+/// Parses a path. A leading `~` or `$HOME` is the home directory.
 ///
 /// # Errors
-/// The path is blank, or begins with a home directory that is not known.
+/// The path is blank or in curly quotes, or begins with a home directory that is not known.
 pub fn path(text: &str) -> Result<PathBuf, &'static str> {
-    let cleaned = clean(text);
+    let cleaned = value(text)?;
     let (first, rest) = cleaned.split_once('/').unwrap_or((cleaned, ""));
-    let is_home = matches!(first, "~" | "$HOME" | "${HOME}");
-    if (is_home || cleaned != text || first.starts_with('~')) && is_in_use(Path::new(text)) {
-        tracing::warn!(
-            "using the path `{}` exactly as typed, because it exists",
-            escaped(text)
-        );
-        return Ok(text.into());
-    }
-    if is_home {
+    if matches!(first, "~" | "$HOME" | "${HOME}") {
         let home = std::env::home_dir().ok_or("a full path: the home directory is not known")?;
         return Ok(home.join(rest.trim_start_matches('/')));
     }
@@ -216,15 +203,6 @@ pub fn path(text: &str) -> Result<PathBuf, &'static str> {
         None => Err("a path"),
         Some('~') => Err("a full path: `~user` is not expanded"),
         Some(_) => Ok(cleaned.into()),
-    }
-}
-
-/// Returns whether `path` is a file, or a directory that is not known to be empty.
-#[must_use]
-pub fn is_in_use(path: &Path) -> bool {
-    match path.read_dir() {
-        Ok(mut entries) => entries.next().is_some(),
-        Err(_) => path.exists(),
     }
 }
 
@@ -299,24 +277,27 @@ mod tests {
     }
 
     #[test]
-    fn a_list_may_be_in_brackets() {
+    fn a_list_has_commas_and_no_brackets() {
         for typed in [
-            "east, west",
+            "east, west,",
+            "'east,west'",
+            r#""east","west""#,
+            "east\r\nwest\r\n",
+        ] {
+            assert_eq!(list(typed).unwrap(), ["east", "west"], "{typed}");
+        }
+        assert_eq!(list("US East").unwrap(), ["US East"]);
+        assert_eq!(words("[::1]:1 [::2]:2").unwrap(), ["[::1]:1", "[::2]:2"]);
+        for typed in [
             "[east, west]",
             r#"["east","west"]"#,
             "'{east,west}'",
             "[east west]",
+            "[]",
         ] {
-            assert_eq!(Vec::from_iter(list(typed)), ["east", "west"], "{typed}");
+            assert!(list(typed).unwrap_err().contains("brackets"), "{typed}");
+            assert!(words(typed).unwrap_err().contains("brackets"), "{typed}");
         }
-        assert_eq!(Vec::from_iter(list("US East")), ["US East"]);
-        assert_eq!(Vec::from_iter(list("[a],[b]")), ["[a]", "[b]"]);
-        assert_eq!(list("[]").count(), 0);
-        assert_eq!(Vec::from_iter(words("[::1]")), ["[::1]"]);
-        assert_eq!(
-            Vec::from_iter(words("[[::1]:1, [::2]:2]")),
-            ["[::1]:1", "[::2]:2"]
-        );
     }
 
     #[test]
@@ -327,13 +308,26 @@ mod tests {
             "\u{feff}a b\u{a0}",
             "\t'a b'",
             "\" a b \"\r",
-            "“a b”",
             "'\"a b\"'",
         ] {
-            assert_eq!(clean(typed), "a b", "{typed:?}");
+            assert_eq!(value(typed), Ok("a b"), "{typed:?}");
         }
-        for kept in ["\"", "it's", "\"a\",\"b\"", "'a\""] {
-            assert_eq!(clean(kept), kept);
+        for typed in ["“a b”", " ‘a b’\r", "'“a b”'"] {
+            assert!(value(typed).unwrap_err().contains("curly"), "{typed:?}");
+            assert!(path(typed).unwrap_err().contains("curly"), "{typed:?}");
+            // The corrected name matches what is stored, with or without the quotes.
+            assert_eq!(canonical_name(typed), "a b");
+        }
+        for kept in [
+            "\"",
+            "it's",
+            "\"a\",\"b\"",
+            "'a\"",
+            "“a",
+            "l’est",
+            "“a” or “b”",
+        ] {
+            assert_eq!(value(kept), Ok(kept));
         }
     }
 

@@ -120,7 +120,7 @@ pub mod input {
     //! Parses the application's own flags and variables as the node parses its options: white space and quotes around a
     //! value are ignored. An error describes a valid value.
 
-    pub use clusterkit_http::input::{address, bearer, clean, duration, path};
+    pub use clusterkit_http::input::{address, bearer, clean, duration, path, value};
 }
 
 pub mod load {

@@ -66,10 +66,11 @@ pub(crate) enum Format {
 type Addresses = Vec<String>;
 
 fn addresses(text: &str) -> Result<Addresses, String> {
-    match input::words(text).next() {
-        Some(_) => input::words(text).map(address).collect(),
-        None => Err(String::from("name at least one node")),
+    let words = input::words(text).map_err(|limit| format!("must be {limit}"))?;
+    if words.is_empty() {
+        return Err(String::from("name at least one node"));
     }
+    words.into_iter().map(address).collect()
 }
 
 /// Parses an address, which may be written as a URL.

@@ -39,7 +39,10 @@ pub(crate) fn keyword<const N: usize>(
 
 /// Returns the parser of a name, such as a zone.
 pub(crate) fn name() -> impl TypedValueParser<Value = String> {
-    clap::builder::StringValueParser::new().map(|text| input::clean(&text).to_owned())
+    clap::builder::StringValueParser::new().try_map(|text| {
+        let name = input::value(&text).map_err(|limit| format!("must be {limit}"));
+        name.map(str::to_owned)
+    })
 }
 
 /// Returns the parser of the id of a node. It keeps quotes, which may be part of the id: the node resolves them.

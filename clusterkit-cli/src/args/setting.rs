@@ -38,7 +38,14 @@ pub(crate) fn setting(text: &str) -> Result<(String, Value), String> {
             .map_err(|error| error.to_string())?
             .as_str()
             .into(),
-        "primary_zones" => input::list(input::clean(value)).collect(),
+        "primary_zones" => input::list(value)
+            .and_then(|zones| {
+                zones
+                    .into_iter()
+                    .map(input::value)
+                    .collect::<Result<Value, _>>()
+            })
+            .map_err(|limit| format!("{name} must be {limit}"))?,
         "bypass_slow_nodes" => input::switch(value)
             .map_err(|limit| format!("{name} must be {limit}"))?
             .into(),
@@ -102,6 +109,16 @@ mod tests {
         assert_eq!(
             setting("primary_zones=").unwrap().1,
             Value::Array(Vec::new())
+        );
+        assert!(
+            setting("primary_zones=[a, b]")
+                .unwrap_err()
+                .contains("brackets")
+        );
+        assert!(
+            setting("primary_zones=a,“b”")
+                .unwrap_err()
+                .contains("curly quotes")
         );
         assert_eq!(setting("repair_delay_ms=5m").unwrap().1, 300_000);
         assert!(

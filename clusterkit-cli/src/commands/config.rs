@@ -38,10 +38,8 @@ pub(crate) async fn config(
                 .map(|member| member.node.zone.as_str()),
         );
         let typed = zones.iter().filter_map(Value::as_str);
-        *zones = typed
-            .flat_map(|zone| resolve_zone(zone, &known))
-            .map(Value::from)
-            .collect();
+        let checked = check_zones(typed, &known).map_err(Failure::Usage)?;
+        *zones = checked.into_iter().map(Value::from).collect();
     }
     let preview: Document<RebalanceDocument> = cluster
         .change(Method::Post, "/v1/config?dry_run=true", Some(&changes))
@@ -61,17 +59,24 @@ pub(crate) async fn config(
     .await
 }
 
-/// Reads `none` as no zone and `east west` as two, unless that could be the name of a zone.
-fn resolve_zone<'a>(typed: &'a str, known: &[&str]) -> Vec<&'a str> {
-    if known.contains(&typed) {
-        vec![typed]
-    } else if input::is_keyword(typed, "none") {
-        Vec::new()
-    } else if input::words(typed).all(|word| known.contains(&word)) {
-        input::words(typed).collect()
-    } else {
-        vec![typed]
+/// Leaves out the keyword `none`, and refuses a list whose commas are missing, unless a node has such a zone.
+fn check_zones<'a>(
+    typed: impl IntoIterator<Item = &'a str>,
+    known: &[&str],
+) -> Result<Vec<&'a str>, String> {
+    let mut zones = Vec::new();
+    for zone in typed {
+        if known.contains(&zone) {
+            zones.push(zone);
+        } else if zone.contains(|c: char| c.is_whitespace() || c == ';') {
+            return Err(format!(
+                "primary_zones has `{zone}`, but no node is in that zone: separate zones with commas"
+            ));
+        } else if !input::is_keyword(zone, "none") {
+            zones.push(zone);
+        }
     }
+    Ok(zones)
 }
 
 /// Returns `value` as it would be typed.
@@ -88,12 +93,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_zones_of_the_nodes_decide_what_a_space_means() {
+    fn zones_without_commas_between_them_are_refused() {
         let known = ["east", "west", "far east"];
-        assert_eq!(resolve_zone("east west", &known), ["east", "west"]);
-        assert_eq!(resolve_zone("far east", &known), ["far east"]);
-        assert_eq!(resolve_zone("far west", &known), ["far west"]);
-        assert!(resolve_zone("None", &known).is_empty());
-        assert_eq!(resolve_zone("none", &["none"]), ["none"]);
+        let zones = ["far east", "north"];
+        assert_eq!(check_zones(zones, &known).unwrap(), zones);
+        for typed in ["east west", "east;west"] {
+            assert!(check_zones([typed], &known).unwrap_err().contains("commas"));
+        }
+        assert!(check_zones(["None"], &known).unwrap().is_empty());
+        assert_eq!(check_zones(["none"], &["none"]).unwrap(), ["none"]);
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use clusterkit_client::{Node, Topology};
 use clusterkit_core::id::EventSeq;
+use clusterkit_core::text::canonical_name;
 use clusterkit_http::Method;
 use clusterkit_http::api::v1::{
     EventDocument, EventsDocument, ExplainDocument, FindingDocument, LocateDocument,
@@ -301,7 +302,9 @@ pub(crate) async fn nodes(cluster: &Cluster, args: &NodesArgs) -> Result<Answer,
     cluster.show(&found, |document| {
         let listed = document.nodes.iter().filter(|it| {
             let is = |wanted: &Option<String>, value: &str| {
-                wanted.as_ref().is_none_or(|wanted| wanted == clean(value))
+                wanted
+                    .as_ref()
+                    .is_none_or(|wanted| wanted == canonical_name(value))
             };
             is(&args.zone, &it.node.zone) && is(&args.status, it.node.status.as_str())
         });
@@ -579,7 +582,7 @@ pub(crate) async fn events(cluster: &Cluster, args: &EventsArgs) -> Result<Answe
             let mut words = event
                 .text
                 .split(|it: char| it.is_whitespace() || ",:;".contains(it));
-            words.any(|word| clean(word) == clean(node))
+            words.any(|word| canonical_name(word) == canonical_name(node))
         };
         // One plan causes many of these. After a failure, the text says more.
         let is_detail = kind == Some("partitions_changed") && event.text.ends_with(" changed");

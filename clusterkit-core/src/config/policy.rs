@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::ConfigError;
 use crate::limits::NODE_TEXT_MAX_BYTES;
-use crate::text::clean;
+use crate::text::{canonical_name, clean};
 
 const ZONES_MAX: usize = 16;
 
@@ -96,7 +96,7 @@ impl WritePolicy {
         if zones.len() > ZONES_MAX
             || zones
                 .iter()
-                .any(|zone| !(1..=NODE_TEXT_MAX_BYTES).contains(&clean(zone).len()))
+                .any(|zone| !(1..=NODE_TEXT_MAX_BYTES).contains(&canonical_name(zone).len()))
         {
             let limit =
                 format_args!("at most {ZONES_MAX} zones, each of 1 to {NODE_TEXT_MAX_BYTES} bytes");

@@ -33,7 +33,7 @@ use core::time::Duration;
 
 use crate::id::{ClusterId, DiskId, Incarnation, NodeId, RaftId};
 use crate::planted;
-use crate::text::{clean, escaped};
+use crate::text::{canonical_name, escaped};
 use crate::time::Instant;
 
 pub use self::greeting::{Greeting, Peer, SearchState};
@@ -386,10 +386,10 @@ impl ClusterSearch {
             return;
         }
         if let (Some(mine), Some(theirs)) = (&self.rules.cluster_name, &greeting.cluster_name)
-            && clean(mine) != clean(theirs)
+            && canonical_name(mine) != canonical_name(theirs)
         {
             if asked_at.is_some() {
-                let [mine, theirs] = [mine, theirs].map(|name| escaped(clean(name)));
+                let [mine, theirs] = [mine, theirs].map(|name| escaped(canonical_name(name)));
                 self.other_name = Some(format!(
                     "cluster_name is `{mine}`, but node `{}` at {} has `{theirs}`",
                     from.node, from.address

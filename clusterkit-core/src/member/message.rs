@@ -90,11 +90,14 @@ impl Wanted {
         differs("cluster_id", self.cluster.as_ref(), &id)
             .or_else(|| {
                 // A cluster may have been formed with quotes or white space around its name.
-                let wanted = self.cluster_name.as_deref().map(crate::text::clean);
+                let wanted = self
+                    .cluster_name
+                    .as_deref()
+                    .map(crate::text::canonical_name);
                 differs(
                     "cluster_name",
                     wanted.as_ref(),
-                    &crate::text::clean(&config.name),
+                    &crate::text::canonical_name(&config.name),
                 )
             })
             .or_else(|| {

@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 use super::facts::Facts;
 use super::finding::{Finding, Severity};
 use crate::load::PARTITIONS_PER_NODE_MIN;
-use crate::text::{clean, counted};
+use crate::text::{canonical_name, counted};
 
 fn setting(cause: String, advice: &str) -> Finding {
     let finding = Finding::new("setting", Severity::Warning, cause);
@@ -45,7 +45,11 @@ pub(super) fn no_spare_replica(facts: &Facts<'_>) -> Vec<Finding> {
 pub(super) fn empty_primary_zones(facts: &Facts<'_>) -> Vec<Finding> {
     let mut findings = Vec::new();
     for zone in facts.state.primary_zones() {
-        if !facts.state.nodes().any(|node| clean(&node.zone) == zone) {
+        if !facts
+            .state
+            .nodes()
+            .any(|node| canonical_name(&node.zone) == zone)
+        {
             let cause = format!("primary_zones has {zone:?}, but no node is in that zone");
             findings.push(setting(cause, "`clusterkit nodes` shows the zones"));
         }

@@ -188,7 +188,7 @@ async fn variables_are_read_as_an_env_file_gives_them() {
 }
 
 #[tokio::test]
-async fn a_data_directory_with_an_untrimmed_name_stays_in_use() {
+async fn a_data_directory_with_an_untrimmed_name_is_reported_and_opens_when_renamed() {
     let dir = tempfile::tempdir().unwrap();
     let run = |name| Process::run(dir.path(), &[("DATA_DIR", name), ("PARTITIONS", "4")], &[]);
     let cluster = run("d ").get("/v1/topology").await["cluster"].clone();
@@ -198,14 +198,12 @@ async fn a_data_directory_with_an_untrimmed_name_stays_in_use() {
     for typed in ["d ", "\"d\"", "~/d", "\r"] {
         std::fs::rename(dir.path().join(old), dir.path().join(typed)).unwrap();
         let kv = run(typed);
-        assert_eq!(
-            kv.get("/v1/topology").await["cluster"],
-            cluster,
-            "{typed:?}"
-        );
-        assert!(kv.log.contains("exactly as typed"), "{}", kv.log);
+        assert!(kv.log.contains("rename the directory"), "{}", kv.log);
+        assert!(!dir.path().join("d").exists(), "{typed:?}");
         old = typed;
     }
+    std::fs::rename(dir.path().join(old), dir.path().join("d")).unwrap();
+    assert_eq!(run("d").get("/v1/topology").await["cluster"], cluster);
 }
 
 #[tokio::test]

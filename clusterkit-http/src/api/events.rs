@@ -118,7 +118,8 @@ impl EventDocument {
 pub fn event_kinds(list: &str) -> Result<Vec<&'static str>, ConfigError> {
     let known = <EventKind>::NAMES;
     let refuse = |typed| ConfigError::new("type", typed, known.join(", "));
-    let kinds = input::words(list).map(|typed| {
+    let words = input::words(list).map_err(|limit| ConfigError::new("type", list, limit))?;
+    let kinds = words.into_iter().map(|typed| {
         let alias = input::is_keyword(typed, "partition_changed").then_some("partitions_changed");
         let found = known.iter().find(|name| input::is_keyword(typed, name));
         found.copied().or(alias).ok_or_else(|| refuse(typed))

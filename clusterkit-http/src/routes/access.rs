@@ -128,13 +128,7 @@ impl ClusterApi {
                     token.map_or_else(on_machine, |it| Arc::clone(&it.name)),
                 ))
             }
-            Access::Open => match operator_header(request).as_deref().map(input::clean) {
-                Some(name) if name.is_empty() || name.len() > BY_MAX_BYTES => {
-                    let limit = format!("1 to {BY_MAX_BYTES} bytes");
-                    Err(Problem::invalid(OPERATOR, name, limit))
-                }
-                name => Ok(name.map(Arc::from)),
-            },
+            Access::Open => Ok(operator_header(request)?.map(Arc::from)),
             _ => Ok(None),
         }
     }
@@ -166,7 +160,7 @@ impl ClusterApi {
             return Ok(Response::json(200, &document));
         }
         let mut body: TokenRequest = params::json(request)?;
-        body.name = input::clean(&body.name).to_owned();
+        body.name = params::name("name", &body.name)?.to_owned();
         let operator = self.operator(request)?;
         let token = self.backend.create_token(body, operator.as_deref());
         let token = token.await?;
@@ -232,11 +226,19 @@ impl ClusterApi {
     }
 }
 
-/// Decodes the name of the operator: curl and the CLI send UTF-8, browsers and Python ISO 8859-1.
-fn operator_header(request: &Request) -> Option<String> {
-    let bytes = request.headers.get(OPERATOR)?.as_bytes();
-    let latin1 = |_| bytes.iter().copied().map(char::from).collect();
-    Some(String::from_utf8(bytes.to_vec()).unwrap_or_else(latin1))
+/// Returns the name that the operator has given.
+fn operator_header(request: &Request) -> Result<Option<&str>, Problem> {
+    let Some(header) = request.headers.get(OPERATOR) else {
+        return Ok(None);
+    };
+    let refuse =
+        |limit: &str| Problem::invalid(OPERATOR, String::from_utf8_lossy(header.as_bytes()), limit);
+    let name = str::from_utf8(header.as_bytes()).map_err(|_| refuse("UTF-8"))?;
+    let name = input::value(name).map_err(refuse)?;
+    if name.is_empty() || name.len() > BY_MAX_BYTES {
+        return Err(refuse(&format!("1 to {BY_MAX_BYTES} bytes")));
+    }
+    Ok(Some(name))
 }
 
 /// Checks that a member does not impersonate another one.

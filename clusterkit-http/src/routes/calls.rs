@@ -9,8 +9,8 @@ use clusterkit_core::id::PartitionId;
 use super::{ClusterApi, RouteResult, params};
 use crate::api::{Problem, ProblemCode};
 use crate::calls::{CallService, JsonCall};
-use crate::server::{Request, Response};
 use crate::headers;
+use crate::server::{Request, Response};
 
 impl ClusterApi {
     /// Returns what runs the typed calls that `head` asks for.

@@ -42,6 +42,7 @@ use clusterkit_core::control::{ControlPlane, Leadership, View};
 use clusterkit_core::coordinator::fair_shares;
 use clusterkit_core::id::{Epoch, LogIndex, NodeId, RaftId};
 use clusterkit_core::placement::NodeShare;
+use clusterkit_core::text::canonical_name;
 use clusterkit_raft::transport::RpcKind;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
@@ -344,7 +345,7 @@ impl ClusterApi {
             return typed;
         };
         let ids = view.topology.nodes().iter().map(|node| &node.id);
-        let alike = ids.filter(|id| input::clean(id.as_str()) == input::clean(typed.as_str()));
+        let alike = ids.filter(|id| canonical_name(id.as_str()) == input::clean(typed.as_str()));
         let exact_first = alike.min_by_key(|id| **id != typed).cloned();
         exact_first.unwrap_or(typed)
     }

@@ -59,8 +59,8 @@ impl ClusterApi {
     /// `GET /v1/may-stop?nodes=a,b`.
     pub(super) async fn may_stop(&self, request: &Request) -> RouteResult {
         let given = request.query().text("nodes").unwrap_or_default();
-        let nodes: Result<Vec<NodeId>, _> = input::list(&given).map(NodeId::new).collect();
-        let mut nodes: Vec<NodeId> = nodes?.into_iter().map(|id| self.member_id(id)).collect();
+        let nodes = node_ids("nodes", &given)?;
+        let mut nodes: Vec<NodeId> = nodes.into_iter().map(|id| self.member_id(id)).collect();
         if let Ok(formed) = self.formed() {
             add_ids_with_commas(&mut nodes, &given, &formed.view.state);
         }
@@ -82,9 +82,7 @@ impl ClusterApi {
         let desired = match params::text(request, "size") {
             Some(_) => Some(DesiredSize {
                 nodes: params::number(request, "size", 0, &(0..=u32::MAX))?,
-                surplus: input::list(&surplus)
-                    .map(NodeId::new)
-                    .collect::<Result<_, _>>()?,
+                surplus: node_ids("surplus", &surplus)?,
             }),
             None if surplus.is_empty() => None,
             None => {
@@ -163,13 +161,23 @@ fn not_running(id: &str) -> Problem {
     Problem::new(ProblemCode::UnknownOperation, message)
 }
 
+/// Parses `list`, the value of the parameter `name`.
+fn node_ids(name: &str, list: &str) -> Result<Vec<NodeId>, Problem> {
+    let ids = input::list(list).map_err(|limit| Problem::invalid(name, list, limit))?;
+    Ok(ids.into_iter().map(NodeId::new).collect::<Result<_, _>>()?)
+}
+
 /// Adds the members whose ids contain commas and occur in `list`, in place of their parts. A part stays if it names a
 /// member too: stopping more nodes is the safe reading.
 fn add_ids_with_commas(nodes: &mut Vec<NodeId>, list: &str, state: &ClusterState) {
     let list = format!(",{list},");
     let ids = state.nodes().map(|node| &node.id);
     for id in ids.filter(|id| id.as_str().contains(',') && list.contains(&format!(",{id},"))) {
-        let is_part = |node: &NodeId| input::list(id.as_str()).any(|part| *node == part);
+        let is_part = |node: &NodeId| {
+            id.as_str()
+                .split(',')
+                .any(|part| *node == input::clean(part))
+        };
         nodes.retain(|node| !is_part(node) || state.node_by_id(node.as_str()).is_some());
         nodes.push(id.clone());
     }

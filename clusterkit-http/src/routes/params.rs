@@ -34,6 +34,11 @@ pub(super) fn text(request: &Request, name: &str) -> Option<String> {
     Some(input::clean(&text).to_owned())
 }
 
+/// Returns the name in `field` of a body, without white space and quotes around it.
+pub(super) fn name<'a>(field: &str, text: &'a str) -> Result<&'a str, Problem> {
+    input::value(text).map_err(|limit| Problem::invalid(field, text, limit))
+}
+
 /// Returns the parameter `name` unchanged: a key, or a part of one.
 pub(super) fn key(request: &Request, name: &str) -> Result<Option<String>, Problem> {
     let key = request

@@ -15,7 +15,6 @@ use crate::Method;
 use crate::api::Problem;
 use crate::api::load::StepDocument;
 use crate::api::v1::{ConfigDocument, LocateDocument, NodeChangeDocument, SettingsChangeDocument};
-use crate::input;
 use crate::server::{Request, Response};
 
 impl ClusterApi {
@@ -97,7 +96,11 @@ impl ClusterApi {
             return Err(Problem::invalid("body", "{}", "weight, zone or both"));
         }
         self.known(id)?;
-        let zone = change.zone.as_deref().map(input::clean).map(Arc::from);
+        let zone = change
+            .zone
+            .as_deref()
+            .map(|zone| params::name("zone", zone));
+        let zone = zone.transpose()?.map(Arc::from);
         self.adjust(
             request,
             &Adjustment::Node {
@@ -124,6 +127,9 @@ impl ClusterApi {
         if change == SettingsChangeDocument::default() {
             let limit = "at least one setting, such as replication_factor";
             return Err(Problem::invalid("body", "{}", limit));
+        }
+        for zone in change.policy.primary_zones.iter().flatten() {
+            params::name("primary_zones", zone)?;
         }
         self.formed()?;
         // The policy needs a higher feature level.

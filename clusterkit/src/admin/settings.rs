@@ -8,7 +8,7 @@ use clusterkit_core::adjust::Adjustment;
 use clusterkit_core::config::ConfigChange;
 use clusterkit_core::event::EventKind;
 use clusterkit_core::state::ClusterState;
-use clusterkit_core::text::clean;
+use clusterkit_core::text::canonical_name;
 
 use crate::config::options::Protection;
 use crate::member::local::Phase;
@@ -104,7 +104,7 @@ impl Inner {
             warn(&setting, Some(format!("config {setting}")));
         }
         let zone = &self.local.spec.zone;
-        if !zone.is_empty() && **zone != *clean(&me.zone) && !self.lacks_zone(state) {
+        if !zone.is_empty() && **zone != *canonical_name(&me.zone) && !self.lacks_zone(state) {
             warn(
                 &format!("the zone {zone:?}"),
                 Some(format!("set {id} --zone {zone:?}")),

@@ -29,3 +29,8 @@ mod tests {
         assert_eq!(refusal, "a file of at most 16777216 bytes");
     }
 }
+
+/// Returns whether `directory` exists and is not empty.
+pub(crate) fn has_files(directory: impl AsRef<Path>) -> bool {
+    std::fs::read_dir(directory).is_ok_and(|mut entries| entries.next().is_some())
+}

@@ -9,7 +9,7 @@ use std::time::Duration;
 use clusterkit_core::lease::ProcessRecord;
 use clusterkit_core::notice::{Impact, Notice};
 use clusterkit_core::planted;
-use clusterkit_core::text::clean;
+use clusterkit_core::text::canonical_name;
 use clusterkit_raft::disk::Directory;
 use clusterkit_raft::storage::{DATABASE_FILE, Identity, RedbStorage, WAL_FILE};
 
@@ -53,7 +53,7 @@ impl Settings {
                 source: source.into(),
             });
         }
-        let is_other = |node: &str| !self.generates_id && clean(node) != self.id.as_str();
+        let is_other = |node: &str| !self.generates_id && canonical_name(node) != self.id.as_str();
         if read(NODE_FILE).is_some_and(|node| is_other(&node))
             && let Ok(Some(storage)) = RedbStorage::peek(Arc::clone(&self.directory))
             && let Ok(Some(identity)) = Identity::load(&storage)

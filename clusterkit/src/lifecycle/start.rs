@@ -18,7 +18,7 @@ use clusterkit_core::hooks::HookKind;
 use clusterkit_core::id::{DiskId, Incarnation, NodeId};
 use clusterkit_core::member::joining::{ClusterSearch, Peer, Rules};
 use clusterkit_core::node::NodeSpec;
-use clusterkit_core::text::{clean, shell_word};
+use clusterkit_core::text::{canonical_name, shell_word};
 use clusterkit_http::server::RunningServer;
 use clusterkit_raft::storage::{Identity, RedbStorage, Storage, StorageError};
 
@@ -123,7 +123,7 @@ async fn open(
         if identity.cluster.is_none() {
             // An earlier start with another id failed before it reached a cluster.
             identity.node = settings.id.clone();
-        } else if clean(identity.node.as_str()) == settings.id.as_str() {
+        } else if canonical_name(identity.node.as_str()) == settings.id.as_str() {
             // The member may have joined with quotes around its id.
             settings.id = identity.node.clone();
         }
@@ -248,8 +248,12 @@ fn warn_of_unsafe_settings(inner: &Inner) {
 /// zone.
 fn warn_of_untrimmed_zones(inner: &Inner) {
     let view = inner.view();
-    if let Some(node) = view.state.nodes().find(|it| clean(&it.zone) != &*it.zone) {
-        let (id, zone, trimmed) = (&node.id, &node.zone, clean(&node.zone));
+    if let Some(node) = view
+        .state
+        .nodes()
+        .find(|it| canonical_name(&it.zone) != &*it.zone)
+    {
+        let (id, zone, trimmed) = (&node.id, &node.zone, canonical_name(&node.zone));
         tracing::warn!(
             "zone {zone:?} differs from {trimmed:?}: run `clusterkit set {} --zone {}`",
             shell_word(id.as_str()),

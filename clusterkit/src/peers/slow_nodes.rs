@@ -12,7 +12,7 @@ use clusterkit_core::id::RaftId;
 use clusterkit_core::slowness::{
     DELAY_MIN, GroupSamples, OutlierDetector, ProbeGroup, ROUND, Sample,
 };
-use clusterkit_core::text::clean;
+use clusterkit_core::text::canonical_name;
 use clusterkit_core::time::Instant;
 use clusterkit_raft::transport::RpcKind;
 use futures_util::StreamExt as _;
@@ -120,7 +120,7 @@ impl SlowNodes {
             view.state.node(peer)?,
         );
         let shortest = self.delays.record_round_trip(peer, took);
-        let zones = [clean(&me.zone), clean(&peer.zone)];
+        let zones = [canonical_name(&me.zone), canonical_name(&peer.zone)];
         Some(took.saturating_sub(distance(zones, shortest, tolerated)))
     }
 

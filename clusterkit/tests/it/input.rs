@@ -44,6 +44,21 @@ async fn requests_are_read_as_typed() {
             400,
             "without a byte order mark",
         ),
+        (
+            post("/v1/nodes/node-1", r#"{"zone": "“west”"}"#),
+            400,
+            "curly quotes",
+        ),
+        (
+            post("/v1/config", r#"{"primary_zones": ["“west”"]}"#),
+            400,
+            "curly quotes",
+        ),
+        (
+            get("/v1/may-stop?nodes=%5Bnode-1%5D"),
+            400,
+            "without brackets",
+        ),
         (get("/v1/nodes/%22node-1%22"), 200, r#""zone":"east""#),
         (
             get("/v1/events?type=Node-Changed,+node_left,&limit=+5"),

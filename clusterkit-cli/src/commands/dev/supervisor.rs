@@ -109,12 +109,11 @@ impl Dev {
                 "there are {NODES_MAX} nodes, which is the maximum"
             )));
         }
-        let zones: Vec<&str> = self
-            .args
-            .zones
-            .iter()
-            .flat_map(|it| input::list(it))
-            .collect();
+        let zones = self.args.zones.iter().map(|list| input::list(list));
+        let zones = zones.collect::<Result<Vec<_>, _>>();
+        let zones = zones
+            .map_err(|limit| Failure::Usage(format!("--zones must be {limit}")))?
+            .concat();
         let zone = (!zones.is_empty()).then(|| zones[self.nodes.len() % zones.len()].to_owned());
         let first = self.args.nodes;
         let seeds: Vec<String> = (1..=first)

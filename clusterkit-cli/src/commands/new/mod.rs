@@ -87,7 +87,10 @@ pub(crate) struct NewArgs {
 pub(crate) fn run(args: NewArgs) -> Result<Answer, Failure> {
     let directory = &args.directory;
     let name = package_name(directory)?;
-    if input::is_in_use(directory) {
+    let is_empty = directory
+        .read_dir()
+        .is_ok_and(|mut entries| entries.next().is_none());
+    if directory.exists() && !is_empty {
         return Err(Failure::Refused(format!(
             "`{}` exists and is not an empty directory: choose another name",
             directory.display()

@@ -14,7 +14,7 @@ use crate::placement::RELUCTANCE_MAX;
 use crate::planted;
 use crate::state::ClusterState;
 use crate::state::change::Change;
-use crate::text::clean;
+use crate::text::canonical_name;
 use crate::time::UnixMillis;
 
 /// A node that is marked down so long after a change of `ack` has lived to apply it. Detection takes seconds in every profile.
@@ -68,7 +68,7 @@ impl ClusterState {
         let zones = self.primary_zones();
         let listed = zones.iter().position(|zone| {
             self.node(node)
-                .is_some_and(|node| clean(&node.zone) == zone)
+                .is_some_and(|node| canonical_name(&node.zone) == zone)
         });
         listed
             .filter(|_| self.primary_share_halvings(node, at) < RELUCTANCE_MAX)
@@ -109,8 +109,9 @@ impl ClusterState {
             self.end_slowness(change);
         }
         if let Some(zones) = &policy.primary_zones {
-            self.policy.primary_zones =
-                Some(Vec::from_iter(zones.iter().map(|zone| clean(zone).into())));
+            self.policy.primary_zones = Some(Vec::from_iter(
+                zones.iter().map(|zone| canonical_name(zone).into()),
+            ));
         }
         if self.policy.primary_zones != before.primary_zones {
             self.eligibility_changed(change);

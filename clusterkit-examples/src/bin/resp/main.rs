@@ -47,14 +47,14 @@ async fn run_node() -> anyhow::Result<()> {
         );
     }
     clusterkit::net::raise_open_file_limit();
-    let filter = EnvFilter::new(variable("RUST_LOG", "info,openraft=warn"));
+    let filter = EnvFilter::new(variable("RUST_LOG", "info,openraft=warn")?);
     let log = clusterkit::log::LogOutput::stdout();
     tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(log.writer())
         .init();
     let mut options = Options::from_env()?.key_hasher(&slots::SlotHasher);
-    if variable("CLUSTERKIT_PARTITIONS", "").is_empty() {
+    if variable("CLUSTERKIT_PARTITIONS", "")?.is_empty() {
         options = options.partitions(PARTITIONS);
     }
     let settings = options.validate()?;
@@ -62,13 +62,13 @@ async fn run_node() -> anyhow::Result<()> {
     let has_wal = wal
         .with_context(|| format!("cannot read {:?}", settings.directory().path()))?
         .is_some();
-    let password = password_check();
+    let password = password_check(variable("PASSWORD", "")?);
     ensure!(
         password.is_some() || !settings.is_secured(),
         "the cluster is secured, but `resp` would serve its data without authentication: set PASSWORD"
     );
 
-    let (host, port) = (variable("BIND", "127.0.0.1"), variable("PORT", "6379"));
+    let (host, port) = (variable("BIND", "127.0.0.1")?, variable("PORT", "6379")?);
     let port = port
         .parse()
         .with_context(|| format!("PORT is {port:?}, must be 0 to 65535"))?;
@@ -78,7 +78,7 @@ async fn run_node() -> anyhow::Result<()> {
         listener.with_context(|| format!("cannot listen on BIND {host:?} and PORT {port}"))?;
     let options = options.service(slots::SERVICE, listener.local_addr()?.to_string());
 
-    let node = match variable("STORE", "disk").to_ascii_lowercase().as_str() {
+    let node = match variable("STORE", "disk")?.to_ascii_lowercase().as_str() {
         "disk" => Replica::start(options, InMemory::default()).await?,
         "memory" if has_wal => bail!("STORE is memory, must be disk: DATA_DIR has a WAL"),
         "memory" => Replica::start_in_memory(options, InMemory::default()).await?,
@@ -96,8 +96,7 @@ async fn run_node() -> anyhow::Result<()> {
     }
 }
 
-fn password_check() -> Option<session::PasswordCheck> {
-    let password = variable("PASSWORD", "");
+fn password_check(password: String) -> Option<session::PasswordCheck> {
     if password.is_empty() {
         return None;
     }
@@ -106,10 +105,11 @@ fn password_check() -> Option<session::PasswordCheck> {
     }))
 }
 
-fn variable(name: &str, default: &str) -> String {
+fn variable(name: &str, default: &str) -> anyhow::Result<String> {
     let value = std::env::var_os(name).unwrap_or_default();
-    match input::clean(&value.to_string_lossy()) {
-        "" => default.to_owned(),
-        value => value.to_owned(),
+    match input::value(&value.to_string_lossy()) {
+        Ok("") => Ok(default.to_owned()),
+        Ok(value) => Ok(value.to_owned()),
+        Err(limit) => bail!("{name} must be {limit}"),
     }
 }

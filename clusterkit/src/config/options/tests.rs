@@ -276,6 +276,27 @@ fn an_unusable_value_is_refused_with_its_cause() {
             "expect is `4097`, must be 1 to 4096 nodes",
         ),
         ("CLUSTERKIT_PEER_TRANSPORT", "quic", "must be http or grpc"),
+        (
+            "ZONE",
+            "“east”",
+            "ZONE is `“east”`, must be written without the curly quotes",
+        ),
+        (
+            "TOKEN",
+            "“secret”",
+            "TOKEN is `ck1_...`, must be written without the curly",
+        ),
+        (
+            "CLUSTERKIT_PRIMARY_ZONES",
+            "“a”,“b”",
+            "without the curly quotes",
+        ),
+        (
+            "CLUSTERKIT_PRIMARY_ZONES",
+            "[east west]",
+            "without brackets",
+        ),
+        ("JOIN_ADDR", "[a:1, b:2]", "without brackets"),
         ("DATA_DIR", "~ada/x", "`~user` is not expanded"),
         (
             "TOKEN_FILE",

@@ -7,6 +7,7 @@ use clusterkit_core::config::{ConfigError, NODES_MAX};
 use clusterkit_core::id::NodeId;
 use clusterkit_core::level::FEATURE_LEVEL;
 use clusterkit_core::text::clean;
+use clusterkit_http::input;
 use clusterkit_http::net::DnsCache;
 use clusterkit_http::transport::PeerTransport;
 use clusterkit_raft::STANDBYS_MAX;
@@ -49,9 +50,29 @@ impl Options {
         self.to_settings(check_peer_transport(&self.peer_transport, true).is_err())
     }
 
+    fn check_names(&self) -> Result<(), ConfigError> {
+        let names = [
+            ("node_id", &*self.id),
+            ("zone", &*self.zone),
+            ("cluster_name", &*self.config.name),
+            ("name", self.name.as_deref().unwrap_or_default()),
+            (
+                "machine",
+                self.application.machine.as_deref().unwrap_or_default(),
+            ),
+        ];
+        let zones = self.requested.policy.primary_zones.iter().flatten();
+        let zones = zones.map(|zone| ("primary_zones", zone.as_str()));
+        for (field, name) in names.into_iter().chain(zones) {
+            input::value(name).map_err(|limit| ConfigError::new(field, name, limit))?;
+        }
+        Ok(())
+    }
+
     fn to_settings(&self, reads_directory: bool) -> Result<Settings, ConfigError> {
         self.requested.policy.validate()?;
         self.check_machine()?;
+        self.check_names()?;
         let generates_id = self.application.is_ephemeral && clean(&self.id).is_empty();
         let id = NodeId::new(if generates_id {
             "node"

@@ -16,7 +16,7 @@ use clusterkit_http::transport::PeerTransport;
 
 use super::Options;
 use super::etcd::EtcdVariables;
-use crate::config::files::read_file;
+use crate::config::files::{has_files, read_file};
 use crate::config::profile::Profile;
 
 /// An option that has a variable.
@@ -71,12 +71,12 @@ struct Value<'a> {
     text: &'a str,
 }
 
-impl Value<'_> {
+impl<'a> Value<'a> {
     fn refuse(&self, limit: &str) -> ConfigError {
         ConfigError::new(self.name, self.text, limit)
     }
 
-    fn parse<T>(&self, parse: fn(&str) -> Result<T, &'static str>) -> Result<T, ConfigError> {
+    fn parse<T>(&self, parse: fn(&'a str) -> Result<T, &'static str>) -> Result<T, ConfigError> {
         parse(self.raw).map_err(|limit| self.refuse(limit))
     }
 
@@ -94,9 +94,19 @@ impl Value<'_> {
         self.parse(input::millis)
     }
 
+    /// Returns the data directory. Refuses to start with an empty one while the data is under the name as typed.
+    fn data_dir(&self) -> Result<PathBuf, ConfigError> {
+        let path = input::path(self.raw);
+        if has_files(self.raw) && path.as_deref() != Ok(Path::new(self.raw)) {
+            let limit = "a path without `~`, white space or quotes at its ends: rename the directory that has exactly this name, and give its new name";
+            return Err(ConfigError::new(self.name, self.raw, limit));
+        }
+        path.map_err(|limit| self.refuse(limit))
+    }
+
     /// Returns the paths of a certificate and its key.
     fn pair(&self) -> Result<(PathBuf, PathBuf), ConfigError> {
-        match &Vec::from_iter(input::list(self.text).map(input::path))[..] {
+        match &Vec::from_iter(self.parse(input::list)?.into_iter().map(input::path))[..] {
             [Ok(certificate), Ok(key)] => Ok((certificate.clone(), key.clone())),
             [Err(limit), _] | [_, Err(limit)] => Err(self.refuse(limit)),
             _ => Err(self.refuse("two files, separated by a comma: the certificate and its key")),
@@ -151,21 +161,21 @@ variables! {
             _ => return Err(value.refuse("http or grpc")),
         });
     "JOIN_ADDR" "HOST:PORT,.." "Seeds: nodes through which the node finds its cluster",
-        |it, value| input::words(value.text).fold(it, Options::join);
+        |it, value| value.parse(input::words)?.into_iter().fold(it, Options::join);
     "EXPECT" "NUMBER" "Number of nodes with which the cluster starts", |it, value| it.expect(value.number()?);
     "BOOTSTRAP" "true|false" "Whether the node may bootstrap the cluster. Default: the nodes agree which one does",
         |it, value| it.bootstrap(value.is_true()?);
     "DATA_DIR" "DIR" "Directory for everything that the node keeps. Default: ./clusterkit-data",
-        |it, value| it.data_dir(value.parse(input::path)?);
+        |it, value| it.data_dir(value.data_dir()?);
     "ZONE" "TEXT" "Failure domain of the node", |it, value| it.zone(value.text);
     "CLUSTERKIT_MACHINE" "TEXT" "Machine of the process. It is the failure domain if all nodes are in one zone",
         |options, value| options.machine(value.text);
     "CLUSTERKIT_WEIGHT" "NUMBER" "Share of the data relative to other nodes. Default: 1", |it, value| it.weight(value.number()?);
     "CLUSTERKIT_SERVICES" "NAME=HOST:PORT,.." "Addresses of the application's services, for clients",
-        |it, value| input::list(value.text).try_fold(it, |it, service| {
+        |it, value| value.parse(input::list)?.into_iter().try_fold(it, |it, service| {
             let service = service.split_once('=').filter(|(_, address)| !address.contains('='));
             let (name, address) = service.ok_or_else(|| value.refuse("a list of name=host:port, separated by commas"))?;
-            Ok::<_, ConfigError>(it.service(input::clean(name), address))
+            Ok::<_, ConfigError>(it.service(input::value(name).map_err(|limit| value.refuse(limit))?, address))
         })?;
     "CLUSTERKIT_PROFILE" "lan|fast|wan" "How fast the cluster detects failures. Default: lan",
         |it, value| it.profile(match value.text.to_ascii_lowercase().as_str() {
@@ -192,7 +202,7 @@ variables! {
     "CLUSTERKIT_ACK" "all|quorum" "Whether a replicated write waits for all in-sync replicas, or for a majority. Default: all",
         |options, value| options.ack(value.text.parse().map_err(|_| value.refuse("all or quorum"))?);
     "CLUSTERKIT_PRIMARY_ZONES" "ZONE,.." "Zones that should have the primaries, the best one first",
-        |options, value| options.primary_zones(input::list(value.text));
+        |options, value| options.primary_zones(value.parse(input::list)?);
     "CLUSTERKIT_BYPASS_SLOW_NODES" "true|false" "Whether a node that is much slower than its peers gives up its roles, so that replicated writes do not wait for it. Default: true",
         |options, value| options.bypass_slow_nodes(value.is_true()?);
     "CLUSTERKIT_KUBERNETES" "true|false" "Whether Kubernetes restarts this process and replaces its pod. Default: true in a pod, unless the node listens on loopback",
@@ -272,7 +282,7 @@ variables! {
     "CLUSTERKIT_CERTIFICATE" "FILE,FILE" "Certificate for browsers and other clients of a secured node, and its key, in PEM",
         |it, value| value.pair().map(|(certificate, key)| it.certificate(certificate, key))?;
     "CLUSTERKIT_ALLOWED_ORIGINS" "URL,.." "Origins under which a reverse proxy serves the dashboard",
-        |it, value| input::words(value.text).fold(it, Options::allow_origin);
+        |it, value| value.parse(input::words)?.into_iter().fold(it, Options::allow_origin);
     "CLUSTERKIT_OPEN_READS" "true|false" "Whether the state of a secured cluster can be read without a token",
         |it, value| if value.is_true()? { it.open_reads() } else { it };
     "CLUSTERKIT_PLAIN_READS" "true|false" "Whether the health and the metrics of a secured node can be read over plain HTTP",
@@ -331,8 +341,7 @@ impl Options {
             ];
             // The name of an existing data directory may be blank.
             let is_set = |value: &OsString| {
-                input::is_set(short.as_ref(), value)
-                    || (short == "DATA_DIR" && input::is_in_use(Path::new(value)))
+                input::is_set(short.as_ref(), value) || (short == "DATA_DIR" && has_files(value))
             };
             let mut sources = sources.into_iter();
             sources.find_map(|(rank, value)| Some((variable.name, (rank, value.filter(is_set)?))))
@@ -349,15 +358,16 @@ impl Options {
             let Some((_, value)) = given.get(name).filter(|_| !is_beaten) else {
                 continue;
             };
-            let Some(raw) = value.to_str() else {
+            let refuse = |limit: &str| {
                 let shown = if name == "TOKEN" {
                     "ck1_...".into()
                 } else {
                     value.to_string_lossy()
                 };
-                return Err(ConfigError::new(name, shown, "valid UTF-8"));
+                ConfigError::new(name, shown, limit)
             };
-            let text = input::clean(raw);
+            let raw = value.to_str().ok_or_else(|| refuse("valid UTF-8"))?;
+            let text = input::value(raw).map_err(refuse)?;
             options = set(options, Value { name, raw, text })?;
         }
         for (name, value) in [("NODE_ID", &options.id), ("HTTP_ADDR", &options.address)] {

@@ -29,14 +29,17 @@ impl Options {
 
     /// Skips the entries in a `list` such as `3:12.7,4:12.9`. Returns `None` if it is malformed.
     pub(super) fn skip_entries(self, list: &str) -> Option<Self> {
-        clusterkit_http::input::list(list).try_fold(self, |options, entry| {
-            let (partition, position) = entry.split_once(':')?;
-            let (epoch, seq) = position.trim().split_once('.')?;
-            Some(options.skip_entry(
-                PartitionId(partition.trim().parse().ok()?),
-                Epoch(epoch.parse().ok()?),
-                seq.parse().ok()?,
-            ))
-        })
+        clusterkit_http::input::list(list)
+            .ok()?
+            .into_iter()
+            .try_fold(self, |options, entry| {
+                let (partition, position) = entry.split_once(':')?;
+                let (epoch, seq) = position.trim().split_once('.')?;
+                Some(options.skip_entry(
+                    PartitionId(partition.trim().parse().ok()?),
+                    Epoch(epoch.parse().ok()?),
+                    seq.parse().ok()?,
+                ))
+            })
     }
 }
