@@ -62,7 +62,8 @@ impl Progress {
 }
 
 impl Migrations {
-    /// A checkout on another system may have other line breaks, and an editor may add a BOM.
+    /// A checkout on another system may have other line breaks, and an editor may add a BOM. Partitions store the hash
+    /// of the result, so this normalisation can never change.
     pub(crate) fn new(texts: &[&str]) -> Self {
         let clean = |text: &&str| {
             text.trim_start_matches('\u{feff}')
