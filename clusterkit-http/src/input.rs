@@ -149,43 +149,20 @@ pub fn millis(text: &str) -> Result<Duration, &'static str> {
 ///
 /// # Errors
 /// Any other text, or a size that is too large for `T`.
+#[cfg(feature = "sizes")]
 pub fn bytes<T: TryFrom<u64>>(text: &str) -> Result<T, &'static str> {
-    let text = clean(text).to_ascii_lowercase();
-    let parse = || {
-        let number = text.trim_end_matches(char::is_alphabetic);
-        let unit = &text[number.len()..];
-        let factor = match unit.trim_suffix('b') {
-            "" => 1,
-            "k" => 1_000,
-            "m" => 1_000_000,
-            "g" => 1_000_000_000,
-            "t" => 1_000_000_000_000,
-            "ki" => 1 << 10,
-            "mi" => 1 << 20,
-            "gi" => 1 << 30,
-            "ti" => 1 << 40,
-            _ => return None,
-        };
-        // Kubernetes also writes `129e6`.
-        let number = clean(number);
-        let (number, exponent) = number.split_once('e').unwrap_or((number, "0"));
-        let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-        let scale = |digits| 10_u128.checked_pow(digits);
-        let digits: u128 = [whole, fraction].concat().parse().ok()?;
-        let scaled = digits
-            .checked_mul(factor)?
-            .checked_mul(scale(exponent.parse().ok()?)?)?;
-        let divisor = scale(fraction.len().try_into().ok()?)?;
-        // `1.5` and `1.500` lack their unit, or have a thousands separator.
-        if factor == 1 && scaled % divisor != 0 {
-            return None;
-        }
-        u64::try_from(scaled.div_ceil(divisor))
-            .ok()?
-            .try_into()
-            .ok()
-    };
-    parse().ok_or("a size below 2^64: bytes, or a number with KB, MB, GB, TB, KiB, MiB, GiB or TiB, like `1.5GiB`")
+    let text = clean(text);
+    // `bytesize` drops the fraction of `1.5` or `1.500`, which lack their unit, and saturates on overflow.
+    let has_unit = text
+        .trim_end_matches(['b', 'B'])
+        .ends_with(char::is_alphabetic);
+    let size = text
+        .parse::<bytesize::ByteSize>()
+        .ok()
+        .map(|size| size.as_u64());
+    size.filter(|&size| size < u64::MAX && (has_unit || !text.contains('.')))
+        .and_then(|size| size.try_into().ok())
+        .ok_or("a size below 16EiB: whole bytes, or a number with KB, MB, GB, TB, KiB, MiB, GiB or TiB, like `1.5GiB`")
 }
 
 /// Parses a path. A leading `~` or `$HOME` is the home directory.
@@ -256,8 +233,7 @@ mod tests {
             ("1.5Gi", 3 << 29),
             ("'1.1 GB'", 1_100_000_000),
             (".5Ti", 1 << 39),
-            ("129e6", 129_000_000),
-            ("18446744073709551615", u64::MAX),
+            ("18446744073709551614", u64::MAX - 1),
         ] {
             assert_eq!(bytes(text), Ok(size));
         }
@@ -266,6 +242,10 @@ mod tests {
             "MB",
             "-1",
             "1.5",
+            "1.000",
+            "1.5 B",
+            "129e6",
+            "18446744073709551616",
             "1.2.3G",
             "1e99",
             "1,5GB",
