@@ -1,6 +1,7 @@
 //! The formats of `GET /metrics`, and the choice among them. `metrics` has the values.
 
-use std::fmt::Write as _;
+use prometheus_client::encoding::{prometheus_text, text};
+use prometheus_client::registry::Registry;
 
 use super::params::quality;
 use crate::server::{Request, Response};
@@ -33,39 +34,21 @@ impl Exposition {
         }
     }
 
-    /// Returns the response for metrics that are encoded as OpenMetrics.
-    pub(super) fn respond(self, encoded: String) -> Response {
-        if self == Self::OpenMetrics {
+    /// Returns the response with the metrics of `registry`.
+    pub(super) fn respond(self, registry: &Registry) -> Response {
+        let mut body = String::new();
+        let (kind, encoded) = if self == Self::OpenMetrics {
             let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-            return Response::typed(200, kind, encoded.into());
-        }
-        let kind = "text/plain; version=0.0.4; charset=utf-8";
-        Response::typed(200, kind, to_text(&encoded).into())
-    }
-}
-
-/// Converts OpenMetrics to the format 0.0.4. The samples are the same, but there a family has the name of its samples.
-fn to_text(encoded: &str) -> String {
-    let (mut text, mut help) = (String::with_capacity(encoded.len()), "");
-    for line in encoded.lines() {
-        let described = |prefix| line.strip_prefix(prefix)?.split_once(' ');
-        if let Some((_, found)) = described("# HELP ") {
-            help = found;
-        } else if let Some((name, kind)) = described("# TYPE ") {
-            let (suffix, kind) = match kind {
-                "counter" => ("_total", kind),
-                "info" => ("_info", "gauge"),
-                "unknown" if name.ends_with("_total") => ("", "counter"),
-                "unknown" => ("", "untyped"),
-                _ => ("", kind),
-            };
-            let _ = writeln!(
-                text,
-                "# HELP {name}{suffix} {help}\n# TYPE {name}{suffix} {kind}"
-            );
-        } else if !line.starts_with("# UNIT ") {
-            let _ = writeln!(text, "{line}");
+            (kind, text::encode(&mut body, registry))
+        } else {
+            (
+                prometheus_text::CONTENT_TYPE,
+                prometheus_text::encode(&mut body, registry),
+            )
+        };
+        match encoded {
+            Ok(()) => Response::typed(200, kind, body.into()),
+            Err(_) => Response::empty(500),
         }
     }
-    text
 }

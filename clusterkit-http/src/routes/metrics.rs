@@ -12,7 +12,6 @@ use clusterkit_core::pause::Work;
 use clusterkit_core::status::Verdict;
 use clusterkit_core::status::codes::CODES;
 use clusterkit_core::time::UnixMillis;
-use prometheus_client::encoding::text::encode;
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
@@ -98,6 +97,7 @@ impl ClusterApi {
             raft_metrics(&mut registry, &control.stats());
             let view = control.view();
             cluster_metrics(&mut registry, &view, self.leadership(&view));
+            event_metrics(&mut registry, view.state.last_event().value(), format);
             status_metrics(&mut registry, &self.backend.status(&view));
             if let Some(at) = view.state.last_backup_at() {
                 let (help, at) = (
@@ -118,11 +118,7 @@ impl ClusterApi {
             }
             operation_metrics(&mut registry, &self.backend.operations().0, info.now);
         }
-        let mut text = String::new();
-        if encode(&mut text, &registry).is_err() {
-            return Response::empty(500);
-        }
-        format.respond(text)
+        format.respond(&registry)
     }
 }
 
@@ -340,19 +336,22 @@ fn cluster_metrics(registry: &mut Registry, view: &View, leadership: Leadership)
             .filter(|&p| topology.is_replica(p))
             .count(),
     );
-    let events = state.last_event().value();
+}
+
+fn event_metrics(registry: &mut Registry, events: u64, format: Exposition) {
     gauge(
         registry,
         "events",
         "Same as clusterkit_events_total",
         events,
     );
-    // OpenMetrics names the family of a counter without `_total`, which would collide with the gauge.
-    registry.register(
-        "events_total",
-        "Events of the cluster so far",
-        Untyped(clamped(events)),
-    );
+    let help = "Events of the cluster so far";
+    if format == Exposition::OpenMetrics {
+        // OpenMetrics names the family of a counter without `_total`, which would collide with the gauge.
+        registry.register("events_total", help, Untyped(clamped(events)));
+    } else {
+        counter(registry, "events", help, events);
+    }
 }
 
 /// A series of the OpenMetrics type `unknown`.

@@ -151,7 +151,6 @@ async fn metrics_are_text_or_json_depending_on_accept() {
         "clusterkit_requests_total 2\n",
         "clusterkit_request_errors_total 1\n",
         "clusterkit_raft_term 3\n",
-        "# EOF\n",
     ] {
         assert!(scraped.contains(line), "no {line} in {scraped}");
     }
@@ -198,6 +197,7 @@ async fn only_a_scraper_that_prefers_openmetrics_gets_it() {
             )
         };
         assert!(kind.starts_with(prefix), "{accept}: {kind}");
+        assert_eq!(scraped.ends_with("# EOF\n"), is_open, "{accept}");
         for line in lines {
             assert!(
                 scraped.contains(&format!("# TYPE clusterkit_{line}\n")),
