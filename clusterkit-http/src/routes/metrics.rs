@@ -390,10 +390,7 @@ fn gauges<'a, const N: usize, T: TryInto<i64>>(
 ) {
     let family = Family::<Vec<(&str, String)>, Gauge>::default();
     for (labels, value) in series {
-        // The encoder does not escape the values of labels.
-        let labels = labels
-            .map(|(name, value)| (name, value.replace('\\', r"\\").replace('"', "\\\"")))
-            .into();
+        let labels = labels.map(|(name, value)| (name, value.to_owned())).into();
         family.get_or_create(&labels).set(clamped(value));
     }
     registry.register(name, help, family);
