@@ -17,6 +17,7 @@ use clusterkit_http::api::{TopologyDocument, counted, rfc3339};
 use clusterkit_http::input::{clean, escaped, text_file};
 use clusterkit_http::query::{escape, escape_bytes};
 use console::{Term, style};
+use data_encoding::HEXLOWER_PERMISSIVE;
 use futures_util::future::join_all;
 use tokio::time::sleep;
 
@@ -460,11 +461,13 @@ const KEYS_MAX_BYTES: usize = 256 << 20;
 
 pub(crate) async fn locate(cluster: &Cluster, args: &LocateArgs) -> Result<Answer, Failure> {
     let read = |text: &str| match args.hex {
-        true => unhex(clean(text)).ok_or_else(|| {
-            Failure::Usage(format!(
-                "the key is `{text}`, must be pairs of hexadecimal digits"
-            ))
-        }),
+        true => HEXLOWER_PERMISSIVE
+            .decode(clean(text).as_bytes())
+            .map_err(|_| {
+                Failure::Usage(format!(
+                    "the key is `{text}`, must be pairs of hexadecimal digits"
+                ))
+            }),
         false => Ok(text.as_bytes().to_vec()),
     };
     let path = |key: &[u8]| format!("/v1/locate?key={}", escape_bytes(key));
@@ -519,15 +522,6 @@ pub(crate) async fn locate(cluster: &Cluster, args: &LocateArgs) -> Result<Answe
         )
     });
     Ok(Answer::Yes)
-}
-
-fn unhex(text: &str) -> Option<Vec<u8>> {
-    let is_hex = text.bytes().all(|digit| digit.is_ascii_hexdigit());
-    let pairs = (0..text.len()).step_by(2);
-    let is_whole = text.len().is_multiple_of(2);
-    (is_hex && is_whole)
-        .then(|| pairs.map(|at| u8::from_str_radix(&text[at..at + 2], 16).ok()))?
-        .collect()
 }
 
 pub(crate) async fn explain(cluster: &Cluster, args: &ExplainArgs) -> Result<Answer, Failure> {

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use backon::{ConstantBuilder, Retryable as _};
 use bytes::Bytes;
+use data_encoding::HEXLOWER;
 use sha2::{Digest as _, Sha256};
 
 use super::error::BackupError;
@@ -43,13 +44,7 @@ async fn access<T: Send + 'static>(
 }
 
 fn hex(hasher: Sha256) -> String {
-    hasher
-        .finalize()
-        .iter()
-        .fold(String::new(), |mut hex, byte| {
-            let _ = write!(hex, "{byte:02x}");
-            hex
-        })
+    HEXLOWER.encode(&hasher.finalize())
 }
 
 /// Returns how files are created. Other users of the machine cannot read them.

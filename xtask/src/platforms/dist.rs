@@ -8,6 +8,7 @@ use std::process::Command;
 
 use anyhow::{Context, ensure};
 use clap::Args;
+use data_encoding::HEXLOWER;
 use sha2::{Digest, Sha256};
 use xtask_launcher::command;
 
@@ -141,8 +142,7 @@ pub(crate) fn run(args: &DistArgs) -> anyhow::Result<PathBuf> {
     let mut sums = String::new();
     for name in walk(&out)? {
         let digest = Sha256::digest(fs::read(out.join(&name))?);
-        sums.extend(digest.iter().map(|byte| format!("{byte:02x}")));
-        sums += &format!("  {name}\n");
+        sums += &format!("{}  {name}\n", HEXLOWER.encode(&digest));
     }
     fs::write(out.join("SHA256SUMS"), &sums)?;
     println!("\n{sums}\nInstall them with:  pip install target/artifacts/*.whl");
