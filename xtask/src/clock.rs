@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clusterkit_core::time::UnixMillis;
+use jiff::{SignedDuration, Unit};
 use tokio::time::Instant;
 
 /// Measures time since it was started.
@@ -52,18 +53,15 @@ pub(crate) fn seed_of_now() -> u64 {
     wall().0 / 1_000 % 1_000_000
 }
 
-/// Formats a duration for humans: `38 ms`, `1.42 s`, `3 min 07 s`.
+/// Formats a duration for humans: `38ms`, `1s 426ms`, `3m 7s`.
 pub(crate) fn human(took: Duration) -> String {
-    let seconds = took.as_secs();
-    if took < Duration::from_millis(1) {
-        format!("{} us", took.as_micros())
-    } else if seconds < 1 {
-        format!("{} ms", took.as_millis())
-    } else if seconds < 60 {
-        format!("{seconds}.{:02} s", took.subsec_millis() / 10)
-    } else {
-        format!("{} min {:02} s", seconds / 60, seconds % 60)
-    }
+    let smallest = match took.as_millis() {
+        0 => Unit::Microsecond,
+        1..60_000 => Unit::Millisecond,
+        _ => Unit::Second,
+    };
+    let rounded = SignedDuration::try_from(took).and_then(|took| took.round(smallest));
+    format!("{:#}", rounded.unwrap_or(SignedDuration::MAX))
 }
 
 #[cfg(test)]
@@ -73,9 +71,9 @@ mod tests {
     #[test]
     fn durations_read_well() {
         let read = |millis| human(Duration::from_millis(millis));
-        assert_eq!(human(Duration::from_micros(120)), "120 us");
-        assert_eq!(read(38), "38 ms");
-        assert_eq!(read(1_426), "1.42 s");
-        assert_eq!(read(187_000), "3 min 07 s");
+        assert_eq!(human(Duration::from_micros(120)), "120µs");
+        assert_eq!(read(38), "38ms");
+        assert_eq!(read(1_426), "1s 426ms");
+        assert_eq!(read(187_200), "3m 7s");
     }
 }

@@ -4,7 +4,8 @@
 
 use std::time::Duration;
 
-use console::{Term, measure_text_width, style};
+use comfy_table::{CellAlignment, LineStyle, Table, TableStyle};
+use console::{Term, style};
 use indicatif::{ProgressBar, ProgressStyle};
 
 /// Returns true if standard output supports colours and pictures.
@@ -56,36 +57,18 @@ pub(crate) fn spinner(what: String) -> ProgressBar {
 /// Formats rows as a table. The first row is the header. All columns except the first are
 /// right-aligned.
 pub(crate) fn table(rows: &[Vec<String>]) -> String {
-    let columns = rows.iter().map(Vec::len).max().unwrap_or_default();
-    let width = |column: usize| {
-        let cells = rows.iter().filter_map(|row| row.get(column));
-        cells
-            .map(|cell| measure_text_width(cell))
-            .max()
-            .unwrap_or_default()
-    };
-    let widths: Vec<usize> = (0..columns).map(width).collect();
-    let mut out = String::new();
-    for (index, row) in rows.iter().enumerate() {
-        let mut line = String::new();
-        for (column, cell) in row.iter().enumerate() {
-            let padding = " ".repeat(widths[column] - measure_text_width(cell));
-            let cell = if column == 0 {
-                format!("{cell}{padding}")
-            } else {
-                format!("{padding}{cell}")
-            };
-            line.push_str(if column == 0 { "  " } else { "   " });
-            line.push_str(&cell);
-        }
-        out.push_str(line.trim_end());
-        out.push('\n');
-        if index == 0 {
-            let rule: usize = widths.iter().map(|width| width + 3).sum::<usize>() - 1;
-            out.push_str(&format!("  {}\n", "-".repeat(rule.saturating_sub(2))));
+    let mut table = Table::new();
+    table.load_style(TableStyle::new().header_separator(LineStyle::none().fill('-')));
+    if let [header, body @ ..] = rows {
+        table.set_header(header).add_rows(body);
+    }
+    for (index, column) in table.column_iter_mut().enumerate() {
+        column.set_padding((2, 0));
+        if index > 0 {
+            column.set_cell_alignment(CellAlignment::Right);
         }
     }
-    out
+    table.trim_fmt() + "\n"
 }
 
 #[cfg(test)]
@@ -97,11 +80,11 @@ mod tests {
         let row = |cells: [&str; 3]| cells.map(str::to_owned).to_vec();
         let shown = table(&[
             row(["step", "took", "moved"]),
-            row(["form three", "940 ms", "512"]),
+            row(["form three", "940ms", "512"]),
         ]);
         assert_eq!(
             shown,
-            "  step           took   moved\n  ---------------------------\n  form three   940 ms     512\n"
+            "  step         took  moved\n--------------------------\n  form three  940ms    512\n"
         );
     }
 }
