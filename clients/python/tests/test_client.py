@@ -12,7 +12,7 @@ from fakes import CASES, LIMIT, FakeService, Relay, connect, hang, topology
 
 import clusterkit
 from clusterkit import AttemptError, Client, Outcome, ReadFrom, _call, _follower, _limits, classify
-from clusterkit._settings import parse_seeds, parse_token
+from clusterkit._settings import load_ca, parse_seeds, parse_token
 from clusterkit.v1 import clusterkit_pb2 as pb
 
 KEY = CASES["key"]
@@ -360,3 +360,18 @@ def test_one_call_at_a_time_probes_an_unreachable_node(clock, client, monkeypatc
 def test_the_end_of_an_iterator_in_an_attempt_ends_the_call_unchanged(client):
     with pytest.raises(StopIteration):
         client.call("a", lambda *_: next(iter([])))
+
+
+@pytest.mark.parametrize(
+    ("saved", "cause"),
+    [
+        ("text".encode("utf-16"), "must be saved as UTF-8"),
+        ("# Müller".encode("latin-1"), "must be saved as UTF-8"),
+        ("# Müller".encode(), "only ASCII characters"),
+        ("text\r\n".encode("utf-8-sig"), "must contain certificates"),
+    ],
+)
+def test_an_unusable_ca_file_is_refused_with_its_cause(tmp_path, saved, cause):
+    (tmp_path / "ca.pem").write_bytes(saved)
+    with pytest.raises(ValueError, match=cause):
+        load_ca(tmp_path / "ca.pem")

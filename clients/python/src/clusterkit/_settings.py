@@ -39,7 +39,12 @@ def parse_token(text: str) -> str:
 
 def load_ca(ca_file: str | PathLike[str]) -> tuple[bytes, ssl.SSLContext]:
     """Returns the certificates in `ca_file`, and a context that trusts only them and checks host names."""
-    pem = Path(ca_file).expanduser().read_text(encoding="utf-8-sig", errors="replace").encode("ascii", "ignore")
+    try:
+        pem = Path(ca_file).expanduser().read_text(encoding="utf-8-sig").encode("ascii")
+    except UnicodeError:
+        raise ValueError(
+            f"ca_file is {str(ca_file)!r}, must be saved as UTF-8 and have only ASCII characters, also in comments"
+        ) from None
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     try:
