@@ -81,6 +81,8 @@ fn a_new_package_depends_on_the_clone_or_the_url_that_it_is_given() {
         read("src/main.rs"),
         include_str!("../../src/commands/new/sqlite.rs")
     );
+    let rust = format!("\nrust-version = \"{}\"\n", env!("CARGO_PKG_RUST_VERSION"));
+    assert!(read("Cargo.toml").contains(&rust));
     assert!(read("Cargo.toml").contains("\nclusterkit-sqlite = { path = "));
 }
 

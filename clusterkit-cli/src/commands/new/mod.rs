@@ -109,6 +109,7 @@ pub(crate) fn run(args: NewArgs) -> Result<Answer, Failure> {
     let dependencies = Vec::from_iter(template.crates.iter().map(line));
     let manifest = include_str!("manifest.toml")
         .replace("{name}", &name)
+        .replace("{rust}", env!("CARGO_PKG_RUST_VERSION"))
         .replace("{replica}", &source.dependency("clusterkit-replica"))
         .replace("{dependencies}", &dependencies.join("\n"));
     write(
