@@ -23,7 +23,7 @@ use clusterkit::id::{Epoch, PartitionId};
 use clusterkit::routing::{OwnedKey, OwnerLayer};
 use clusterkit::{ClusterKit, Options, Owned};
 use slatedb::admin::AdminBuilder;
-use slatedb::config::{DurabilityLevel, ReadOptions};
+use slatedb::config::{DurabilityLevel, EpochClaim, ReadOptions};
 use slatedb::object_store::{self, ObjectStore};
 use slatedb::{Db, Settings};
 use tokio::sync::watch;
@@ -108,7 +108,7 @@ impl Bucket {
         };
         let database = Db::builder(path, Arc::clone(&self.store))
             .with_settings(settings)
-            .with_expected_epoch(writer_epoch);
+            .with_epoch_claim(EpochClaim::ExpectCurrent(writer_epoch));
         Ok(database.build().await?)
     }
 
