@@ -3,6 +3,7 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::mem::DropGuard;
 use std::net::IpAddr;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -56,18 +57,24 @@ impl HandshakeLimiter {
         Ok(())
     }
 
-    /// Takes a slot in the queue.
-    fn enqueue(&self, site: IpAddr) -> io::Result<QueueSlot<'_>> {
+    /// Takes a slot in the queue, until the guard is dropped.
+    fn enqueue(&self, site: IpAddr) -> io::Result<DropGuard<IpAddr, impl FnOnce(IpAddr)>> {
         let mut queued = lock(&self.queued);
         let all: usize = queued.values().sum();
         let here = queued.get(&site).copied().unwrap_or_default();
         if all >= QUEUED_MAX || here >= QUEUED_MAX / 2 {
-            return Err(io::Error::other("too many TLS limiter are queued"));
+            return Err(io::Error::other("too many TLS handshakes are queued"));
         }
         queued.insert(site, here + 1);
         drop(queued);
-        let queued = &self.queued;
-        Ok(QueueSlot { queued, site })
+        Ok(DropGuard::new(site, |site| {
+            if let Entry::Occupied(mut here) = lock(&self.queued).entry(site) {
+                *here.get_mut() -= 1;
+                if *here.get() == 0 {
+                    here.remove();
+                }
+            }
+        }))
     }
 
     /// Exempts `address`, which a node of the cluster uses.
@@ -78,23 +85,6 @@ impl HandshakeLimiter {
             exempt.clear();
         }
         exempt.insert(address.to_canonical());
-    }
-}
-
-/// A slot in the queue, released on drop.
-struct QueueSlot<'a> {
-    queued: &'a Mutex<BTreeMap<IpAddr, usize>>,
-    site: IpAddr,
-}
-
-impl Drop for QueueSlot<'_> {
-    fn drop(&mut self) {
-        if let Entry::Occupied(mut here) = lock(self.queued).entry(self.site) {
-            *here.get_mut() -= 1;
-            if *here.get() == 0 {
-                here.remove();
-            }
-        }
     }
 }
 

@@ -4,12 +4,13 @@
 //! ignores the offer. A proxy may reject it, or let it hang; offers then pause.
 
 use std::io;
+use std::mem::DropGuard;
 
 use futures_util::FutureExt;
 use tokio::time::{Instant, timeout_at};
 
 use super::connection::{Connection, SendFailure};
-use super::pool::{Offers, Pool, PoolFlushGuard, PooledLink, Reusable, lock};
+use super::pool::{Offers, Pool, PooledLink, Reusable, flush_guard, lock};
 use super::{HttpClient, HttpError, HttpRequest, HttpResponse};
 use crate::clock;
 use crate::link::{self, Kind, Link, RPC_IDS};
@@ -31,10 +32,10 @@ impl HttpClient {
             let Some(id) = request.frame(&mut link.output, &mut heads) else {
                 return Ok(None);
             };
-            let guard = PoolFlushGuard::new(&pool);
+            let guard = flush_guard(&pool);
             self.receive(&pool, address, (link, heads), id)
                 .await
-                .inspect(|_| guard.disarm())
+                .inspect(|_| DropGuard::dismiss(guard))
         };
         let timed_out = |_| HttpError::Timeout {
             address: address.to_owned(),
@@ -66,7 +67,7 @@ impl HttpClient {
         // A pause begins now, because a proxy may let the offer hang.
         lock(&pool.offers).begin();
         let resume_offers = || *lock(&pool.offers) = Offers::default();
-        let guard = PoolFlushGuard::new(pool);
+        let guard = flush_guard(pool);
         let head = match connection
             .begin(address, offering(request.clone()).build(address)?)
             .await
@@ -75,7 +76,7 @@ impl HttpClient {
             Err(SendFailure::Unsent(_)) => return Ok(None),
             Err(SendFailure::Failed(error)) => return Err(error),
         };
-        guard.disarm();
+        DropGuard::dismiss(guard);
         if head.status() == 101 {
             let link = upgrade(connection, head).await;
             let link = link.map_err(|error| HttpError::interrupted(address, error))?;

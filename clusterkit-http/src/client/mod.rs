@@ -19,6 +19,7 @@ mod streaming;
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::mem::DropGuard;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -35,7 +36,7 @@ use connection::{Connection, SendFailure};
 pub use error::HttpError;
 pub use events::{ServerEvent, ServerEvents};
 pub use message::{HttpRequest, HttpResponse};
-use pool::{Pool, PoolFlushGuard, lock};
+use pool::{Pool, flush_guard, lock};
 #[cfg(feature = "tower")]
 pub(crate) use streaming::Download;
 
@@ -169,14 +170,14 @@ impl HttpClient {
             .unwrap_or(self.inner.limits.response_bytes);
         let mut message = request.build(address)?;
         if let Some(mut kept) = pool.connections.take() {
-            let guard = PoolFlushGuard::new(&pool);
+            let guard = flush_guard(&pool);
             is_sent.store(true, Ordering::Relaxed);
             match self
                 .exchange(address, &mut kept, message, limit, deadline, after)
                 .await
             {
                 Ok(response) => {
-                    guard.disarm();
+                    DropGuard::dismiss(guard);
                     pool.connections.put(kept);
                     return Ok(response);
                 }

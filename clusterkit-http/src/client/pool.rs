@@ -1,5 +1,6 @@
 //! [`Pool`]: the connections to one address that were opened with the same expectation.
 
+use std::mem::DropGuard;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -152,39 +153,20 @@ impl Offers {
     }
 }
 
-/// Closes all idle connections of a pool if an exchange on a pooled connection fails or is dropped. If the host is
-/// unreachable, the other connections are broken too, and each would cost a request its whole deadline.
-pub(super) struct PoolFlushGuard<'a> {
-    pool: Option<&'a Pool>,
-    since: Instant,
-}
-
 /// An exchange that ended sooner than this does not show that the other connections are broken.
 const FLUSH_AFTER: Duration = Duration::from_millis(50);
 
-impl<'a> PoolFlushGuard<'a> {
-    pub(super) fn new(pool: &'a Pool) -> Self {
-        Self {
-            pool: Some(pool),
-            since: clock::now(),
-        }
-    }
-
-    pub(super) fn disarm(mut self) {
-        self.pool = None;
-    }
-}
-
-impl Drop for PoolFlushGuard<'_> {
-    fn drop(&mut self) {
-        if let Some(pool) = self.pool
-            && clock::now().saturating_duration_since(self.since) >= FLUSH_AFTER
-        {
+/// Closes all idle connections of `pool` if an exchange on a pooled connection fails or is dropped. If the host is
+/// unreachable, the other connections are broken too, and each would cost a request its whole deadline.
+pub(super) fn flush_guard(pool: &Pool) -> DropGuard<(), impl FnOnce(())> {
+    let since = clock::now();
+    DropGuard::new((), move |()| {
+        if clock::now().saturating_duration_since(since) >= FLUSH_AFTER {
             lock(&pool.connections.kept).clear();
             #[cfg(feature = "server")]
             lock(&pool.links.kept).clear();
         }
-    }
+    })
 }
 
 /// Locks `mutex`, even after a panic: it protects plain collections, which stay valid.

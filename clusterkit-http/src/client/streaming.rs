@@ -1,6 +1,7 @@
 //! Exchanges whose bodies are not buffered, on the pools of an [`HttpClient`]. `tower/proxy.rs` forwards with them.
 
 use std::io;
+use std::mem::DropGuard;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,7 +17,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::connection::{Connection, Message, SendFailure};
-use super::pool::{Pool, PoolFlushGuard};
+use super::pool::{Pool, flush_guard};
 use super::{HttpClient, HttpError};
 use crate::clock;
 use crate::net::{BoxStream, Expect};
@@ -60,12 +61,12 @@ impl HttpClient {
                         .await?
                 }
             };
-            let guard = (!is_fresh).then(|| PoolFlushGuard::new(&pool));
+            let guard = (!is_fresh).then(|| flush_guard(&pool));
             is_sent.store(true, Ordering::Relaxed);
             match connection.begin(address, message).await {
                 Ok(response) => {
                     if let Some(guard) = guard {
-                        guard.disarm();
+                        DropGuard::dismiss(guard);
                     }
                     return Ok(response.map(|body| Download {
                         body,

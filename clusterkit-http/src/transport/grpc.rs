@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
+use std::mem::DropGuard;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -98,21 +99,6 @@ impl Slot {
 
     fn age(&self) -> Duration {
         clock::now().saturating_duration_since(*lock(&self.confirmed_at))
-    }
-}
-
-/// Drops the connection of a request that ends while the peer has been silent for a connect timeout. If the host has
-/// vanished, TCP would take minutes to notice. Requests in flight keep the connection until they end.
-struct SilenceGuard<'a> {
-    transport: &'a GrpcTransport,
-    slot: &'a Arc<Slot>,
-}
-
-impl Drop for SilenceGuard<'_> {
-    fn drop(&mut self) {
-        if self.slot.age() >= self.transport.limits.connect_timeout {
-            self.transport.discard(self.slot);
-        }
     }
 }
 
@@ -278,10 +264,13 @@ impl Transport for GrpcTransport {
             return self.fallback.send(to, kind, body).await;
         };
 
-        let _guard = SilenceGuard {
-            transport: self,
-            slot,
-        };
+        // If the host has vanished, TCP would take minutes to notice. So a request that ends while the peer has been
+        // silent for a connect timeout drops the connection. Requests in flight keep it until they end.
+        let _guard = DropGuard::new(slot, |slot| {
+            if slot.age() >= self.limits.connect_timeout {
+                self.discard(slot);
+            }
+        });
         let after = rpc::timeout_of(kind);
         let Ok(response) = timeout(after, self.call(&mut connection, to, kind, body)).await else {
             let peer = to.clone();
