@@ -1,6 +1,5 @@
 //! [`Problem`]: an error response of the agent, in the form of a node's (see the manual's page "HTTP API").
 
-use std::convert::Infallible;
 use std::fmt::Display;
 use std::future::ready;
 
@@ -57,10 +56,7 @@ impl Problem {
     }
 
     /// Returns what a service does for a request with `headers`.
-    pub(crate) fn refuse(
-        self,
-        headers: &HeaderMap,
-    ) -> BoxFuture<'static, Result<Response, Infallible>> {
+    pub(crate) fn refuse(self, headers: &HeaderMap) -> BoxFuture<'static, Result<Response, !>> {
         Box::pin(ready(Ok(self.respond(is_grpc(headers)))))
     }
 

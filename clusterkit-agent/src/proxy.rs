@@ -1,6 +1,5 @@
 //! The path of a client's request: to the owner of its key by [`OwnerLayer`], and there to the application.
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -87,7 +86,7 @@ pub(crate) fn start(
     let to_application = service_fn(move |request: Request| async move {
         let is_grpc = is_grpc(request.headers());
         let delivered = proxy.deliver(request).await;
-        Ok::<_, Infallible>(delivered.unwrap_or_else(|it| it.respond(is_grpc)))
+        Ok::<_, !>(delivered.unwrap_or_else(|it| it.respond(is_grpc)))
     });
     let make_handler = move |client: Option<Client>| -> Handler {
         // One for each connection, so that threads do not contend for its reference count.
@@ -248,7 +247,7 @@ impl Proxy {
 /// Sends `request`, and waits for the head of the response until `limit` after the end of the request.
 async fn send_within(run: &Run, request: Request, limit: Duration) -> Result<Response, Problem> {
     // The connection drops the body when it has sent all of it.
-    let (uploading, uploaded) = oneshot::channel::<Infallible>();
+    let (uploading, uploaded) = oneshot::channel::<!>();
     let keep_sender = move |error| {
         let _ = &uploading;
         error
@@ -291,9 +290,7 @@ fn join_lines(headers: &mut HeaderMap, name: HeaderName, separator: &[u8]) -> Re
     Ok(())
 }
 
-fn unbox(
-    body: Either<Body, impl HttpBody<Data = Bytes, Error = Infallible> + Send + 'static>,
-) -> Body {
+fn unbox(body: Either<Body, impl HttpBody<Data = Bytes, Error = !> + Send + 'static>) -> Body {
     match body {
         Either::Left(body) => body,
         Either::Right(whole) => Body::new(whole),

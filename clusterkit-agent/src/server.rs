@@ -1,6 +1,5 @@
 //! [`Server`]: a port of the agent, for HTTP/1.1 and HTTP/2.
 
-use std::convert::Infallible;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::pin::pin;
@@ -55,7 +54,7 @@ const REQUEST_LINE_BYTES: usize = 8 << 10;
 
 /// Responds to the requests of one connection.
 pub(crate) type Handler =
-    Box<dyn Fn(Request) -> BoxFuture<'static, Result<Response, Infallible>> + Send + Sync>;
+    Box<dyn Fn(Request) -> BoxFuture<'static, Result<Response, !>> + Send + Sync>;
 
 type MakeHandler = Box<dyn Fn(SocketAddr) -> Handler + Send + Sync>;
 

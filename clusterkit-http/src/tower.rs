@@ -12,7 +12,6 @@ pub mod proxy;
 pub mod rules;
 mod upload;
 
-use std::convert::Infallible;
 use std::fmt::Display;
 use std::future::{pending, poll_fn, ready};
 use std::io;
@@ -76,7 +75,7 @@ const NOT_IN_STATUS: &AsciiSet = &CONTROLS.add(b'%');
 pub type BodyError = Box<dyn std::error::Error + Send + Sync>;
 
 /// An in-memory body: that of another node's response, or of an error response.
-pub type WholeBody = UnsyncBoxBody<Bytes, Infallible>;
+pub type WholeBody = UnsyncBoxBody<Bytes, !>;
 
 /// A body that is read while it arrives.
 pub type StreamedBody = UnsyncBoxBody<Bytes, io::Error>;
@@ -355,10 +354,10 @@ where
     B::Error: Into<BodyError>,
 {
     type Response = HyperResponse<UnsyncBoxBody<Bytes, io::Error>>;
-    type Error = Infallible;
-    type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
+    type Error = !;
+    type Future = BoxFuture<'static, Result<Self::Response, !>>;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 

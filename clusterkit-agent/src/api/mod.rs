@@ -5,7 +5,6 @@ pub(crate) mod operator;
 pub(crate) mod receipts;
 pub(crate) mod state;
 
-use std::convert::Infallible;
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
@@ -210,7 +209,7 @@ async fn owned(State(agent): Agent) -> impl IntoResponse {
             json!({ "until_ms": until_ms, "partitions": tokens })
         );
         let pause = left.map_or(RENEWAL.1, |it| (it / 4).clamp(RENEWAL.0, RENEWAL.1));
-        Some((Ok::<_, Infallible>(line), (agent, changes, pause)))
+        Some((Ok::<_, !>(line), (agent, changes, pause)))
     });
     (
         [(CONTENT_TYPE, "application/x-ndjson")],

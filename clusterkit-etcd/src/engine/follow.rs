@@ -4,7 +4,6 @@
 //! etcd's history is never needed. Watches can lose events or stay silent, so the follower counts the entries against
 //! the version of `head`, and polls.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use clusterkit_core::id::LogIndex;
@@ -334,7 +333,7 @@ impl Follower {
         compare
     }
 
-    async fn apply_events(&mut self, watch: &mut Watch) -> Result<Infallible, ReadError> {
+    async fn apply_events(&mut self, watch: &mut Watch) -> Result<!, ReadError> {
         let shared = Arc::clone(&self.shared);
         let keys = &shared.keys;
         loop {
@@ -417,7 +416,7 @@ impl Follower {
 }
 
 /// Polls until the watch has missed something.
-async fn monitor(shared: &Shared) -> Result<Infallible, ReadError> {
+async fn monitor(shared: &Shared) -> Result<!, ReadError> {
     let interval = shared.context.heartbeat * POLL_HEARTBEATS;
     let mut polls = 0;
     loop {

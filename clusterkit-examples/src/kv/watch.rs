@@ -1,6 +1,5 @@
 //! `GET /kv/watch`: the change feed as server-sent events.
 
-use std::convert::Infallible;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
@@ -78,7 +77,7 @@ pub(super) async fn watch<S: KvStore>(
     });
     // One system call for the events that are ready together.
     let batches = stream::iter([first]).chain(events).ready_chunks(BATCH_MAX);
-    let body = Body::from_stream(batches.map(|it| Ok::<_, Infallible>(it.concat())));
+    let body = Body::from_stream(batches.map(|it| Ok::<_, !>(it.concat())));
     (HEAD, body).into_response()
 }
 

@@ -1,6 +1,5 @@
 //! Serves connections that begin with HTTP/2, as those of gRPC clients do.
 
-use std::convert::Infallible;
 use std::future::Future;
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;
@@ -48,7 +47,7 @@ pub(super) async fn serve<S>(
     ending: &CancellationToken,
 ) -> hyper::Result<()>
 where
-    S: HttpService<Incoming, ResBody = TrackedBody, Error = Infallible>,
+    S: HttpService<Incoming, ResBody = TrackedBody, Error = !>,
     S::Future: Send + 'static,
 {
     let (requests, mut new) = unbounded_channel();

@@ -5,7 +5,6 @@ mod parked;
 mod session;
 mod shared;
 
-use std::convert::Infallible;
 use std::net::IpAddr;
 use std::panic::AssertUnwindSafe;
 use std::pin::{Pin, pin};
@@ -173,7 +172,7 @@ impl Service {
             let mut in_flight = known.request(&shared.clock);
             async move {
                 let response = shared.respond(request, &state, &mut in_flight).await;
-                Ok::<_, Infallible>(response.map(|body| TrackedBody::new(body, in_flight)))
+                Ok::<_, !>(response.map(|body| TrackedBody::new(body, in_flight)))
             }
         });
         #[cfg(feature = "tower")]

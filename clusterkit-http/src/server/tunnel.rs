@@ -3,7 +3,6 @@
 //! hyper gives an upgraded connection away for good. The server must still count and close it, and so must the owner of
 //! a key. So they keep the real connection, and give the application one end of an in-memory pipe.
 
-use std::convert::Infallible;
 use std::fmt;
 use std::future::{pending, ready};
 use std::io;
@@ -62,7 +61,7 @@ impl Tunnel {
             upgrade.get_or_init(|| hyper::upgrade::on(request));
             let mut response = Response::new(String::new());
             *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
-            ready(Ok::<_, Infallible>(response))
+            ready(Ok::<_, !>(response))
         });
         let served = http1::Builder::new()
             .header_read_timeout(None)

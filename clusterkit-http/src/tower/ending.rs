@@ -1,6 +1,5 @@
 //! Ends a streamed response early, in a way that its receiver notices.
 
-use std::convert::Infallible;
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -97,12 +96,12 @@ struct WithoutErrors {
 
 impl Body for WithoutErrors {
     type Data = Bytes;
-    type Error = Infallible;
+    type Error = !;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, !>>> {
         let Some(body) = &mut self.body else {
             return Poll::Ready(None);
         };

@@ -6,7 +6,6 @@
 //! waits, takes a stream slot instead of a place in the pool, so that it cannot starve them.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::fmt;
 use std::io;
 use std::net::IpAddr;
@@ -512,7 +511,7 @@ fn whole(data: Bytes, is_sized: bool, headers: &mut HeaderMap) -> WholeBody {
         None => Vec::new(),
     };
     headers.remove(CONTENT_LENGTH);
-    StreamBody::new(stream::iter(frames.into_iter().map(Ok::<_, Infallible>))).boxed_unsync()
+    StreamBody::new(stream::iter(frames.into_iter().map(Ok::<_, !>))).boxed_unsync()
 }
 
 /// Marks a response of the application with status 429 or 503 as one that had no effect.

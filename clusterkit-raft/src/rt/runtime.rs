@@ -6,7 +6,6 @@
 //! openraft counts a heartbeat as failed after one heartbeat interval, which is too short on a busy machine. So its
 //! timeouts are raised here, and `rpc/network.rs` sets the timeout of each request.
 
-use std::convert::Infallible;
 use std::future::Future;
 use std::time::Duration;
 
@@ -26,17 +25,17 @@ pub(crate) struct Runtime(TokioRuntime);
 pub(crate) struct ThreadRng;
 
 impl TryRng for ThreadRng {
-    type Error = Infallible;
+    type Error = !;
 
-    fn try_next_u32(&mut self) -> Result<u32, Infallible> {
+    fn try_next_u32(&mut self) -> Result<u32, !> {
         Ok(fastrand::u32(..))
     }
 
-    fn try_next_u64(&mut self) -> Result<u64, Infallible> {
+    fn try_next_u64(&mut self) -> Result<u64, !> {
         Ok(fastrand::u64(..))
     }
 
-    fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), Infallible> {
+    fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), !> {
         fastrand::fill(bytes);
         Ok(())
     }

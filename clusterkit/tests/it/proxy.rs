@@ -4,7 +4,6 @@
 mod any_node;
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::future::{Ready, ready};
 use std::io;
 use std::net::SocketAddr;
@@ -182,7 +181,7 @@ impl Pair {
         let chunks = stream::poll_fn(move |context| chunks.poll_recv(context));
         let request = Request::post(format!("/api/{}/call", self.key))
             .header("content-type", "application/grpc")
-            .body(Body::from_stream(chunks.map(Ok::<_, Infallible>)));
+            .body(Body::from_stream(chunks.map(Ok::<_, !>)));
         let response = connection.call(request.unwrap()).await.unwrap();
         (connection, sender, Body::new(response.into_body()))
     }
@@ -290,7 +289,7 @@ async fn upload(State(probe): State<Arc<Probe>>, body: Body) -> String {
 async fn download(State(probe): State<Arc<Probe>>) -> Body {
     Body::from_stream(stream::iter(0..LARGE / CHUNK.len()).map(move |_| {
         probe.produced.fetch_add(CHUNK.len(), Ordering::SeqCst);
-        Ok::<_, Infallible>(&CHUNK[..])
+        Ok::<_, !>(&CHUNK[..])
     }))
 }
 
@@ -300,7 +299,7 @@ async fn events(key: OwnedKey) -> Body {
     let lines = stream::iter(["hello\n"])
         .chain(goodbye)
         .chain(stream::pending());
-    Body::from_stream(lines.map(Ok::<_, Infallible>))
+    Body::from_stream(lines.map(Ok::<_, !>))
 }
 
 /// Echoes one message, and keeps the socket open after the ownership.
@@ -336,15 +335,15 @@ struct Plain;
 
 impl Service<Request> for Plain {
     type Response = Response<StreamedBody>;
-    type Error = Infallible;
-    type Future = Ready<Result<Self::Response, Infallible>>;
+    type Error = !;
+    type Future = Ready<Result<Self::Response, !>>;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 
     fn call(&mut self, _: Request) -> Self::Future {
-        let lines = stream::iter([Ok::<_, Infallible>("hello\n")]).chain(stream::pending());
+        let lines = stream::iter([Ok::<_, !>("hello\n")]).chain(stream::pending());
         let body = Body::from_stream(lines).map_err(io::Error::other);
         ready(Ok(Response::new(body.boxed_unsync())))
     }

@@ -2,7 +2,6 @@
 //! partitions at the same time, and replies in the order of the requests.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,7 +41,7 @@ pub(super) async fn serve(
     network: Arc<dyn Network>,
     listener: Box<dyn Listener>,
     password: Option<PasswordCheck>,
-) -> Infallible {
+) -> ! {
     // The node needs files too.
     let limit = CONNECTIONS_MAX.min(network.open_file_limit().unwrap_or(usize::MAX) / 4);
     let (store, prober) = (Arc::new(Store::new(node)), Arc::new(Prober::new(network)));
@@ -320,7 +319,7 @@ impl Connection {
         tokio::select! {
             biased;
             written = self.writer.write_all(&self.output) => written?,
-            never = self.requests.read_ahead(), if self.session.is_authenticated() => match never {},
+            never = self.requests.read_ahead(), if self.session.is_authenticated() => never,
         }
         self.output.clear();
         self.output.shrink_to(2 * IO_BYTES);

@@ -92,7 +92,7 @@ async fn run_node() -> anyhow::Result<()> {
     // During a graceful shutdown, clients are redirected to the new primaries.
     tokio::select! {
         stopped = node.run_until_signal() => Ok(stopped?),
-        never = connection::serve(node.clone(), settings.network(), listener, password) => match never {},
+        never = connection::serve(node.clone(), settings.network(), listener, password) => never,
     }
 }
 

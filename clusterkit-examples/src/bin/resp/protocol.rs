@@ -1,6 +1,5 @@
 //! The bytes of RESP: [`Requests`] from a client, and each [`Reply`] in version 2 or 3 of the protocol.
 
-use std::convert::Infallible;
 use std::fmt::Display;
 
 use bytes::{Buf as _, Bytes};
@@ -54,7 +53,7 @@ impl Requests {
         matches!(self.reader.read_buf(&mut self.arrived).await, Ok(1..))
     }
 
-    pub(super) async fn read_ahead(&mut self) -> Infallible {
+    pub(super) async fn read_ahead(&mut self) -> ! {
         while self.buffered() < READ_AHEAD_BYTES && self.read().await {}
         std::future::pending().await
     }

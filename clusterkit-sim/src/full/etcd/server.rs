@@ -1,6 +1,5 @@
 //! [`Server`]: a [`Store`] behind etcd's gRPC calls `Txn` and `Watch`, with the ways in which these fail.
 
-use std::convert::Infallible;
 use std::future::ready;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -88,7 +87,7 @@ impl Server {
         let respond = hyper::service::service_fn(|request: hyper::Request<Incoming>| {
             let server = self.clone();
             async move {
-                Ok::<_, Infallible>(match request.uri().path() {
+                Ok::<_, !>(match request.uri().path() {
                     "/etcdserverpb.KV/Txn" => {
                         Grpc::new(ProstCodec::default())
                             .unary(server, request)

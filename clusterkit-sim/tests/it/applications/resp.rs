@@ -201,7 +201,7 @@ impl Program for Counters {
         };
         tokio::select! {
             () = stopping => Ok(()),
-            never = connection::serve(node.clone(), process.network(), listener, None) => match never {},
+            never = connection::serve(node.clone(), process.network(), listener, None) => never,
         }
     }
 

@@ -1,6 +1,5 @@
 //! [`OwnerLayer`] in a build with `panic = "abort"`. `tests/it/proxy.rs` covers other builds.
 
-use std::convert::Infallible;
 use std::future::{Ready, ready};
 use std::io;
 use std::task::{Context, Poll};
@@ -23,10 +22,10 @@ struct Download;
 
 impl<B> Service<Request<B>> for Download {
     type Response = Response<StreamedBody>;
-    type Error = Infallible;
-    type Future = Ready<Result<Self::Response, Infallible>>;
+    type Error = !;
+    type Future = Ready<Result<Self::Response, !>>;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 
