@@ -304,7 +304,7 @@ impl EtcdServer {
             return Err(io::Error::other(format!("etcdctl {arguments:?}: {error}")));
         }
         written.transpose()?;
-        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+        Ok(String::from_utf8_lossy_owned(output.stdout))
     }
 
     fn responsive(&self) -> impl Iterator<Item = usize> {

@@ -38,7 +38,7 @@ impl Label {
 impl ProgramStore for Label {
     fn read_label(&self) -> io::Result<Option<String>> {
         let label = self.directory.read(FILE)?;
-        Ok(label.map(|it| String::from_utf8_lossy(&it).into_owned()))
+        Ok(label.map(String::from_utf8_lossy_owned))
     }
 
     fn write_label(&self, label: &str) -> io::Result<()> {

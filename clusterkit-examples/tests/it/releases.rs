@@ -221,7 +221,7 @@ impl Node {
     }
 
     fn log(&self) -> String {
-        String::from_utf8_lossy(&fs::read(&self.log).unwrap()).into_owned()
+        String::from_utf8_lossy_owned(fs::read(&self.log).unwrap())
     }
 
     /// Waits for the start. Returns the address of the node, or the log if the process fails.

@@ -199,7 +199,7 @@ impl ClusterApi {
         let topology = &view.topology;
         let id = topology.partition(&key);
         let document = KeyDocument {
-            key: String::from_utf8_lossy(&key).into_owned(),
+            key: String::from_utf8_lossy_owned(key),
             partition: partition_document(topology, id),
             primary: topology.primary(id).map(|node| self.show(node)),
             replicas: topology.replicas(id).map(|n| self.show(n)).collect(),

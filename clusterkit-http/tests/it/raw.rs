@@ -21,5 +21,5 @@ pub(crate) async fn talk(address: SocketAddr, bytes: &[u8]) -> String {
         }
         answer.extend_from_slice(&part[..read]);
     }
-    String::from_utf8_lossy(&answer).into_owned()
+    String::from_utf8_lossy_owned(answer)
 }

@@ -35,7 +35,7 @@ use std::io;
 /// impl ProgramStore for Records {
 ///     fn read_label(&self) -> io::Result<Option<String>> {
 ///         let label = self.0.read("label")?;
-///         Ok(label.map(|label| String::from_utf8_lossy(&label).into_owned()))
+///         Ok(label.map(String::from_utf8_lossy_owned))
 ///     }
 ///
 ///     fn write_label(&self, label: &str) -> io::Result<()> {

@@ -40,7 +40,7 @@ impl Settings {
                 .read(name)
                 .ok()?
                 .filter(|_| self.storage.is_none())?;
-            Some(String::from_utf8_lossy(&content).into_owned())
+            Some(String::from_utf8_lossy_owned(content))
         };
         if let Some(original) = read(COPY_FILE) {
             let (path, original) = (self.directory.path(), original.trim().escape_debug());

@@ -365,7 +365,7 @@ impl Wire {
             let read = timeout(LIMIT, self.0.read_until(b'\n', &mut text)).await;
             assert_ne!(read.unwrap().unwrap(), 0, "{}", text.escape_ascii());
         }
-        String::from_utf8_lossy(&text).into_owned()
+        String::from_utf8_lossy_owned(text)
     }
 
     async fn head(&mut self) -> String {
@@ -376,7 +376,7 @@ impl Wire {
     async fn rest(&mut self) -> String {
         let mut rest = Vec::new();
         let _ = timeout(LIMIT, self.0.read_to_end(&mut rest)).await.unwrap();
-        String::from_utf8_lossy(&rest).into_owned()
+        String::from_utf8_lossy_owned(rest)
     }
 
     /// Completes a WebSocket handshake, and has a message echoed.

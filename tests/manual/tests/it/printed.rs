@@ -242,7 +242,7 @@ fn answer(request: &str, dir: &Path) -> String {
         .current_dir(dir)
         .output()
         .unwrap();
-    let errors = String::from_utf8_lossy(&request.stderr).into_owned();
+    let errors = String::from_utf8_lossy_owned(request.stderr);
     assert!(request.status.success(), "{errors}");
     String::from_utf8(request.stdout).unwrap()
 }

@@ -205,7 +205,7 @@ fn output(args: &[&str]) -> anyhow::Result<String> {
         let said = String::from_utf8_lossy(&done.stderr);
         bail!("`ip {}`: {}", args.join(" "), said.trim());
     }
-    Ok(String::from_utf8_lossy(&done.stdout).into_owned())
+    Ok(String::from_utf8_lossy_owned(done.stdout))
 }
 
 /// Returns the third byte of a subnet that this machine does not use.
