@@ -369,6 +369,7 @@ impl Listener for SecuredListener {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::sync::Mutex;
 
     use clusterkit_core::id::{ClusterId, KeyId, LogIndex, RaftId};
@@ -538,7 +539,7 @@ mod tests {
         let linked = network(&member, &renewed, anchors.clone());
         let (_, server) = connect_once(&joining, &linked).await.unwrap();
         let introduced = Issuer::Token(token.id());
-        assert!(matches!(server, Proof::Key(proof) if proof.issuer == Some(introduced)));
+        assert_matches!(server, Proof::Key(proof) if proof.issuer == Some(introduced));
         // So do members that trust only the previous CA.
         let (_, server) = connect_once(&inside, &linked).await.unwrap();
         assert_eq!(server, known);

@@ -1,5 +1,6 @@
 //! Tests of calls: which nodes are asked, which calls are repeated, and the deadline.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -237,16 +238,13 @@ async fn a_call_that_is_not_idempotent_is_never_repeated_after_an_unknown_outcom
     })
     .await;
     let error = result.unwrap_err();
-    assert!(
-        matches!(
-            error,
-            CallError::Unknown {
-                attempts: 1,
-                source: Some(_),
-                ..
-            }
-        ),
-        "{error:?}"
+    assert_matches!(
+        error,
+        CallError::Unknown {
+            attempts: 1,
+            source: Some(_),
+            ..
+        }
     );
     assert!(!error.is_without_effect());
     assert_eq!(asked.len(), 1);
@@ -263,10 +261,7 @@ async fn an_attempt_cut_off_by_the_deadline_has_an_unknown_outcome() {
         let call = client.call(b"a").idempotent(idempotent).deadline(ms(60));
         let result = soon(call.send(|_| std::future::pending::<Result<(), Failure>>())).await;
         let error = result.unwrap_err();
-        assert!(
-            matches!(error, CallError::Unknown { source: None, .. }),
-            "{error:?}"
-        );
+        assert_matches!(error, CallError::Unknown { source: None, .. });
     }
 }
 
@@ -309,7 +304,7 @@ async fn an_answer_is_final() {
     let call = client.call(b"a").idempotent(true);
     let (result, asked) = asked(call, |_, _| Err::<(), _>(Failure(CallOutcome::Fatal))).await;
     let error = result.unwrap_err();
-    assert!(matches!(error, CallError::Refused { .. }), "{error:?}");
+    assert_matches!(error, CallError::Refused { .. });
     assert_eq!(error.to_string(), "node-1 refused the call on partition 9");
     assert_eq!(error.attempt_error().unwrap().0, CallOutcome::Fatal);
     assert_eq!(asked.len(), 1);
@@ -333,10 +328,7 @@ async fn retries_end_where_the_policy_says() {
         Err::<(), _>(Failure(CallOutcome::Unavailable))
     })
     .await;
-    assert!(matches!(
-        result.unwrap_err(),
-        CallError::Unserved { attempts: 3, .. }
-    ));
+    assert_matches!(result.unwrap_err(), CallError::Unserved { attempts: 3, .. });
     assert_eq!(asked.len(), 3);
 }
 
@@ -351,7 +343,7 @@ async fn a_call_waits_until_the_partition_has_a_primary() {
     soon(client.wait_for_epoch(Epoch(2))).await;
     let (result, _) = asked(client.call(b"a").deadline(ms(50)), |_, _| Ok(())).await;
     let error = result.unwrap_err();
-    assert!(matches!(error, CallError::NoTarget { .. }), "{error:?}");
+    assert_matches!(error, CallError::NoTarget { .. });
     assert!(
         error
             .to_string()
@@ -448,10 +440,7 @@ async fn without_a_retry_budget_calls_wait_for_another_route() {
     let client = client.await.unwrap();
     let call = || client.call(b"a").deadline(ms(300));
     let (result, first) = asked::<()>(call(), |_, _| Err(Failure(CallOutcome::Unavailable))).await;
-    assert!(matches!(
-        result,
-        Err(CallError::Unserved { attempts: 1, .. })
-    ));
+    assert_matches!(result, Err(CallError::Unserved { attempts: 1, .. }));
     assert_eq!(first, ["node-1"], "the call was not repeated");
     let read = call().idempotent(true).read_from(ReadFrom::PrimaryFirst);
     let (result, read) = asked(read, |target, _| match target.id().as_str() {

@@ -1,5 +1,6 @@
 //! Tests of connecting: dead seeds, hanging seeds, no seeds, an unknown hash algorithm.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use clusterkit_client::{Client, ConnectError, HttpSource, HttpSourceTimeouts};
@@ -75,7 +76,7 @@ async fn a_client_started_before_the_cluster_waits_for_it_when_told_to() {
 async fn malformed_seeds_are_refused_before_any_node_is_asked() {
     let check = async |seeds: Vec<&str>, expected: &str| {
         let error = soon(Client::connect(seeds)).await.unwrap_err();
-        assert!(matches!(error, ConnectError::Config(_)), "{error:?}");
+        assert_matches!(error, ConnectError::Config(_));
         assert_eq!(error.to_string(), expected);
     };
     check(vec![], "seeds is `0`, must be 1 to 256 addresses").await;
@@ -110,8 +111,5 @@ async fn a_seed_that_returns_no_topology_counts_as_no_answer() {
     let error = soon(Client::connect([node.address.as_str()]))
         .await
         .unwrap_err();
-    assert!(
-        matches!(error, ConnectError::NoSeedAnswered { .. }),
-        "{error:?}"
-    );
+    assert_matches!(error, ConnectError::NoSeedAnswered { .. });
 }

@@ -1,5 +1,6 @@
 //! `Call::send_http`: only a 2xx response is a success.
 
+use std::assert_matches;
 use std::fmt::Debug;
 use std::future::ready;
 use std::time::Duration;
@@ -93,18 +94,18 @@ async fn a_refusal_is_retried_and_never_a_success() {
     assert_eq!(put(&[503, 429, 421, 201], OURS, false).await.unwrap(), 201);
     assert_eq!(put(&[500, 200], OURS, true).await.unwrap(), 200);
     let error = put(&[500], OURS, false).await.unwrap_err();
-    assert!(matches!(error, CallError::Unknown { .. }), "{error:?}");
+    assert_matches!(error, CallError::Unknown { .. });
     let error = put(&[404], "", true).await.unwrap_err();
     let source = error.attempt_error().unwrap();
-    assert!(matches!(error, CallError::Refused { .. }), "{error:?}");
-    assert!(matches!(source, HttpError::Status { status: 404, .. }));
+    assert_matches!(error, CallError::Refused { .. });
+    assert_matches!(source, HttpError::Status { status: 404, .. });
 }
 
 #[tokio::test]
 async fn only_an_idempotent_call_is_retried_after_a_status_that_may_be_a_proxys() {
     for status in [429, 503] {
         let error = put(&[status], "", false).await.unwrap_err();
-        assert!(matches!(error, CallError::Unknown { .. }), "{error:?}");
+        assert_matches!(error, CallError::Unknown { .. });
         assert_eq!(put(&[status, 200], "", true).await.unwrap(), 200);
     }
 }
@@ -121,7 +122,7 @@ async fn reqwest_tells_a_nodes_refusal_from_a_proxys() {
         201
     );
     let error = respond(&[503], "", send).await.unwrap_err();
-    assert!(matches!(error, CallError::Unknown { .. }), "{error:?}");
+    assert_matches!(error, CallError::Unknown { .. });
 }
 
 #[tokio::test]
@@ -129,7 +130,7 @@ async fn only_a_redirect_to_the_owner_is_followed() {
     let followed = put(&[307, 200], "x-clusterkit-owner: SELF\r\n", false).await;
     assert_eq!(followed.unwrap(), 200);
     let error = put(&[307], "location: //SELF/a\r\n", false).await;
-    assert!(matches!(error, Err(CallError::Refused { .. })), "{error:?}");
+    assert_matches!(error, Err(CallError::Refused { .. }));
 }
 
 #[tokio::test]

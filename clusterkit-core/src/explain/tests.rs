@@ -3,6 +3,7 @@
 use alloc::string::{String, ToString};
 use alloc::vec;
 use alloc::vec::Vec;
+use core::assert_matches;
 
 use super::*;
 use crate::event::PlanTrigger;
@@ -127,10 +128,7 @@ fn a_joining_node_is_given_its_share_and_the_others_keep_theirs() {
     let stays = (0..16).find(|p| !gained.contains(p)).unwrap();
     let all = record.explain(Some(PartitionId(stays)), None).unwrap();
     assert!(all.placed.iter().all(|it| it.outcome == Outcome::Kept));
-    assert!(matches!(
-        all.placed[0].reasons[..],
-        [Reason::KeptForFree { .. }, ..]
-    ));
+    assert_matches!(all.placed[0].reasons[..], [Reason::KeptForFree { .. }, ..]);
     let absent = reasons(&record, Some(stays), Some("d"));
     assert!(
         absent.iter().any(|it| matches!(

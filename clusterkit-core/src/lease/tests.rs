@@ -6,6 +6,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec;
 use alloc::vec::Vec;
+use core::assert_matches;
 use core::time::Duration;
 
 use super::{
@@ -371,10 +372,7 @@ fn a_new_primary_gets_no_token_before_the_old_one_has_applied_the_change_and_end
     renew(&mut book, &mut new, &log, 2_020);
     assert!(new.awaits_fence() && !old.awaits_fence());
     let refused = new.token(partition, at(2_030));
-    assert!(
-        matches!(refused, Err(NoToken::NotReleased { .. })),
-        "{refused:?}"
-    );
+    assert_matches!(refused, Err(NoToken::NotReleased { .. }));
     assert_eq!(old.check(&token, at(2_030)), Ok(()));
     // The old primary applies the change, and its token ends.
     let lost = old.observe(log.last());

@@ -2,6 +2,7 @@
 
 use alloc::boxed::Box;
 use alloc::vec;
+use core::assert_matches;
 
 use super::joining::{Greeting, Peer, SearchState};
 use super::message::{CopiesSeen, CopyNews, JoinReply, JoinRequest, Wanted};
@@ -241,11 +242,9 @@ fn a_leader_names_itself_in_the_log_before_it_proposes_anything_else() {
             break;
         }
     }
-    assert!(
-        matches!(
-            order[..],
-            [Command::Lead { term: 2, .. }, Command::Announce { .. }]
-        ),
+    assert_matches!(
+        order[..],
+        [Command::Lead { term: 2, .. }, Command::Announce { .. }],
         "{order:?}"
     );
 }
@@ -256,10 +255,10 @@ fn an_announcement_that_waits_for_the_name_of_the_leader_ends_with_the_leadershi
     let me = node.me();
     node.apply_down(me);
     let first = proposals(&node.see(me, 2));
-    assert!(matches!(first[..], [(_, 2, Command::Lead { .. })]));
+    assert_matches!(first[..], [(_, 2, Command::Lead { .. })]);
     node.see(RaftId::BOOTSTRAP, 3);
     let again = proposals(&node.see(me, 4));
-    assert!(matches!(again[..], [(_, 4, Command::Lead { .. })]));
+    assert_matches!(again[..], [(_, 4, Command::Lead { .. })]);
     let lead = again[0].2.clone();
     node.apply(&lead);
     let (correlation_id, result) = (again[0].0, Ok(node.applied()));
@@ -270,7 +269,7 @@ fn an_announcement_that_waits_for_the_name_of_the_leader_ends_with_the_leadershi
     });
     outputs.extend(node.wait(INTERVAL));
     let next = proposals(&outputs);
-    assert!(matches!(next[..], [(_, 4, Command::Announce { .. })]));
+    assert_matches!(next[..], [(_, 4, Command::Announce { .. })]);
 }
 
 #[test]
@@ -398,7 +397,7 @@ fn a_grant_for_an_answered_report_makes_the_lease_live() {
         correlation_id,
         reply,
     });
-    assert!(matches!(outputs[..], [Output::Publish, ..]), "{outputs:?}");
+    assert_matches!(outputs[..], [Output::Publish, ..], "{outputs:?}");
     assert!(node.member.view().lease.is_live(node.now));
     node.wait(Duration::from_secs(1));
     assert!(!node.member.view().lease.is_live(node.now));

@@ -1,5 +1,6 @@
 //! The feature level of the cluster: it rises when the last member is upgraded, and never falls.
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use clusterkit_core::command::{Command, Rejected};
@@ -57,14 +58,14 @@ fn the_level_rises_with_the_last_upgraded_member_and_then_older_builds_are_refus
     world.down(&[3]);
     let older = start_as(&world, 3, FEATURE_LEVEL);
     let refused = world.refused(older);
-    assert!(matches!(
+    assert_matches!(
         refused,
         Rejected::OlderFeatureLevel {
             given: FEATURE_LEVEL,
             current: NEXT,
             ..
         }
-    ));
+    );
     assert_eq!(
         refused.to_string(),
         format!("node `n3` supports feature level {FEATURE_LEVEL}, the cluster uses {NEXT}")
@@ -257,10 +258,7 @@ fn the_leader_of_each_term_is_recorded_once() {
     // A late command of a former leader.
     check(1, 4, None);
     assert_eq!(world.state.term(), 5);
-    assert!(matches!(
-        world.refused(lead(9, 6)),
-        Rejected::UnknownNode { .. }
-    ));
+    assert_matches!(world.refused(lead(9, 6)), Rejected::UnknownNode { .. });
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! The findings of the status, the stops that they forbid, and their page in the manual.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -113,10 +114,7 @@ fn beside_a_full_disk_only_its_own_node_may_stop() {
     let step = |world: &World, node| prestop(&world.state, RaftId(node), StopFacts::default(), AT);
     assert_eq!(step(&world, 1), Prestop::Wait(answer.to_string()));
     world.refused(reserve(1));
-    assert!(matches!(
-        step(&world, 3),
-        Prestop::Reserve { force: false, .. }
-    ));
+    assert_matches!(step(&world, 3), Prestop::Reserve { force: false, .. });
 
     // A node must be able to stop for a larger disk, although writes fail already.
     report(&mut world, 2, Health::Unhealthy, FULL);

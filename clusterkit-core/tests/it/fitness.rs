@@ -1,6 +1,7 @@
 //! Rules 4 and 5: an unhealthy node hands its primaries over without moving data, and a node that goes down
 //! repeatedly has a longer repair delay.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use clusterkit_core::command::{Command, Rejected};
@@ -98,10 +99,7 @@ fn a_health_report_ends_with_its_process_and_a_late_one_is_refused() {
     world.restart(1);
     assert_eq!(world.state.unhealthy_report(RaftId(1)), None);
     let refused = world.refused(report);
-    assert!(
-        matches!(refused, Rejected::StaleIncarnation { .. }),
-        "{refused}"
-    );
+    assert_matches!(refused, Rejected::StaleIncarnation { .. }, "{refused}");
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Before an announced restart a node hands its primaries over. No data is copied, and the node gets
 //! its primaries back when it returns.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use clusterkit_core::adjust::Adjustment;
@@ -127,7 +128,7 @@ fn a_plan_computed_before_an_intent_was_withdrawn_is_refused() {
     let (placement, _) = request.compute(&MinimalMove::default()).unwrap();
     declare(&mut world, "node-2", None, false).unwrap();
     let refused = world.apply(&request.command(&placement)).unwrap_err();
-    assert!(matches!(refused, Rejected::StaleRoles { .. }), "{refused}");
+    assert_matches!(refused, Rejected::StaleRoles { .. }, "{refused}");
     world.run(Duration::from_secs(5));
     assert_eq!(primaries(&world, two).len(), 9);
 }
@@ -400,10 +401,7 @@ fn rule_10_a_restart_that_would_leave_too_few_copies_is_refused_unless_forced() 
     world.processes.get_mut(&one).unwrap().up = false;
     world.run(Duration::from_secs(3));
     let refused = declare(&mut world, "node-2", Some(RESTART), false).unwrap_err();
-    assert!(
-        matches!(&refused, Rejected::MayNotStop { lost, .. } if !lost.is_empty()),
-        "{refused}"
-    );
+    assert_matches!(&refused, Rejected::MayNotStop { lost, .. } if !lost.is_empty(), "{refused}");
 }
 
 #[test]

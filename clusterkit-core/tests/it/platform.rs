@@ -1,5 +1,6 @@
 //! What a node tells its platform: whether it has its data, and when it may stop.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use clusterkit_core::alarm::{Alarm, AlarmKind};
@@ -75,13 +76,10 @@ fn one_stop_copies_nothing_and_the_next_waits_until_that_node_is_in_sync() {
     assert_eq!(world.copies, copies);
 
     request_stop(&mut world, 2);
-    assert!(matches!(step(&world, 2), Prestop::Wait(_)));
+    assert_matches!(step(&world, 2), Prestop::Wait(_));
     world.restart(world.nth(3));
     world.run(Duration::from_secs(1));
-    assert!(matches!(
-        step(&world, 2),
-        Prestop::Reserve { force: false, .. }
-    ));
+    assert_matches!(step(&world, 2), Prestop::Reserve { force: false, .. });
 }
 
 #[test]
@@ -91,7 +89,7 @@ fn nodes_that_the_cluster_cannot_spare_together_leave() {
     for node in 4..=7 {
         assert_eq!(step(&world, node), Prestop::Leave(vec![world.nth(node)]));
         drain(&mut world, &format!("node-{node}"), true);
-        assert!(matches!(step(&world, node), Prestop::Wait(_)));
+        assert_matches!(step(&world, node), Prestop::Wait(_));
     }
     world.run(Duration::from_secs(2));
     (4..=7).for_each(|node| assert_eq!(step(&world, node), Prestop::Stop));
@@ -144,10 +142,7 @@ fn with_the_desired_size_only_the_surplus_leaves_and_a_restart_waits_for_it() {
     let mut world = Cluster::settled(5, 3);
     (4..=5).for_each(|node| request_stop(&mut world, node));
     assert_eq!(step_towards(&world, 5, 0), Prestop::Stop);
-    assert!(matches!(
-        step_towards(&world, 5, 5),
-        Prestop::Reserve { .. }
-    ));
+    assert_matches!(step_towards(&world, 5, 5), Prestop::Reserve { .. });
 
     (1..=3).for_each(|node| request_stop(&mut world, node));
     let surplus = Vec::from_iter((2..=5).map(|node| world.nth(node)));
@@ -247,7 +242,7 @@ fn when_all_stop_only_ephemeral_nodes_that_expect_a_successor_wait() {
     }
     // The requests of the others have expired, so these nodes were left running.
     world.run(STOP_REQUEST_TTL + Duration::from_secs(1));
-    assert!(matches!(step(&world, 1), Prestop::Reserve { .. }));
+    assert_matches!(step(&world, 1), Prestop::Reserve { .. });
 }
 
 #[test]
@@ -258,10 +253,7 @@ fn the_last_node_of_a_rollback_does_not_wait_for_halted_replicas() {
         world.report(node, |report| report.halted = all);
     }
     request_stop(&mut world, 1);
-    assert!(matches!(
-        step(&world, 1),
-        Prestop::Reserve { force: true, .. }
-    ));
+    assert_matches!(step(&world, 1), Prestop::Reserve { force: true, .. });
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Tests of tokens in the log, and of the decision who has a key.
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use clusterkit_core::command::{Command, Rejected};
@@ -404,7 +405,7 @@ fn a_token_that_has_ended_gives_up_its_name() {
     let named = |it: &mut TokenRecord| it.name = Arc::from("ada");
     let first = cluster.add(1, named).unwrap();
     let refused = cluster.add(2, named).unwrap_err();
-    assert!(matches!(refused, Rejected::TokenNameInUse { .. }));
+    assert_matches!(refused, Rejected::TokenNameInUse { .. });
     cluster.apply(revoke()).unwrap();
     let second = cluster.add(2, named).unwrap();
     let flaw = |cluster: &Secured, id| cluster.state().security().token(&id).unwrap().flaw(NOW);

@@ -1,5 +1,6 @@
 //! A slow node: how the leader finds it, which roles it loses, and when it gets them back.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use clusterkit_core::adjust::may_stop;
@@ -168,12 +169,9 @@ fn a_peer_stops_after_the_slow_replica_has_returned_and_relieves_it_later() {
         report.stop_request = Some(AT + Duration::from_secs(30))
     });
     let step = |world: &World| prestop(&world.state, RaftId(peer), StopFacts::default(), AT);
-    assert!(matches!(step(&world), Prestop::Wait(_)));
+    assert_matches!(step(&world), Prestop::Wait(_));
     world.sync(slow);
-    assert!(matches!(
-        step(&world),
-        Prestop::Reserve { force: false, .. }
-    ));
+    assert_matches!(step(&world), Prestop::Reserve { force: false, .. });
     world.restart(peer);
     world.sync(peer);
     assert_eq!(world.behind(0), [slow]);

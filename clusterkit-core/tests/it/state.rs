@@ -1,6 +1,8 @@
 //! Scenario tests for the rules of the replicated state. Tests for fixed bugs are named after the symptom.
 //! Random and exhaustive histories are in `state_random.rs` and `state_exhaustive.rs`.
 
+use std::assert_matches;
+
 use clusterkit_core::command::{Command, Rejected};
 use clusterkit_core::config::ConfigChange;
 use clusterkit_core::event::{ChangeStage, CopyState, EventKind, NodeRejoined};
@@ -97,10 +99,7 @@ fn a_switch_without_a_primary_marks_members_that_are_down_as_behind() {
     world.write();
     assert_eq!((world.row(0), world.behind(0)), (vec![3, 1], vec![1]));
     let back = world.up(&[1]);
-    assert!(matches!(
-        verdict(&back.events, 1)[..],
-        [CopyState::Behind(_)]
-    ));
+    assert_matches!(verdict(&back.events, 1)[..], [CopyState::Behind(_)]);
 }
 
 #[test]
@@ -348,10 +347,7 @@ fn a_joining_node_that_goes_down_continues_to_join_when_it_returns() {
     world.restart(joined);
     assert_eq!(status(&world, joined), NodeStatus::Joining);
     let active = world.ok(activate(joined));
-    assert!(matches!(
-        active.events[0].kind,
-        EventKind::NodeJoined { .. }
-    ));
+    assert_matches!(active.events[0].kind, EventKind::NodeJoined { .. });
     assert_eq!(status(&world, joined), NodeStatus::Active);
 }
 
@@ -380,10 +376,7 @@ fn two_live_nodes_never_share_an_address() {
         "another node uses its address, so it must announce itself"
     );
     let command = restarted(&world.state, 2);
-    assert!(matches!(
-        world.refused(command),
-        Rejected::AddressInUse { .. }
-    ));
+    assert_matches!(world.refused(command), Rejected::AddressInUse { .. });
 }
 
 #[test]
@@ -391,7 +384,7 @@ fn the_event_of_a_restart_precedes_the_failover_that_it_causes() {
     let mut world = World::placed(2, 1, &[1, 2]);
     let applied = world.restart(1);
     let kinds: Vec<_> = applied.events.iter().map(|event| &event.kind).collect();
-    assert!(matches!(kinds[0], EventKind::NodeRejoined { .. }));
+    assert_matches!(kinds[0], EventKind::NodeRejoined { .. });
     let first = &kinds[1].changes()[0];
     assert_eq!(
         (first.target, first.stage),
@@ -440,7 +433,7 @@ fn a_row_with_too_many_nodes_is_refused() {
     let mut world = World::formed(9, 1, 3);
     let row: Vec<u64> = (1..=9).collect();
     let command = plan(&world.state, &[(0, &row)]);
-    assert!(matches!(world.refused(command), Rejected::BadTarget { .. }));
+    assert_matches!(world.refused(command), Rejected::BadTarget { .. });
 }
 
 #[test]
@@ -455,7 +448,7 @@ fn a_plan_cannot_name_a_node_that_was_never_active() {
         let rejected = world.refused(command.clone());
         assert!(!goes_down || matches!(rejected, Rejected::StaleEpoch { .. }));
         let now = plan(&world.state, &[(0, &[1, joined])]);
-        assert!(matches!(world.refused(now), Rejected::BadTarget { .. }));
+        assert_matches!(world.refused(now), Rejected::BadTarget { .. });
     }
 }
 
@@ -483,7 +476,7 @@ fn a_wiped_node_can_replace_only_its_own_record_and_only_when_it_is_down() {
     wiped.disk = disk(33);
     for replaces in [None, Some(3), Some(1)] {
         let rejected = world.refused(join(wiped.clone(), replaces));
-        assert!(matches!(rejected, Rejected::NodeIdInUse { .. }));
+        assert_matches!(rejected, Rejected::NodeIdInUse { .. });
     }
     world.ok(mark_down(&[3]));
     assert!(world.apply(join(wiped.clone(), None)).is_err());
@@ -535,10 +528,7 @@ fn an_impossible_start_count_is_refused_and_the_node_can_still_start() {
     let mut joins = spec(3);
     joins.incarnation.count = u64::MAX;
     let refused = world.refused(join(joins, None));
-    assert!(
-        matches!(refused, Rejected::IncarnationTooFar { .. }),
-        "{refused}"
-    );
+    assert_matches!(refused, Rejected::IncarnationTooFar { .. }, "{refused}");
     world.restart(2);
 }
 

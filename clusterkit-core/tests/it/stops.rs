@@ -1,5 +1,6 @@
 //! A node whose process announces its stop hands its primaries over and is expected back.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use clusterkit_core::command::{Command, Rejected};
@@ -124,10 +125,7 @@ fn rule_16_stop_commands_of_an_earlier_process_are_refused() {
     let before = world.state.clone();
     for command in &late {
         let refused = world.apply(command).unwrap_err();
-        assert!(
-            matches!(refused, Rejected::StaleIncarnation { .. }),
-            "{refused}"
-        );
+        assert_matches!(refused, Rejected::StaleIncarnation { .. }, "{refused}");
     }
     assert!(world.state.is_live(two) && !world.state.is_stopping(two));
     assert_eq!(world.state.partitions(), before.partitions());

@@ -1,6 +1,8 @@
 //! Nodes with an intact data directory and a lost store, an old copy of the store, or a damaged partition.
 //! [`crate::oracle`] checks the data of the nodes after each step.
 
+use std::assert_matches;
+
 use clusterkit_core::command::{Applied, Command, Rejected};
 use clusterkit_core::config::ConfigChange;
 use clusterkit_core::event::{ChangeStage, EventKind, PartitionLost};
@@ -199,13 +201,10 @@ fn a_report_about_another_node_or_an_earlier_epoch_is_refused() {
     let mut world = placed(3, 1, &[1, 2, 3]);
     let foreign = report(&world, 1, 2, None);
     let refused = world.refused(foreign);
-    assert!(
-        matches!(refused, Rejected::ForeignReport { .. }),
-        "{refused}"
-    );
+    assert_matches!(refused, Rejected::ForeignReport { .. }, "{refused}");
     let stale = report(&world, 1, 1, Some(Epoch(1)));
     let refused = world.refused(stale);
-    assert!(matches!(refused, Rejected::StaleReport { .. }), "{refused}");
+    assert_matches!(refused, Rejected::StaleReport { .. }, "{refused}");
 }
 
 #[test]

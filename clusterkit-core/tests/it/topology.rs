@@ -1,5 +1,6 @@
 //! Tests of the published topology: its answers, its validation, and that lookups do not allocate.
 
+use std::assert_matches;
 use std::hint::black_box;
 
 use clusterkit_core::config::ConfigError;
@@ -91,10 +92,10 @@ fn a_topology_agrees_with_the_state() {
     assert_eq!(topology.node("n4").unwrap().status, NodeStatus::Down);
     assert_eq!(topology.node("n9"), None);
     assert_eq!(topology.node_id().unwrap().as_str(), "n2");
-    assert!(matches!(
+    assert_matches!(
         topology.location(PartitionId(4)),
         Err(LookupError::NoSuchPartition { count: 4, .. })
-    ));
+    );
 }
 
 #[test]

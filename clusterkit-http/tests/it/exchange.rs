@@ -1,5 +1,6 @@
 //! Tests the client and the server together, with a handler that does not depend on clusters.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -139,7 +140,7 @@ async fn each_failure_has_its_own_error_variant() {
 
     let slow = HttpRequest::get("/wait").timeout(Duration::from_millis(50));
     let error = client.send(&address, slow).await.unwrap_err();
-    assert!(matches!(error, HttpError::Timeout { .. }), "{error}");
+    assert_matches!(error, HttpError::Timeout { .. }, "{error}");
     assert!(error.is_outcome_unknown() && !error.is_retryable());
 
     let short = HttpRequest::get("/big").response_limit_bytes(1_000);
@@ -153,13 +154,13 @@ async fn each_failure_has_its_own_error_variant() {
         .json::<u32>(&address, HttpRequest::get("/nowhere"))
         .await
         .unwrap_err();
-    assert!(matches!(error, HttpError::Status { status: 404, .. }));
+    assert_matches!(error, HttpError::Status { status: 404, .. });
 
     let error = client
         .json::<u32>(&address, HttpRequest::post("/echo").body("{"))
         .await
         .unwrap_err();
-    assert!(matches!(error, HttpError::Protocol { .. }), "{error}");
+    assert_matches!(error, HttpError::Protocol { .. }, "{error}");
 
     let error = client
         .send("nowhere", HttpRequest::get("/"))
@@ -176,13 +177,13 @@ async fn each_failure_has_its_own_error_variant() {
     };
     let (error, ()) = tokio::join!(waiting, dying);
     let error = error.unwrap_err();
-    assert!(matches!(error, HttpError::Interrupted { .. }), "{error}");
+    assert_matches!(error, HttpError::Interrupted { .. }, "{error}");
 
     let error = client
         .send(&address, HttpRequest::get("/"))
         .await
         .unwrap_err();
-    assert!(matches!(error, HttpError::Unreachable { .. }), "{error}");
+    assert_matches!(error, HttpError::Unreachable { .. }, "{error}");
     assert!(error.is_retryable() && !error.is_outcome_unknown());
 }
 
@@ -201,9 +202,9 @@ async fn connections_to_one_address_are_limited() {
         HttpRequest::get("/echo").timeout(Duration::from_millis(100)),
     );
     let (long, second) = tokio::join!(long, second);
-    assert!(matches!(long, Err(HttpError::Timeout { .. })));
+    assert_matches!(long, Err(HttpError::Timeout { .. }));
     // The request was never sent, so a retry is safe.
-    assert!(matches!(second, Err(HttpError::Unreachable { .. })));
+    assert_matches!(second, Err(HttpError::Unreachable { .. }));
     let after = client.send(&address, HttpRequest::get("/echo")).await;
     assert_eq!(after.unwrap().status(), 200);
 }
@@ -470,12 +471,12 @@ async fn events_arrive_complete_and_end_with_the_server() {
         .events(&address, HttpRequest::get("/nowhere"), silence)
         .await
         .unwrap_err();
-    assert!(matches!(refused, HttpError::Status { status: 404, .. }));
+    assert_matches!(refused, HttpError::Status { status: 404, .. });
     let refused = client
         .events(&address, HttpRequest::get("/echo"), silence)
         .await
         .unwrap_err();
-    assert!(matches!(refused, HttpError::Protocol { .. }));
+    assert_matches!(refused, HttpError::Protocol { .. });
 
     let mut silent = client
         .events(
@@ -486,10 +487,7 @@ async fn events_arrive_complete_and_end_with_the_server() {
         .await
         .unwrap();
     silent.next().await.unwrap().unwrap();
-    assert!(matches!(
-        silent.next().await,
-        Err(HttpError::Timeout { .. })
-    ));
+    assert_matches!(silent.next().await, Err(HttpError::Timeout { .. }));
 
     // An open stream does not delay the shutdown.
     let stopped = timeout(
@@ -498,7 +496,7 @@ async fn events_arrive_complete_and_end_with_the_server() {
     );
     let (stopped, last) = tokio::join!(stopped, events.next());
     assert_eq!(stopped, Ok(true));
-    assert!(matches!(last, Ok(None)));
+    assert_matches!(last, Ok(None));
 }
 
 #[tokio::test]
@@ -522,7 +520,7 @@ async fn shutdown_waits_for_in_flight_requests_until_its_timeout() {
         server.shutdown(Duration::from_millis(50)).await
     };
     let (answer, finished) = tokio::join!(client.send(&address, HttpRequest::get("/wait")), stuck);
-    assert!(matches!(answer, Err(HttpError::Interrupted { .. })));
+    assert_matches!(answer, Err(HttpError::Interrupted { .. }));
     assert!(!finished);
 }
 
@@ -531,7 +529,7 @@ async fn the_error_for_an_unusable_address_explains_what_to_do() {
     let taken = Server::bind("127.0.0.1:0").await.unwrap();
     let address = taken.local_addr().to_string();
     let error = Server::bind(&address).await.unwrap_err();
-    assert!(matches!(error, BindError::InUse { .. }));
+    assert_matches!(error, BindError::InUse { .. });
     assert_eq!(
         error.to_string(),
         format!(
@@ -547,7 +545,7 @@ async fn the_error_for_an_unusable_address_explains_what_to_do() {
         );
     }
     let error = Server::bind("192.0.2.1:0").await.unwrap_err();
-    assert!(matches!(error, BindError::NotLocal { .. }), "{error}");
+    assert_matches!(error, BindError::NotLocal { .. }, "{error}");
     assert!(Server::bind(":0").await.is_ok());
     assert!(Server::bind("localhost:0").await.is_ok());
 }

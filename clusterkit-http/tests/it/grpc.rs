@@ -1,5 +1,6 @@
 //! The gRPC services, called by tonic. `grpc_watch.rs` has the method `Watch`.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -346,7 +347,7 @@ async fn reflection_responds_while_its_request_is_open() {
         let peer = peer.map(|kind| format!("clusterkit.v1.Peer.{kind:?}"));
         for symbol in listed.service.into_iter().map(|it| it.name).chain(peer) {
             let file = send(MessageRequest::FileContainingSymbol(symbol)).await;
-            assert!(matches!(file, MessageResponse::FileDescriptorResponse(_)));
+            assert_matches!(file, MessageResponse::FileDescriptorResponse(_));
         }
         drop(sender);
         assert_eq!(next(&mut responses).await.unwrap(), None);

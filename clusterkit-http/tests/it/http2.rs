@@ -1,5 +1,7 @@
 //! [`Http2Connection`] against scripted servers: each error says whether a request may have been sent.
 
+use std::assert_matches;
+
 use clusterkit_http::http2::{Http2Connection, Http2Error};
 use clusterkit_http::net::{Destination, Expect, TcpNetwork};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -41,18 +43,12 @@ async fn greeted(greeting: &[u8]) -> (Result<Http2Connection, Http2Error>, TcpSt
 async fn a_server_without_http2_is_not_unreachable() {
     for greeting in [&b""[..], b"HTTP/1.1 400 Bad Request\r\n\r\n"] {
         let (opened, _) = greeted(greeting).await;
-        assert!(
-            matches!(opened, Err(Http2Error::Unsupported(_))),
-            "{opened:?}"
-        );
+        assert_matches!(opened, Err(Http2Error::Unsupported(_)));
     }
     let bound = TcpSocket::new_v4().unwrap();
     bound.bind(([127, 0, 0, 1], 0).into()).unwrap();
     let opened = open(bound.local_addr().unwrap().port()).await;
-    assert!(
-        matches!(opened, Err(Http2Error::Unreachable(_))),
-        "{opened:?}"
-    );
+    assert_matches!(opened, Err(Http2Error::Unreachable(_)));
 }
 
 #[tokio::test]
@@ -67,12 +63,12 @@ async fn only_a_request_that_was_sent_is_interrupted() {
         server.read_exact(&mut payload).await.unwrap();
     }
     drop(server);
-    assert!(matches!(sent.await, Err(Http2Error::Interrupted(_))));
+    assert_matches!(sent.await, Err(Http2Error::Interrupted(_)));
     while !connection.is_closed() {
         tokio::task::yield_now().await;
     }
     let unsent = connection.call(Request::new(Body::empty())).await;
-    assert!(matches!(unsent, Err(Http2Error::Unreachable(_))));
+    assert_matches!(unsent, Err(Http2Error::Unreachable(_)));
 }
 
 #[tokio::test]

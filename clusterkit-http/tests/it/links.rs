@@ -1,5 +1,6 @@
 //! Tests the links on which members send their RPCs.
 
+use std::assert_matches;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -160,7 +161,7 @@ async fn a_slow_message_delays_no_other_and_is_answered_while_the_server_stops()
         assert!(tokio::join!(biased; server.shutdown(LIMIT), release).0);
     };
     tokio::join!(pair.echo("wait"), beside).0.unwrap();
-    assert!(matches!(pair.ways()[..], [Some(slow), Some(quick)] if slow != quick));
+    assert_matches!(pair.ways()[..], [Some(slow), Some(quick)] if slow != quick);
 }
 
 #[tokio::test]

@@ -1,5 +1,6 @@
 //! Tests the shared link on which a node forwards small requests.
 
+use std::assert_matches;
 use std::future::pending;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -292,7 +293,7 @@ async fn a_graceful_shutdown_answers_requests_in_flight_and_leaves_later_ones_un
         let before = pair.owner.handled.load(Ordering::SeqCst);
         let (is_graceful, error) = tokio::join!(biased; server.shutdown(LIMIT), later);
         assert!(is_graceful);
-        assert!(matches!(error, HttpError::Unreachable { .. }), "{error}");
+        assert_matches!(error, HttpError::Unreachable { .. }, "{error}");
         assert_eq!(pair.owner.handled.load(Ordering::SeqCst), before);
     };
     tokio::join!(pair.echo("/?wait", b"in flight"), stopping);

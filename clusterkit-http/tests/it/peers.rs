@@ -1,5 +1,6 @@
 //! Tests the peer transports together with the peer endpoint. The crate `clusterkit` runs the conformance suite on them.
 
+use std::assert_matches;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -40,7 +41,7 @@ async fn bytes_reach_the_peer_and_come_back() {
         .send(&peer, RpcKind::Heartbeat, Bytes::new())
         .await
         .unwrap_err();
-    assert!(matches!(unavailable, TransportError::Remote { .. }));
+    assert_matches!(unavailable, TransportError::Remote { .. });
     served.node.peers.refuse.store(true, Ordering::SeqCst);
     let refused = transport.send(&peer, RpcKind::Vote, Bytes::new()).await;
     assert_eq!(
@@ -63,7 +64,7 @@ async fn requests_with_a_wrong_cluster_receiver_or_version_are_refused() {
     let handled = served.node.peers.handled.load(Ordering::SeqCst);
 
     let error = stranger.send(&seed, RpcKind::Vote, hello.clone()).await;
-    assert!(matches!(error, Err(TransportError::Remote { .. })));
+    assert_matches!(error, Err(TransportError::Remote { .. }));
 
     let other = transport();
     other.identify(ClusterId::from_bytes([0xcd; 16]), RaftId(2));
@@ -81,7 +82,7 @@ async fn requests_with_a_wrong_cluster_receiver_or_version_are_refused() {
     let mistaken = PeerAddress::member(RaftId(7), &served.address);
     let error = own.send(&mistaken, RpcKind::Append, hello.clone()).await;
     let error = error.unwrap_err();
-    assert!(matches!(error, TransportError::Refused { .. }));
+    assert_matches!(error, TransportError::Refused { .. });
     assert!(
         error
             .to_string()
@@ -109,7 +110,7 @@ async fn a_dead_peer_is_unreachable() {
     transport.identify(CLUSTER, RaftId(2));
     let error = transport.send(&peer, RpcKind::Append, Bytes::new()).await;
     let error = error.unwrap_err();
-    assert!(matches!(error, TransportError::Unreachable { .. }));
+    assert_matches!(error, TransportError::Unreachable { .. });
     assert!(error.had_no_effect());
 }
 

@@ -1,5 +1,6 @@
 //! Watches, long polls and event streams.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use clusterkit_core::command::Command;
@@ -321,8 +322,8 @@ async fn shutdown_ends_watches_and_polls() {
     };
     let (polled, stopped) = tokio::join!(poll, stopping);
     assert_eq!(stopped, Ok(true));
-    assert!(matches!(watch.next().await, Ok(None)));
-    assert!(matches!(events.next().await, Ok(None)));
+    assert_matches!(watch.next().await, Ok(None));
+    assert_matches!(events.next().await, Ok(None));
     assert_eq!(polled.unwrap().status(), 304);
 }
 

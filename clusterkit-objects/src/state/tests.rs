@@ -1,5 +1,6 @@
 //! The state machine on a real store, without a cluster. The simulator runs the rest of the crate.
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -307,7 +308,7 @@ fn rewrites_displace_old_values_but_no_request_id_and_all_of_it_expires() {
         "{}",
         partition.bytes()
     );
-    assert!(matches!(partition.written(0), Err(ObjectError::Displaced)));
+    assert_matches!(partition.written(0), Err(ObjectError::Displaced));
     assert!(partition.apply(put_packed(b"again", 0)).unwrap().is_replay);
     while let Some((_, op)) = partition.store.next_timer(PARTITION) {
         assert!(partition.read(Some("6")).is_replay);

@@ -140,6 +140,8 @@ impl Identity {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::storage::MemoryStorage;
 
@@ -168,7 +170,7 @@ mod tests {
         read.check(&storage, &node, None).unwrap();
         read.check(&storage, &node, Some(cluster)).unwrap();
         let other = read.check(&storage, &NodeId::new("node-2").unwrap(), Some(cluster));
-        assert!(matches!(other, Err(StorageError::WrongNode { .. })));
+        assert_matches!(other, Err(StorageError::WrongNode { .. }));
         let foreign = read.check(&storage, &node, Some(ClusterId::from_bytes([3; 16])));
         let Err(error @ StorageError::WrongCluster { .. }) = foreign else {
             panic!("expected a wrong cluster, got {foreign:?}");

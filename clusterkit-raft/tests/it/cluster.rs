@@ -1,5 +1,6 @@
 //! Clusters with several members: they bootstrap, fail, return, grow and shrink.
 
+use std::assert_matches;
 use std::fs;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -94,11 +95,9 @@ async fn a_proposal_on_any_member_is_applied_and_seen_by_the_proposer() {
             at: UnixMillis(1),
         });
     let rejected = repeated.await.unwrap_err();
-    assert!(
-        matches!(
-            &rejected,
-            ProposeError::Rejected(Rejected::AlreadyFormed { .. })
-        ),
+    assert_matches!(
+        &rejected,
+        ProposeError::Rejected(Rejected::AlreadyFormed { .. }),
         "{rejected}"
     );
     lab.shutdown().await;
@@ -537,10 +536,7 @@ async fn the_only_voter_does_not_hand_over_to_a_member_that_has_just_stopped() {
     .await;
     lab.stop(other).await;
     let refused = lab.members[&leader].transfer_leadership().await;
-    assert!(
-        matches!(refused, Err(ProposeError::NoLeader { .. })),
-        "{refused:?}"
-    );
+    assert_matches!(refused, Err(ProposeError::NoLeader { .. }));
     // The leader does not need the other member, whose disk may be lost.
     lab.stop(leader).await;
     lab.start(leader).await;
@@ -656,10 +652,7 @@ async fn unreadable_requests_and_requests_of_other_kinds_fail() {
 async fn a_command_too_large_for_the_log_is_refused_at_once() {
     let lab = Lab::form(usual).await;
     let huge = lab.any().propose(set("huge", "x".repeat(5 << 20))).await;
-    assert!(
-        matches!(huge, Err(ProposeError::TooLarge { .. })),
-        "{huge:?}"
-    );
+    assert_matches!(huge, Err(ProposeError::TooLarge { .. }));
     lab.shutdown().await;
 }
 
@@ -709,15 +702,9 @@ async fn after_shutdown_proposals_fail_and_shutdown_can_be_repeated() {
     lab.shutdown().await;
     member.shutdown().await;
     let stopped = put_result(&member, "late").await;
-    assert!(
-        matches!(stopped, Err(ProposeError::Stopped { .. })),
-        "{stopped:?}"
-    );
+    assert_matches!(stopped, Err(ProposeError::Stopped { .. }));
     let stopped = member.read_barrier().await;
-    assert!(
-        matches!(stopped, Err(ProposeError::Stopped { .. })),
-        "{stopped:?}"
-    );
+    assert_matches!(stopped, Err(ProposeError::Stopped { .. }));
     assert_eq!(member.stats().state, "Shutdown");
     assert!(!member.view().leadership.is_leader);
 }

@@ -1,5 +1,6 @@
 //! Members with a disk that fails, and links that lose replies.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -29,18 +30,12 @@ async fn a_member_whose_disk_fails_stops_and_reports_the_reason() {
     storage.is_full.store(true, Ordering::SeqCst);
     // The entry may have been written, so the outcome is unknown.
     let unknown = put_result(&member, "during").await;
-    assert!(
-        matches!(unknown, Err(ProposeError::Unknown { .. })),
-        "{unknown:?}"
-    );
+    assert_matches!(unknown, Err(ProposeError::Unknown { .. }));
     let reason = tokio::time::timeout(LIMIT, member.failed()).await.unwrap();
     assert!(reason.contains("storage in memory failed"), "{reason}");
     assert!(!member.view().leadership.is_leader);
     let stopped = put_result(&member, "after").await;
-    assert!(
-        matches!(stopped, Err(ProposeError::Stopped { .. })),
-        "{stopped:?}"
-    );
+    assert_matches!(stopped, Err(ProposeError::Stopped { .. }));
     member.shutdown().await;
     // The acknowledged write is still there.
     storage.is_full.store(false, Ordering::SeqCst);
@@ -75,10 +70,7 @@ async fn a_leader_that_is_stopped_during_its_handover_remains_a_member() {
     // The other member answers, so the leader asks it to take over, but it cannot store the change.
     storage.is_full.store(true, Ordering::SeqCst);
     let unfinished = lab.members[&leader].transfer_leadership().await;
-    assert!(
-        matches!(unfinished, Err(ProposeError::Unknown { .. })),
-        "{unfinished:?}"
-    );
+    assert_matches!(unfinished, Err(ProposeError::Unknown { .. }));
     lab.stop(other).await;
     lab.stop(leader).await;
     storage.is_full.store(false, Ordering::SeqCst);
@@ -112,10 +104,7 @@ async fn a_lost_reply_is_an_unknown_outcome_and_never_retried() {
     let (from, to) = (lab.address(follower.raft_id()), lab.address(leader));
     lab.network.break_link(&from, &to, LinkFault::LoseReplies);
     let outcome = put_result(follower, "once").await;
-    assert!(
-        matches!(outcome, Err(ProposeError::Unknown { .. })),
-        "{outcome:?}"
-    );
+    assert_matches!(outcome, Err(ProposeError::Unknown { .. }));
     lab.network.heal();
     until("the forwarded command is applied", || {
         follower.view().state.data("once").map(|_| ())

@@ -1,5 +1,6 @@
 //! Checks the contract of the two storages, and that each kind of unusable directory is refused.
 
+use std::assert_matches;
 use std::fs;
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -87,7 +88,7 @@ fn a_database_is_locked_without_its_lock_file() {
     first.close();
     other_process.try_lock().unwrap();
     let error = RedbStorage::open(directory.path()).unwrap_err();
-    assert!(matches!(error, StorageError::Locked { .. }), "{error}");
+    assert_matches!(error, StorageError::Locked { .. }, "{error}");
 }
 
 #[test]
@@ -95,13 +96,10 @@ fn a_directory_cannot_be_opened_twice() {
     let directory = tempfile::tempdir().unwrap();
     let first = RedbStorage::open(directory.path()).unwrap();
     let error = RedbStorage::open(directory.path()).unwrap_err();
-    assert!(matches!(error, StorageError::Locked { .. }), "{error}");
+    assert_matches!(error, StorageError::Locked { .. }, "{error}");
     assert!(error.is_retryable());
     first.close();
-    assert!(matches!(
-        first.meta("vote"),
-        Err(StorageError::Closed { .. })
-    ));
+    assert_matches!(first.meta("vote"), Err(StorageError::Closed { .. }));
     RedbStorage::open(directory.path()).unwrap();
 }
 
@@ -120,12 +118,12 @@ fn a_path_that_cannot_be_a_directory_is_not_writable() {
     let file = directory.path().join("file");
     fs::write(&file, "not a directory").unwrap();
     let error = RedbStorage::open(&file).unwrap_err();
-    assert!(matches!(error, StorageError::NotWritable { .. }), "{error}");
+    assert_matches!(error, StorageError::NotWritable { .. }, "{error}");
     assert!(error.to_string().contains(&file.display().to_string()));
     let taken = directory.path().join("taken");
     fs::create_dir_all(taken.join(DATABASE_FILE)).unwrap();
     let error = RedbStorage::open(&taken).unwrap_err();
-    assert!(matches!(error, StorageError::NotWritable { .. }), "{error}");
+    assert_matches!(error, StorageError::NotWritable { .. }, "{error}");
 }
 
 #[test]
@@ -135,7 +133,7 @@ fn a_foreign_file_is_reported_as_damaged_with_a_way_out() {
     for garbage in [vec![b'x'; 10], vec![0; 100_000], b"%PDF-1.7".repeat(9_000)] {
         fs::write(&path, garbage).unwrap();
         let error = RedbStorage::open(directory.path()).unwrap_err();
-        assert!(matches!(error, StorageError::Corrupted { .. }), "{error}");
+        assert_matches!(error, StorageError::Corrupted { .. }, "{error}");
         let text = error.to_string();
         assert!(text.contains(&path.display().to_string()), "{text}");
         assert!(

@@ -1,5 +1,6 @@
 //! Damage to the file of an [`OnDisk`] store, and files without checksums.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 
 use clusterkit::cluster::UnixMillis;
@@ -111,7 +112,7 @@ fn use_and_repair(file: &[u8]) -> Option<usize> {
         for (key, value) in expected.iter().step_by(7) {
             match store.view(partition, |view| view.get(key)) {
                 Ok(found) => assert_eq!(found.as_ref(), Some(value)),
-                Err(error) => assert!(matches!(error, Error::Damaged { .. }), "{error:?}"),
+                Err(error) => assert_matches!(error, Error::Damaged { .. }),
             }
         }
         let is_whole = scan(&store, partition).map(|found| assert_eq!(found, expected));
@@ -195,7 +196,7 @@ fn a_key_that_is_changed_wherever_it_occurs_is_not_taken_for_a_missing_one() {
     replace_all(&mut file, b"key-0042", b"key-004:");
     let store = open(&new_disk(Some(&file))).unwrap();
     let found = store.view(PARTITIONS[0], |view| view.get("key-0042"));
-    assert!(matches!(found, Err(Error::Damaged { .. })), "{found:?}");
+    assert_matches!(found, Err(Error::Damaged { .. }));
 }
 
 #[test]
@@ -376,10 +377,7 @@ fn damage_under_the_cache_is_found_once_the_cache_is_dropped() {
     assert_eq!(scan(&store, partition).unwrap(), expected);
 
     store.drop_cache().unwrap();
-    assert!(matches!(
-        scan(&store, partition),
-        Err(Error::Damaged { .. })
-    ));
+    assert_matches!(scan(&store, partition), Err(Error::Damaged { .. }));
     assert_eq!(scan(&store, PARTITIONS[1]).unwrap().len(), 1);
 }
 

@@ -383,6 +383,8 @@ fn is_full(error: &io::Error) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use sim_disk::disk::SimDisk;
     use sim_disk::{Rng, Unsynced};
     use std::fs;
@@ -444,13 +446,10 @@ mod tests {
         let fixture = written();
         let (wal, found) = fixture.open().unwrap();
         assert_eq!(found, records());
-        assert!(matches!(fixture.open(), Err(StorageError::Locked { .. })));
+        assert_matches!(fixture.open(), Err(StorageError::Locked { .. }));
         wal.append(b"one more").unwrap();
         wal.close();
-        assert!(matches!(
-            wal.append(b"late"),
-            Err(StorageError::Closed { .. })
-        ));
+        assert_matches!(wal.append(b"late"), Err(StorageError::Closed { .. }));
         let (_journal, found) = fixture.open().unwrap();
         assert_eq!(found.last().unwrap(), b"one more");
         assert_eq!(found.len(), records().len() + 1);
@@ -516,10 +515,10 @@ mod tests {
         let mut newer = whole;
         newer[MAGIC.len()] = FORMAT + 1;
         fixture.put(&newer);
-        assert!(matches!(
+        assert_matches!(
             fixture.open(),
             Err(StorageError::NewerFormat { found: 2, .. })
-        ));
+        );
     }
 
     /// Appends records during a compaction. `found` gets what was acknowledged.

@@ -1,5 +1,6 @@
 //! Backups and restores of whole clusters: under load, interrupted, damaged, and with failovers.
 
+use std::assert_matches;
 use std::cell::RefCell;
 use std::fs;
 use std::path::Path;
@@ -176,10 +177,7 @@ async fn an_interrupted_backup_is_refused_and_never_overwritten() {
     let refused = client.restore(&directory).await.unwrap_err().to_string();
     assert!(refused.ends_with("SHA256SUMS is missing"), "{refused}");
     let refused = client.backup(&directory).await;
-    assert!(
-        matches!(refused, Err(BackupError::DirectoryInUse { .. })),
-        "{refused:?}"
-    );
+    assert_matches!(refused, Err(BackupError::DirectoryInUse { .. }));
     shutdown(nodes).await;
 }
 
@@ -204,8 +202,9 @@ async fn a_damaged_backup_is_refused_before_anything_changes() {
                 None => fs::remove_file(&path).unwrap(),
             }
             let refused = backups(&nodes[0]).restore(&backup).await;
-            assert!(
-                matches!(refused, Err(BackupError::Damaged { .. })),
+            assert_matches!(
+                refused,
+                Err(BackupError::Damaged { .. }),
                 "{path:?}: {refused:?}"
             );
         }
@@ -240,11 +239,8 @@ async fn an_interrupted_restore_stops_the_application_until_it_is_run_again() {
         client.restore(&other),
         client.backup(&directory),
     );
-    assert!(
-        matches!(written, Err(Error::RestoreInProgress)),
-        "{written:?}"
-    );
-    assert!(matches!(found, Err(Error::RestoreInProgress)), "{found:?}");
+    assert_matches!(written, Err(Error::RestoreInProgress));
+    assert_matches!(found, Err(Error::RestoreInProgress));
     let (http, address) = (HttpClient::default(), nodes[0].cluster().address());
     let status = http.send(address, HttpRequest::get("/v1/status")).await;
     let status = String::from_utf8_lossy(status.unwrap().body()).into_owned();
@@ -257,10 +253,7 @@ async fn an_interrupted_restore_stops_the_application_until_it_is_run_again() {
         "{metrics}"
     );
     for refused in [another_restore, another_backup] {
-        assert!(
-            matches!(refused, Err(BackupError::OtherRestore)),
-            "{refused:?}"
-        );
+        assert_matches!(refused, Err(BackupError::OtherRestore));
     }
     let (sender, progress) = watch::channel(BackupProgress::default());
     let client = client.on_progress(move |it| _ = sender.send_replace(it));
@@ -464,10 +457,7 @@ async fn a_split_that_would_lose_data_is_refused_before_anything_changes() {
             .restore(&backup)
             .await
             .unwrap_err();
-        assert!(
-            matches!(error, BackupError::Incompatible { .. }),
-            "{error:?}"
-        );
+        assert_matches!(error, BackupError::Incompatible { .. });
         assert_eq!(new.cluster().list_data(""), []);
         new.shutdown().await;
         describe(&error)
@@ -510,10 +500,7 @@ async fn the_backup_of_another_application_is_refused_before_anything_changes() 
     let node = sum_of_three(&machine).await;
     let client = node.cluster().admin().backups().overwrite(true);
     let error = client.restore(&backup).await.unwrap_err();
-    assert!(
-        matches!(error, BackupError::Incompatible { .. }),
-        "{error:?}"
-    );
+    assert_matches!(error, BackupError::Incompatible { .. });
     assert!(describe(&error).contains("another application"), "{error}");
     assert_eq!(node.cluster().list_data(""), []);
     assert_eq!(node.read(P, Fresh::Latest, |sum| sum.0).await.unwrap(), 3);
@@ -636,10 +623,7 @@ async fn a_job_that_has_read_the_replaced_data_is_cancelled() {
         backups(&nodes[0]).restore(&backup).await.unwrap();
     };
     let (ended, ()) = tokio::join!(tokio::time::timeout(LIMIT, job), restoring);
-    assert!(
-        matches!(ended, Ok(Err(Error::RestoreInProgress))),
-        "{ended:?}"
-    );
+    assert_matches!(ended, Ok(Err(Error::RestoreInProgress)));
     let next = nodes[0].run_while_owned(P, async |owned| owned.read(|it| it.0.len()).await);
     assert_eq!(next.await.unwrap().unwrap(), 16);
     shutdown(nodes).await;
@@ -727,10 +711,7 @@ async fn a_node_without_replication_prevents_a_restore_before_it_changes_anythin
     let client = backups(&nodes[0]).overwrite(true);
     let client = client.retry_timeout(std::time::Duration::from_secs(1));
     let refused = client.restore(&backup).await;
-    assert!(
-        matches!(refused, Err(BackupError::Request(_))),
-        "{refused:?}"
-    );
+    assert_matches!(refused, Err(BackupError::Request(_)));
     other.admin().backups().backup(&bare).await.unwrap();
     let refused = client.restore(&bare).await.unwrap_err().to_string();
     assert!(

@@ -1,5 +1,6 @@
 //! Disks that fill up or hang, and stores that hang.
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use clusterkit_replica::{Error, PartitionId};
@@ -67,7 +68,7 @@ async fn overwrites_never_fill_a_disk_and_a_node_starts_on_a_full_one_to_read_an
     let nodes = cluster(&machines, |it| it).await;
     let refused = nodes[0].write(partition_of(&nodes[0], count), (count, value(1)));
     let refused = refused.await.unwrap_err();
-    assert!(matches!(refused, Error::DiskFull { .. }), "{refused}");
+    assert_matches!(refused, Error::DiskFull { .. }, "{refused}");
     assert_eq!((refused.status(), read(&nodes, count).await), (507, None));
     until_full(&nodes[0], &nodes[0]).await;
     assert!(nodes[0].cluster().is_ready());

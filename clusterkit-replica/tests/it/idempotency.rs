@@ -1,5 +1,6 @@
 //! Writes with a request id, in every kind of store.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use clusterkit::error::describe;
@@ -144,7 +145,7 @@ async fn a_full_memory_refuses_new_ids_and_forgets_none() {
         add(&cluster, key).await;
     }
     let refused = node.write_once(P, id("d"), Op::Add(1)).await.unwrap_err();
-    assert!(matches!(refused, Error::TooManyRequestIds { limit: 500 }));
+    assert_matches!(refused, Error::TooManyRequestIds { limit: 500 });
     until("the metric shows it", async || {
         metric(node, "request_ids_full").await > 0.0
     })
@@ -175,10 +176,7 @@ async fn an_id_that_could_not_be_honoured_is_refused() {
         let node = cluster.application(number);
         node.write_once(partition, id("a"), Op::Add(1)).await
     };
-    assert!(matches!(
-        write(2, P).await,
-        Err(Error::NotConfigured { .. })
-    ));
+    assert_matches!(write(2, P).await, Err(Error::NotConfigured { .. }));
     let topology = cluster.node(1).topology();
     let own = topology.partitions().find(|it| topology.is_primary(*it));
     until("the primary refuses it", async || {

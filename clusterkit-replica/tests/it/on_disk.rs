@@ -1,5 +1,6 @@
 //! The store on disk: conformance, threads, failures, and what passes through the WAL.
 
+use std::assert_matches;
 use std::fs;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -129,7 +130,7 @@ async fn the_store_is_called_on_other_threads_and_survives_a_panic() {
         node.write(P, put(key, 1)).await.unwrap();
     }
     let unknown = node.write(P, Op::PutAndPanic("b/3".into())).await;
-    assert!(matches!(unknown, Err(Error::Unknown { .. })), "{unknown:?}");
+    assert_matches!(unknown, Err(Error::Unknown { .. }));
     assert_eq!(read(&node, Fresh::Latest, "b/").await.len(), 3);
     let deleted = node.write(P, Op::DeleteAll("b/".into())).await.unwrap();
     assert_eq!(deleted.answer, "3");
@@ -178,10 +179,7 @@ async fn a_node_stops_when_its_store_fails_and_loses_nothing() {
     machine.is_store_broken.store(true, Ordering::SeqCst);
     // This value causes a flush, which may fail before or after the acknowledgement.
     let written = node.write(P, put("during", 2_000_000)).await;
-    assert!(
-        matches!(written, Ok(_) | Err(Error::Unknown { .. })),
-        "{written:?}"
-    );
+    assert_matches!(written, Ok(_) | Err(Error::Unknown { .. }));
     let error = node.run_until_signal().await.unwrap_err().to_string();
     assert!(error.starts_with("the store has failed"), "{error}");
     drop(node);
@@ -281,10 +279,7 @@ async fn a_damaged_replica_is_never_read_and_is_fetched_again() {
                 .read_blocking(P, Fresh::Within(LIMIT), |data| data.get("a"))
                 .await
                 .unwrap();
-            assert!(
-                matches!(found, Err(Error::Damaged { partition: P })),
-                "{found:?}"
-            );
+            assert_matches!(found, Err(Error::Damaged { partition: P }));
         } else {
             write(&two, || put("a", 100)).await;
         }

@@ -1,5 +1,6 @@
 //! A custom store whose snapshots have several pages; and the limits of operations.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, Barrier, Mutex, MutexGuard, PoisonError};
@@ -144,14 +145,11 @@ async fn too_much_at_once_waits_and_a_panic_costs_one_operation() {
     let node = start(1, None, directory.path()).await;
     let partition = node.partition(b"any");
     let refused = node.write(partition, text(0).repeat(11)).await.unwrap_err();
-    assert!(
-        matches!(refused, Error::TooLarge { bytes, limit } if bytes > limit),
-        "{refused:?}"
-    );
+    assert_matches!(refused, Error::TooLarge { bytes, limit } if bytes > limit);
     let writes = join_all((0..10).map(|number| node.write(partition, text(number)))).await;
     assert!(writes.iter().all(Result::is_ok), "{writes:?}");
     let unknown = node.write(partition, String::from("panic")).await;
-    assert!(matches!(unknown, Err(Error::Unknown { .. })), "{unknown:?}");
+    assert_matches!(unknown, Err(Error::Unknown { .. }));
     let next = node.write(partition, String::from("next")).await.unwrap();
     assert_eq!(next.answer, 11);
     node.shutdown().await;
@@ -172,7 +170,7 @@ fn refused(partitions: u32, each: u32, afterwards: impl AsyncFnOnce(&Replica<Tex
     }
     // One thread applies the operations of all partitions.
     let blocking = node.write(PartitionId(partitions), String::from("block"));
-    let blocking = async { assert!(matches!(blocking.await, Err(Error::Unknown { .. }))) };
+    let blocking = async { assert_matches!(blocking.await, Err(Error::Unknown { .. })) };
     let writes = (0..partitions * each).map(|at| node.write(PartitionId(at % partitions), text(0)));
     let ((), writes) = runtime().block_on(join(blocking, async {
         let blocked = Arc::clone(&barrier);

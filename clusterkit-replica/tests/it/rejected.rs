@@ -1,5 +1,6 @@
 //! An entry that a store cannot apply halts its partition, and nothing else.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -136,7 +137,7 @@ async fn poison(node: &Replica<Counter>, database: &Database) -> Position {
     assert!((&mut writes).now_or_never().is_none());
     drop(gate);
     for outcome in &writes.await[1..] {
-        assert!(matches!(outcome, Err(Error::Unknown { .. })), "{outcome:?}");
+        assert_matches!(outcome, Err(Error::Unknown { .. }));
     }
     Position {
         seq: first.seq + 2,

@@ -1,5 +1,6 @@
 //! Several named states in one node, and nodes that lack one.
 
+use std::assert_matches;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -120,7 +121,7 @@ async fn a_state_is_adopted_by_a_rolling_upgrade_and_a_node_without_it_drops_not
         if number > 1 {
             let state = cluster.application(1).state::<Memory>("third").unwrap();
             let refused = state.write(P, Op::Add(1)).await.unwrap_err();
-            assert!(matches!(refused, Error::NotUpgraded { .. }), "{refused}");
+            assert_matches!(refused, Error::NotUpgraded { .. }, "{refused}");
         }
         cluster.stop(number).await;
         has_all[number].store(true, Ordering::SeqCst);
@@ -148,7 +149,7 @@ async fn a_state_is_adopted_by_a_rolling_upgrade_and_a_node_without_it_drops_not
     assert!(stopped.unwrap_err().to_string().contains("lacks the state"));
     assert_eq!(ask(&cluster, tally).await.unwrap().sum, 2);
     let wrong = nodes(&cluster).next().unwrap().state::<Memory>("second");
-    assert!(matches!(wrong, Err(Error::NotConfigured { .. })));
+    assert_matches!(wrong, Err(Error::NotConfigured { .. }));
     cluster.shutdown().await;
 }
 

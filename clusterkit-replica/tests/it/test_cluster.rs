@@ -1,5 +1,6 @@
 //! `TestCluster` with a `Replica` on each node.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use clusterkit::options::Profile;
@@ -89,6 +90,6 @@ async fn acknowledged_writes_survive_a_network_partition_a_kill_and_a_restart_of
 async fn the_error_of_a_start_reaches_the_test() {
     let start = |_, options: Options| Node::start(options.partitions(0), InMemory::default());
     let error = TestCluster::start_application(3, start).await.unwrap_err();
-    assert!(matches!(error, StartError::Application(_)));
+    assert_matches!(error, StartError::Application(_));
     assert!(format!("{error:?}").contains("partition"), "{error:?}");
 }

@@ -1,5 +1,6 @@
 //! Typed calls, from a client and from a node, and their JSON routes.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -215,10 +216,7 @@ async fn a_list_keeps_its_order_and_ends_at_a_refusal_in_its_partition() {
         .partition(P)
         .write_all(&[Add(1), Add(0), Add(1)])
         .await;
-    assert!(matches!(
-        results.pop(),
-        Some(Err(TypedCallError::Unavailable { .. }))
-    ));
+    assert_matches!(results.pop(), Some(Err(TypedCallError::Unavailable { .. })));
     assert_eq!(refusal(results.remove(1)).0, 400);
     sums[0] += 1;
     assert_eq!(results, [Ok(sums[0])]);
@@ -500,7 +498,7 @@ async fn a_dropped_command_is_never_applied_after_a_later_one() {
     for _ in 0..100 {
         assert!(call.write(&Add(1)).now_or_never().is_none());
         let sum = call.write(&Add(1)).await.unwrap();
-        assert!(matches!(sum - last, 1 | 2), "{sum} after {last}");
+        assert_matches!(sum - last, 1 | 2, "{sum} after {last}");
         last = sum;
     }
     assert_eq!(call.read(&Sum(())).await, Ok(last));

@@ -1,5 +1,6 @@
 //! Two builds of an application in one cluster, and on one directory.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
@@ -326,10 +327,10 @@ async fn a_version_takes_effect_when_it_is_no_longer_held() {
 
     let held = serving::<Sum<1, 1>>(alone(&directory).hold_version(true)).await;
     assert_eq!(held.write(P, DEPOSIT).await.unwrap().answer, 300);
-    assert!(matches!(
+    assert_matches!(
         held.write(P, Op::Deposit { cents: 101 }).await,
         Err(Error::NotUpgraded { .. })
-    ));
+    );
     let rollout = "version 1 of the state `default` is on 1 of 1 nodes, and the cluster uses version 0; restart node-1";
     eventually(async || {
         Status::of(
@@ -417,7 +418,7 @@ async fn a_replica_that_panics_alone_halts_until_a_restart_heals_it() {
     let read = canary
         .read(P, Fresh::After(Position::default()), |sum| sum.cents)
         .await;
-    assert!(matches!(read, Err(Error::TooOld { .. })), "{read:?}");
+    assert_matches!(read, Err(Error::TooOld { .. }));
     let line = "node-2 has 1 tainted replica, among them partition 0, for ";
     eventually(async || get(&sound, "/v1/status").await.contains(line).then_some(())).await;
     canary.shutdown().await;

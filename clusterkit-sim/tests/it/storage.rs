@@ -1,6 +1,7 @@
 //! The storage of the control plane on the simulated disk: its contract, and crashes at any
 //! operation.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -339,10 +340,7 @@ fn a_failed_storage_refuses_writes_and_a_restart_finds_the_acknowledged_data() {
         });
         if let Some(error) = failed {
             felt += 1;
-            assert!(
-                matches!(error, StorageError::Io { .. }),
-                "seed {seed}: {error:?}"
-            );
+            assert_matches!(error, StorageError::Io { .. }, "seed {seed}: {error:?}");
             let more = life.sure.batch(&mut life.rng);
             let refused = storage.write(&more).unwrap_err();
             assert!(!refused.is_retryable(), "seed {seed}: {refused:?}");

@@ -128,6 +128,8 @@ pub(crate) async fn run(manager: Arc<SecurityManager>) {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use clusterkit_core::id::{ClusterId, LogIndex, RaftId};
     use clusterkit_core::security::Claim;
     use clusterkit_core::time::UnixMillis;
@@ -164,12 +166,12 @@ mod tests {
             last_good: None,
             reason: None,
         };
-        assert!(matches!(files.reload(), Some(Err(_))), "no files");
+        assert_matches!(files.reload(), Some(Err(_)), "no files");
         assert!(files.reload().is_none());
         let (first, second) = (pair(), pair());
         std::fs::write(&certificate, &first.0).unwrap();
         std::fs::write(&key, &first.1).unwrap();
-        assert!(matches!(files.reload(), Some(Ok(_))));
+        assert_matches!(files.reload(), Some(Ok(_)));
         assert!(files.reload().is_none());
         // Only one of the files has been replaced.
         std::fs::write(&certificate, &second.0).unwrap();
@@ -181,6 +183,6 @@ mod tests {
         );
         assert!(files.reload().is_none());
         std::fs::write(&key, &second.1).unwrap();
-        assert!(matches!(files.reload(), Some(Ok(_))));
+        assert_matches!(files.reload(), Some(Ok(_)));
     }
 }

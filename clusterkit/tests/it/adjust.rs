@@ -1,6 +1,7 @@
 //! Tests of changing weights, zones and the replication factor of a running cluster: each change
 //! makes exactly the copies that its preview promised. Also tests of explanations.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
@@ -193,10 +194,7 @@ async fn a_preview_is_applied_on_any_node_until_the_topology_changes() {
         .await
         .unwrap();
     let refused = three.admin().apply_rebalance(id).await.unwrap_err();
-    assert!(
-        matches!(refused, NodeError::StalePreview { id: stale, .. } if stale == id),
-        "{refused}"
-    );
+    assert_matches!(refused, NodeError::StalePreview { id: stale, .. } if stale == id, "{refused}");
     cluster.stop().await;
 }
 

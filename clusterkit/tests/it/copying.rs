@@ -1,5 +1,6 @@
 //! Tests of long copies on real nodes: completed asynchronously, with progress reports, restarted, cancelled.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use clusterkit::admin::{Blocker, CopyProgress};
@@ -157,7 +158,7 @@ async fn a_restarted_target_is_asked_to_copy_again_and_a_new_leader_receives_its
     let target = cluster.nodes.pop().unwrap();
     target.shutdown().await;
     let refused = before.synced().await.unwrap_err();
-    assert!(matches!(refused, CopyError::Ended { .. }), "{refused}");
+    assert_matches!(refused, CopyError::Ended { .. }, "{refused}");
 
     let mut again = options("node-4", cluster.dir(3)).hooks(hooks.clone());
     for node in &cluster.nodes {

@@ -1,5 +1,7 @@
 //! A watch on a key of custom data.
 
+use std::assert_matches;
+
 use clusterkit::cluster::DataWatch;
 use clusterkit::error::{NodeError, ProposeError};
 use futures_util::FutureExt as _;
@@ -36,8 +38,5 @@ async fn a_watch_yields_the_latest_value_of_its_key_until_the_node_stops() {
 
     let (ended, ()) = tokio::join!(timeout(LIMIT, watch.next()), cluster.stop());
     let ended = ended.unwrap();
-    assert!(
-        matches!(ended, Err(NodeError::Propose(ProposeError::Stopped { .. }))),
-        "{ended:?}"
-    );
+    assert_matches!(ended, Err(NodeError::Propose(ProposeError::Stopped { .. })));
 }

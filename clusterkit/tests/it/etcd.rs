@@ -1,5 +1,6 @@
 //! Whole nodes on a real etcd. `cargo xtask cluster-test --control-plane etcd` has the faults of etcd and of processes.
 
+use std::assert_matches;
 use std::path::Path;
 use std::time::Duration;
 
@@ -257,7 +258,7 @@ async fn a_secured_cluster_admits_nodes_after_its_founder_has_left() {
 
     let third = || on(&etcd, "node-3", dirs[2].path());
     let plain = ClusterKit::start(third().join_timeout(Duration::from_secs(1))).await;
-    assert!(matches!(plain, Err(StartError::Join(_))), "{plain:?}");
+    assert_matches!(plain, Err(StartError::Join(_)));
     let third = ClusterKit::start(third().token(&token)).await.unwrap();
     wait_until("both nodes have every partition", || is_settled(&third, 2)).await;
     join_all([second.shutdown(), third.shutdown()]).await;
@@ -307,10 +308,7 @@ async fn a_copied_directory_is_refused_while_the_original_runs_and_rejoins_after
     running.wait_ready(LIMIT).await.unwrap();
     running.set_data("later", &b"yes"[..]).await.unwrap();
     let refused = start(copy.path()).await;
-    assert!(
-        matches!(refused, Err(StartError::Copy { .. })),
-        "{refused:?}"
-    );
+    assert_matches!(refused, Err(StartError::Copy { .. }));
     running.shutdown().await;
 
     // The first process may have ended before it recorded its address.

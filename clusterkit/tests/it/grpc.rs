@@ -1,5 +1,6 @@
 //! gRPC on the port of a real node. The tests of `clusterkit-http` have the details of each method.
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use clusterkit::Options;
@@ -35,7 +36,7 @@ async fn a_plain_node_serves_grpc_only_if_it_is_switched_on() {
     let watch = grpc.open::<proto::WatchResponse>("Watch", ()).await;
     let mut watch = watch.unwrap();
     let first = next(&mut watch).await.unwrap().unwrap().update;
-    assert!(matches!(first, Some(Update::Topology(_))), "{first:?}");
+    assert_matches!(first, Some(Update::Topology(_)));
 
     cluster.add("node-2", |it| it.partitions(8)).await.unwrap();
     cluster.settled().await;

@@ -1,5 +1,6 @@
 //! Clusters with an application's own hash of keys.
 
+use std::assert_matches;
 use std::path::Path;
 
 use axum::Router;
@@ -162,7 +163,7 @@ async fn without_the_same_hasher_nothing_joins_connects_or_restarts() {
         let joiner = node_with("node-2", &dir.path().join("2"), hasher);
         assert_eq!(refusal(joiner.join(node.address())).await, expected);
         let error = client_of(&node, hasher).connect().await.unwrap_err();
-        assert!(matches!(error, ConnectError::Incompatible { .. }));
+        assert_matches!(error, ConnectError::Incompatible { .. });
         assert!(format!("{error:?}").ends_with(expected), "{error:?}");
     }
     assert_eq!(node.nodes().len(), 1);

@@ -1,5 +1,6 @@
 //! Tests of operations on real nodes: they are shown, paused and cancelled.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use clusterkit::admin::{Blocker, Operation, OperationKind, Work};
@@ -73,10 +74,7 @@ async fn a_copy_that_does_not_end_is_shown_with_its_blockers_and_cancelled_over_
     assert_eq!(answer.status(), 200);
     assert!(migrations(two).iter().all(|it| it.id != found.id));
     let again = two.admin().cancel(&found.id).await.unwrap_err();
-    assert!(
-        matches!(again, NodeError::UnknownOperation { .. }),
-        "{again}"
-    );
+    assert_matches!(again, NodeError::UnknownOperation { .. }, "{again}");
 
     // The result of the hook comes too late for the cancelled stage. The move starts again, and completes.
     open.send_replace(true);

@@ -1,6 +1,8 @@
 //! Tests of ownership tokens in a running cluster: each partition has one owner, and a new one only
 //! after the lease of the last one.
 
+use std::assert_matches;
+
 use clusterkit::cluster::NodeStatus;
 use clusterkit::error::GuardError;
 use clusterkit::ownership::{NoToken, OwnershipToken};
@@ -107,7 +109,7 @@ async fn a_guarded_write_counts_only_if_its_node_owned_the_partition_from_start_
             .await;
         })
         .await;
-    assert!(matches!(lost, Err(GuardError::Lost(_))), "{lost:?}");
+    assert_matches!(lost, Err(GuardError::Lost(_)));
     cluster.stop().await;
 }
 

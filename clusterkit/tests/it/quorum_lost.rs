@@ -1,5 +1,6 @@
 //! Without a quorum, nodes route by the last topology, also after a restart. Only changes stop.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -82,14 +83,11 @@ async fn through_the_loss_of_the_quorum_and_a_restart(strict: bool) {
     still_routes(&alone, &known, strict).await;
     let write = alone.set_data("while-alone", &b"?"[..]);
     let refused = tokio::time::timeout(LIMIT, write).await.unwrap();
-    assert!(
-        matches!(
-            refused,
-            Err(NodeError::Propose(
-                ProposeError::NoLeader { .. } | ProposeError::Unknown { .. }
-            ))
-        ),
-        "{refused:?}"
+    assert_matches!(
+        refused,
+        Err(NodeError::Propose(
+            ProposeError::NoLeader { .. } | ProposeError::Unknown { .. }
+        ))
     );
 
     // The other nodes return, and changes are possible again.
@@ -135,7 +133,7 @@ async fn a_running_node_that_a_recovered_cluster_never_admitted_ends_and_joins_a
 
     let third = cluster.nodes.remove(2);
     let ended = tokio::time::timeout(LIMIT, third.run_until_signal()).await;
-    let error = clusterkit::describe(&ended.expect("it notices").unwrap_err());
+    let error = clusterkit::error::describe(&ended.expect("it notices").unwrap_err());
     assert!(
         error.contains("without this member, says node `node-2`"),
         "{error}"

@@ -1,5 +1,6 @@
 //! Tests of CA rotation.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use clusterkit::admin::{Grant, Overlap, Permission, Token};
@@ -100,7 +101,7 @@ async fn after_a_theft_only_new_tokens_count_also_if_a_node_without_the_key_is_a
     let admin = cluster.nodes[observer].admin();
     let refused = Overlap::For(Duration::ZERO);
     let refused = admin.rotate_authority(refused).await.unwrap_err();
-    assert!(matches!(refused, NodeError::Invalid(_)), "{refused}");
+    assert_matches!(refused, NodeError::Invalid(_), "{refused}");
     assert!(
         admin
             .rotate_authority(Overlap::DAYS_30)

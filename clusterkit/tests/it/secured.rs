@@ -1,5 +1,6 @@
 //! Tests of a secured cluster: authentication and authorization of nodes and clients.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -189,7 +190,7 @@ async fn a_node_without_keys_does_not_listen_for_other_machines() {
     let dir = tempfile::tempdir().unwrap();
     let exposed = Options::new("node-1", "0.0.0.0:0").data_dir(dir.path());
     let refused = ClusterKit::start(exposed.clone()).await.unwrap_err();
-    assert!(matches!(refused, StartError::Unsecured { .. }), "{refused}");
+    assert_matches!(refused, StartError::Unsecured { .. }, "{refused}");
     assert!(refused.to_string().contains("join_with(address, token)"));
     let guarded = ClusterKit::start(exposed.insecure_network()).await.unwrap();
     guarded.shutdown().await;
@@ -197,14 +198,12 @@ async fn a_node_without_keys_does_not_listen_for_other_machines() {
         .data_dir(dir.path())
         .secure();
     let refused = ClusterKit::start(late).await.unwrap_err();
-    assert!(
-        matches!(
-            refused,
-            StartError::OtherSecurity {
-                is_secured: false,
-                ..
-            }
-        ),
+    assert_matches!(
+        refused,
+        StartError::OtherSecurity {
+            is_secured: false,
+            ..
+        },
         "{refused}"
     );
 }

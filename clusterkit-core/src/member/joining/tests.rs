@@ -6,6 +6,7 @@ extern crate std;
 mod large;
 mod outdated;
 
+use core::assert_matches;
 use std::collections::{BTreeMap, BTreeSet};
 use std::format;
 use std::string::String;
@@ -660,7 +661,7 @@ fn a_new_node_that_starts_together_with_returning_members_forms_no_second_cluste
         new.handle_answer(&target, &answer, now, now);
     }
     let next = new.decide(false, now);
-    assert!(matches!(next, Next::Wait(_)), "{next:?}");
+    assert_matches!(next, Next::Wait(_));
 }
 
 #[test]
@@ -692,7 +693,7 @@ fn a_process_that_was_paused_after_its_seeds_answered_asks_again_before_it_forms
     };
     round(&mut joining, at(0));
     let next = joining.decide(false, at(9));
-    assert!(matches!(next, Next::Wait(_)), "{next:?}");
+    assert_matches!(next, Next::Wait(_));
     round(&mut joining, at(9));
     assert_eq!(
         joining.decide(false, at(9)),

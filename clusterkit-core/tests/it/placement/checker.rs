@@ -1,6 +1,8 @@
 //! Tests of the checker: it refuses placements that are not valid, balanced or minimal, and never
 //! panics.
 
+use std::assert_matches;
+
 use clusterkit_core::placement::{
     Availability, Certificate, MinimalMove, Placement, PlacementInput, PlacementStrategy,
     Rendezvous, Rows, VerifyError, verify,
@@ -61,10 +63,7 @@ fn broken_rows_are_refused() {
     }
     let mut short = placement;
     short.rows = short.rows.iter().take(63).collect();
-    assert!(matches!(
-        verify(&input, &short),
-        Err(VerifyError::Row { .. })
-    ));
+    assert_matches!(verify(&input, &short), Err(VerifyError::Row { .. }));
 }
 
 #[test]
@@ -89,14 +88,14 @@ fn more_moves_than_needed_are_refused() {
     let turned = |row: &[u16]| row.iter().map(|node| (node + 1) % 6).collect::<Vec<_>>();
     placement.rows = placement.rows.iter().map(turned).collect();
     let refused = verify(&input, &placement).unwrap_err();
-    assert!(matches!(
+    assert_matches!(
         refused,
         VerifyError::NotMinimal {
             what: "moves",
             bound: 0,
             ..
         }
-    ));
+    );
 }
 
 #[test]
@@ -110,14 +109,12 @@ fn more_primary_changes_than_needed_are_refused() {
         .map(|row| [row[1], row[2], row[0]])
         .collect();
     let refused = verify(&input, &placement).unwrap_err();
-    assert!(
-        matches!(
-            refused,
-            VerifyError::NotMinimal {
-                what: "primaries",
-                ..
-            }
-        ),
+    assert_matches!(
+        refused,
+        VerifyError::NotMinimal {
+            what: "primaries",
+            ..
+        },
         "{refused}"
     );
 }
@@ -130,10 +127,7 @@ fn unbalanced_home_primaries_are_refused() {
     placement.rows = with_row(&placement.rows, 0, |row| row.swap(0, 1));
     input.home = placement.rows.clone();
     let refused = verify(&input, &placement).unwrap_err();
-    assert!(
-        matches!(refused, VerifyError::NotMinimal { what, .. } if what == "primaries"),
-        "{refused}"
-    );
+    assert_matches!(refused, VerifyError::NotMinimal { what, .. } if what == "primaries", "{refused}");
 }
 
 #[test]
@@ -144,49 +138,43 @@ fn a_forged_certificate_proves_nothing() {
         change(other.certificate.as_mut().unwrap());
         verify(&input, &other).unwrap_err()
     };
-    assert!(matches!(
+    assert_matches!(
         forged(&|c| c.per_zone = 2),
         VerifyError::ZoneCap { per_zone: 2 }
-    ));
-    assert!(matches!(
-        forged(&|c| c.level.0 += 1),
-        VerifyError::Level { .. }
-    ));
-    assert!(matches!(
-        forged(&|c| c.level = (1, 0)),
-        VerifyError::Level { .. }
-    ));
-    assert!(matches!(
+    );
+    assert_matches!(forged(&|c| c.level.0 += 1), VerifyError::Level { .. });
+    assert_matches!(forged(&|c| c.level = (1, 0)), VerifyError::Level { .. });
+    assert_matches!(
         forged(&|c| c.level = (u128::MAX, u128::MAX)),
         VerifyError::Level { .. }
-    ));
-    assert!(matches!(
+    );
+    assert_matches!(
         forged(&|c| c.zone_levels.clear()),
         VerifyError::Level { .. }
-    ));
-    assert!(matches!(
+    );
+    assert_matches!(
         forged(&|c| c.replica_prices.truncate(3)),
         VerifyError::NoCertificate { .. }
-    ));
-    assert!(matches!(
+    );
+    assert_matches!(
         forged(&|c| c.replica_prices.fill(9)),
         VerifyError::NotMinimal { .. }
-    ));
-    assert!(matches!(
+    );
+    assert_matches!(
         forged(&|c| c.primary_prices.fill(i64::MAX)),
         VerifyError::NotMinimal { .. }
-    ));
+    );
     let mut other = placement.clone();
     other.moves -= 1;
-    assert!(matches!(
+    assert_matches!(
         verify(&input, &other),
         Err(VerifyError::Count { what: "moves", .. })
-    ));
+    );
     other.certificate = None;
-    assert!(matches!(
+    assert_matches!(
         verify(&input, &other),
         Err(VerifyError::NoCertificate { .. })
-    ));
+    );
 }
 
 proptest! {

@@ -1,5 +1,7 @@
 //! The election timer and the leader's count of complaints, at the times of `Profile::Lan`.
 
+use std::assert_matches;
+
 use super::*;
 
 fn at(millis: u64) -> Instant {
@@ -20,7 +22,7 @@ const SILENT: Step = Step::Suspect { is_silent: true };
 fn a_member_whose_lease_is_renewed_writes_nothing() {
     let mut election = election();
     for now in (100..10_000).step_by(100) {
-        assert!(matches!(standby(&mut election, now), Step::Wait(_)));
+        assert_matches!(standby(&mut election, now), Step::Wait(_));
         election.responded(true, at(now));
     }
 }
@@ -99,7 +101,7 @@ fn a_pause_of_this_process_is_not_held_against_the_leader() {
 fn an_observer_leaves_the_standbys_time() {
     let mut election = election();
     let mut observer = |millis| election.poll(Incumbent::Other, false, at(millis));
-    assert!(matches!(observer(3_590), Step::Wait(_)));
+    assert_matches!(observer(3_590), Step::Wait(_));
     assert_eq!(observer(3_610), SILENT);
     election.suspected(7, at(3_610));
     let step = election.poll(Incumbent::Other, false, at(3_610));

@@ -1,5 +1,6 @@
 //! The log: each command is applied at most once, and every node applies all of them.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 
 use clusterkit_core::control::ProposeError;
@@ -63,10 +64,7 @@ async fn a_command_is_not_repeated_after_its_entry_was_trimmed() {
         leader.index()
     };
     let (unanswered, index) = tokio::join!(second.try_write("unanswered"), trimming);
-    assert!(
-        matches!(unanswered, Err(ProposeError::Unknown { .. })),
-        "{unanswered:?}"
-    );
+    assert_matches!(unanswered, Err(ProposeError::Unknown { .. }));
 
     let (done, response) = oneshot::channel();
     release.send(done).unwrap();

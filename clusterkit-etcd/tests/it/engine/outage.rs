@@ -1,5 +1,7 @@
 //! Failures of etcd that lose no data: the status names them, and the log continues afterwards.
 
+use std::assert_matches;
+
 use clusterkit_core::control::ProposeError;
 use clusterkit_etcd::Etcd;
 use clusterkit_raft::engine::EngineError;
@@ -69,5 +71,5 @@ async fn a_wrong_password_is_fatal_at_the_start_and_named_later() {
     server.etcdctl_with_input(&change, b"changed\n").unwrap();
     node.reports_outage("rejected the credentials").await;
     let refused = node.try_write("refused").await;
-    assert!(matches!(refused, Err(ProposeError::NoLeader { .. })));
+    assert_matches!(refused, Err(ProposeError::NoLeader { .. }));
 }

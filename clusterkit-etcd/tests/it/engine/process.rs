@@ -1,5 +1,6 @@
 //! [`Process`]: an open log with the identity and the storage of a node.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -179,7 +180,7 @@ impl Process {
             // Four of these make a snapshot due, and leave no large value in the state.
             for _ in 0..4 {
                 let refused = self.log.propose(set("filler", (1 << 20) + 1)).await;
-                assert!(matches!(refused, Err(ProposeError::Rejected(_))));
+                assert_matches!(refused, Err(ProposeError::Rejected(_)));
             }
             until("a snapshot", || current() == next).await;
         }

@@ -1,5 +1,7 @@
 //! etcd loses committed entries: the log halts, and a recovery continues from the newest state of a member.
 
+use std::assert_matches;
+
 use clusterkit_core::control::ProposeError;
 use clusterkit_raft::engine::EngineError;
 
@@ -11,7 +13,7 @@ async fn assert_halted(process: &Process) {
     assert_eq!(process.log.confirmed(), None);
     assert_eq!(process.log.view().leadership.leader, None);
     let refused = process.try_write("halted").await;
-    assert!(matches!(refused, Err(ProposeError::NoLeader { .. })));
+    assert_matches!(refused, Err(ProposeError::NoLeader { .. }));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,6 +1,8 @@
 //! Tests of copies for which the program answers after the hook has returned, and of their
 //! progress.
 
+use std::assert_matches;
+
 use clusterkit_core::copying::CopyReport;
 use clusterkit_core::event::ChangeStage;
 use tokio::sync::mpsc::UnboundedReceiver;
@@ -104,10 +106,7 @@ async fn an_answer_is_refused_if_the_move_is_cancelled_before_it_is_committed() 
         node.feed();
     };
     let (said, ()) = tokio::join!(copying.synced(), reverts);
-    assert!(
-        matches!(said, Err(CopyError::Ended { now: None, .. })),
-        "{said:?}"
-    );
+    assert_matches!(said, Err(CopyError::Ended { now: None, .. }));
 }
 
 #[tokio::test(start_paused = true)]
@@ -253,7 +252,7 @@ async fn a_node_that_stops_does_not_wait_for_copies_and_returns_an_unknown_outco
         runner.shutdown().await
     };
     let (said, _) = tokio::join!(first.synced(), stops);
-    assert!(matches!(said, Err(CopyError::Unknown { .. })), "{said:?}");
+    assert_matches!(said, Err(CopyError::Unknown { .. }));
     second.ended().await;
     assert!(second.failed("too late").is_err());
 }

@@ -1,5 +1,6 @@
 //! [`OwnerLayer`] in a build with `panic = "abort"`. `tests/it/proxy.rs` covers other builds.
 
+use std::assert_matches;
 use std::future::{Ready, ready};
 use std::io;
 use std::task::{Context, Poll};
@@ -63,7 +64,7 @@ async fn a_response_that_cannot_be_aborted_never_looks_complete_after_a_failure(
     let broken = other.call(get("/broken")).await.unwrap();
     assert_eq!(broken.status(), StatusCode::GATEWAY_TIMEOUT);
     let broken = owner.call(get("/broken")).await.unwrap();
-    assert!(matches!(broken.body(), Either::Left(_)));
+    assert_matches!(broken.body(), Either::Left(_));
     broken.collect().await.unwrap_err();
     cluster.shutdown().await;
 }
