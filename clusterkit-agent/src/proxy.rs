@@ -177,10 +177,7 @@ impl Proxy {
         let is_chunked = rules::is_chunked(&head.headers, &body) && !is_grpc(&head.headers);
         rules::prepare_hop(&mut head.headers, client.is_some(), is_chunked);
         rules::clean_foreign_request(&mut head.headers);
-        if let Some(objects) = &self.partitions.objects
-            && head.headers.contains_key(IDEMPOTENCY_KEY)
-            && objects.is_upgraded()
-        {
+        if self.partitions.objects.is_some() && head.headers.contains_key(IDEMPOTENCY_KEY) {
             head.headers
                 .insert(RESPONSE_KEY, response_key(routed.key.as_deref()));
         }

@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clusterkit_core::id::{PartitionId, RaftId};
-use clusterkit_core::level::REPLICA_STATES;
 use clusterkit_core::topology::Topology;
 use clusterkit_http::client::{HttpClient, HttpError, HttpRequest, HttpResponse};
 use clusterkit_http::headers::{IDEMPOTENCY_KEY, OWNER};
@@ -78,8 +77,6 @@ impl<'a> Call<'a> {
     /// Declares that the route applies a request only once for each `Idempotency-Key`, as a handler does that calls
     /// `Replica::write_once`. The call then gets a random id, unless the request has that header, and is retried like
     /// an [idempotent](Self::idempotent) one, for at most 30 s. With [`Self::send`], pass [`Target::request_id`] on.
-    ///
-    /// It has no effect while the cluster has a node of a build without request ids.
     #[doc(alias("exactly_once", "request_id", "idempotency_key"))]
     pub const fn deduplicated(mut self) -> Self {
         self.is_deduplicated = true;
@@ -204,7 +201,7 @@ impl<'a> Call<'a> {
                 count,
             });
         }
-        let id = (self.is_deduplicated && self.has_request_ids()).then(request_id);
+        let id = self.is_deduplicated.then(request_id);
         if id.is_some() {
             (self.idempotent, self.deadline) = (true, self.deadline.min(DEDUPLICATED_MAX));
         }
@@ -214,13 +211,6 @@ impl<'a> Call<'a> {
         };
         let span = tracing::info_span!("call", partition = %self.partition);
         self.run(&mut attempt).instrument(span).await
-    }
-
-    /// An older build would ignore the id, and apply every attempt.
-    fn has_request_ids(&self) -> bool {
-        let topology = self.client.topology();
-        let mut nodes = topology.nodes().iter();
-        nodes.all(|node| node.feature_level >= REPLICA_STATES)
     }
 
     async fn run<F, Fut, T, E>(&self, attempt: &mut F) -> Result<T, CallError<E>>

@@ -13,7 +13,6 @@ use crate::command::{Command, Rejected};
 use crate::config::{ConfigChange, WritePolicy};
 use crate::id::{Epoch, LogIndex, NodeId, RaftId};
 use crate::intent::Intent;
-use crate::level::STOPS_RESERVED;
 use crate::pause::Work;
 use crate::state::{ClusterState, FullDisks, risks_of_stopping};
 use crate::time::UnixMillis;
@@ -63,8 +62,7 @@ pub enum Adjustment {
         /// The kind of work.
         work: Work,
     },
-    /// Declares the restart of a node if it can be stopped safely: see [`Command::ReserveStop`]. Below feature level 5,
-    /// only the checks of an unforced [`Self::Intent`] are made.
+    /// Declares the restart of a node if it can be stopped safely: see [`Command::ReserveStop`].
     ReserveStop {
         /// The node.
         node: NodeId,
@@ -149,14 +147,6 @@ impl Adjustment {
                 at,
                 by: None,
             },
-            Self::ReserveStop { node, ttl_ms } if state.feature_level() < STOPS_RESERVED => {
-                let intent = Self::Intent {
-                    node: node.clone(),
-                    intent: Some(Intent::Restart { ttl_ms: *ttl_ms }),
-                    force: false,
-                };
-                intent.command(state, at)?
-            }
             Self::ReserveStop { node, ttl_ms } => Command::ReserveStop {
                 node: member(node)?,
                 ttl_ms: *ttl_ms,

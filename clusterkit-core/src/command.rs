@@ -21,7 +21,6 @@ use crate::id::{
     ClusterId, Epoch, Incarnation, KeyId, LogIndex, PartitionId, PlanId, RaftId, StageId, TokenId,
 };
 use crate::intent::Intent;
-use crate::level::OPERATORS_NAMED;
 use crate::model::balancing::{Balancing, LoadStep};
 use crate::model::credentials::{Authority, CaRotation, TokenRecord};
 use crate::model::lease_terms::LeaseTerms;
@@ -599,6 +598,13 @@ pub enum Command {
         /// Wall-clock time.
         at: UnixMillis,
     },
+    /// Raises the cluster to a feature level although members with a lower one stay away: see [`crate::member::floor`].
+    RaiseLevel {
+        /// The new level. A lower level than the cluster has changes nothing.
+        level: u32,
+        /// Wall-clock time.
+        at: UnixMillis,
+    },
 }
 
 /// The longest operator name in [`Command::by`], in bytes.
@@ -661,6 +667,7 @@ impl Command {
             | Self::SetLeaseTerms { .. }
             | Self::RaiseEpochs { .. }
             | Self::RecordBackup { .. }
+            | Self::RaiseLevel { .. }
             | Self::GiveUpReplicas { .. }
             | Self::MarkSlow { .. }
             | Self::LoseQuorumWrites { .. }
@@ -685,10 +692,9 @@ impl Command {
     }
 
     /// Returns the command with the name of the operator who requested it, truncated to [`BY_MAX_BYTES`]. Commands that
-    /// only nodes propose are unchanged, and a cluster with a feature `level` below 1 keeps no names.
+    /// only nodes propose are unchanged.
     #[must_use]
-    pub fn asked_by(mut self, operator: Option<&str>, level: u32) -> Self {
-        let operator = operator.filter(|_| level >= OPERATORS_NAMED);
+    pub fn asked_by(mut self, operator: Option<&str>) -> Self {
         let name = operator.map(|name| Arc::from(&name[..name.floor_char_boundary(BY_MAX_BYTES)]));
         match &mut self {
             Self::UpdateNode { by, .. }

@@ -436,8 +436,7 @@ impl Coordinator {
     pub(crate) fn unnamed(&self, state: &ClusterState, at: UnixMillis) -> Option<Command> {
         let (node, term) = (self.detector.leading()?, self.leases.term()?);
         let lead = Command::Lead { node, term, at };
-        let is_known = lead.needs_level() <= state.feature_level();
-        (term > state.term() && is_known && state.node(node).is_some()).then_some(lead)
+        (term > state.term() && state.node(node).is_some()).then_some(lead)
     }
 
     fn track(&mut self, state: &ClusterState, now: Instant) {

@@ -5,6 +5,9 @@
 //! of a lower level would reject or apply differently is not appended to the Raft log before the cluster has
 //! reached its level. So all nodes compute the same state. An upgrade can be rolled back until the last node
 //! has announced the new level.
+//!
+//! A node serves only at or above [`FLOOR`], so code may assume every feature up to that level. Only the rules that
+//! replay old logs know the lower ones, in `state/replay.rs`. [`crate::member::floor`] brings an older cluster up.
 
 /// Every level with the features it added, the newest last.
 pub const LEVELS: &[(u32, &str)] = &[
@@ -54,73 +57,14 @@ pub const LEVELS: &[(u32, &str)] = &[
         12,
         "the commands of typed calls have sequence numbers; the state records when `ack=quorum` has ended",
     ),
+    (
+        13,
+        "the level can be raised to the floor while a member with an older release stays away",
+    ),
 ];
-
-/// From this level on, commands carry the name of the operator.
-pub(crate) const OPERATORS_NAMED: u32 = 1;
-
-/// From this level on, a planned handover waits for the primary's in-flight work.
-pub(crate) const HANDOVERS_WAIT: u32 = 2;
-
-/// From this level on, the changes that operators make emit events.
-pub(crate) const OPERATOR_EVENTS: u32 = 4;
-
-/// From this level on, the CA can be rotated, and the name of an invalid token can be reused.
-pub const AUTHORITY_CHANGES: u32 = 4;
-
-/// From this level on, the newest replica replaces a lost one, and an application can enforce `min_in_sync`.
-pub const ELIGIBLE_REPLICAS: u32 = 5;
-
-/// From this level on, the state records broken links, and which unhealthy nodes are blocked.
-pub(crate) const LINKS_RECORDED: u32 = 5;
-
-/// From this level on, a stop can be reserved.
-pub(crate) const STOPS_RESERVED: u32 = 5;
-
-/// From this level on, one command activates several nodes.
-pub(crate) const ACTIVATIONS_BATCHED: u32 = 5;
-
-/// From this level on, the newest event loses its partition changes if it has too many.
-pub(crate) const EVENTS_CONDENSED: u32 = 5;
-
-/// From this level on, the report of an unhealthy node emits an event.
-pub(crate) const UNHEALTHY_EVENTS: u32 = 6;
-
-/// From this level on, the end of the Raft log may be in a file that earlier builds do not read.
-#[doc(hidden)]
-pub const RAFT_WAL: u32 = 6;
-
-/// From this level on, entries, snapshots and the WAL of `clusterkit-replica` may have more than one state's data.
-#[doc(hidden)]
-pub const REPLICA_STATES: u32 = 7;
-
-/// From this level on, nodes report their load, and the Raft log has the steps that balance it.
-#[doc(hidden)]
-pub const LOAD: u32 = 8;
-
-/// From this level on, the state has alarms, records of lost data, and the length of leases.
-///
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
-pub const ALARMS: u32 = 9;
-
-/// From this level on, the state has the notices of the nodes, and a partition waits only for replicas that it needs.
-///
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
-pub const LIVENESS: u32 = 10;
-
-/// From this level on, `apply` refuses a stop that leaves only full disks, and withdraws a loss that is disproved.
-pub(crate) const FINDINGS: u32 = 11;
-
-/// From this level on, an entry of `clusterkit-replica` may say which commands its client no longer waits for.
-///
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
-pub const SEQUENCE_NUMBERS: u32 = 12;
-
-/// From this level on, the state records when `ack=quorum` has ended.
-pub(crate) const QUORUM_END: u32 = 12;
 
 /// The feature level of this build: the newest of [`LEVELS`].
 pub const FEATURE_LEVEL: u32 = LEVELS[LEVELS.len() - 1].0;
+
+/// The lowest feature level at which this build serves: the level of the previous release.
+pub const FLOOR: u32 = 12;

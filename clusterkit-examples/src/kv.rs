@@ -33,7 +33,7 @@ use clusterkit::error::ConfigError;
 use clusterkit::id::{Epoch, PartitionId};
 use clusterkit::internal::Pool;
 use clusterkit::{ClusterKit, Options};
-use clusterkit_http::headers::{EPOCH, IDEMPOTENCY_KEY};
+use clusterkit_http::headers::EPOCH;
 use clusterkit_http::input;
 use clusterkit_http::query::{Query, escape, escape_bytes};
 use clusterkit_http::server::{RunningServer, Server, ServerLimits};
@@ -65,9 +65,6 @@ const DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The longest time to live, in milliseconds: 100 years.
 const TTL_MAX_MS: u64 = 100 * 365 * 24 * 3_600_000;
-
-/// The feature level of the builds that know increments, expiry and request ids.
-const EXPIRY_LEVEL: u32 = 7;
 
 const OCTET_STREAM: &str = "application/octet-stream";
 
@@ -333,31 +330,7 @@ async fn translate(
     next: Next,
 ) -> Result<Response, Rejection> {
     let request = normalize_request(limits, request).await?;
-    if let Err(error) = check_upgraded(&cluster, &request) {
-        return Ok(error.into_response());
-    }
     Ok(encode_response(&cluster, request, next).await)
-}
-
-/// Refuses a write that an earlier build would ignore in part as the primary, or skip as a replica.
-fn check_upgraded(cluster: &ClusterKit, request: &Request) -> Result<(), Error> {
-    let has_id = || request.headers().contains_key(IDEMPOTENCY_KEY);
-    let is_new = match request.uri().path() {
-        "/kv/set" => has_id() || ttl_parameter(request.uri()).is_some(),
-        "/kv/delete" => has_id(),
-        path => path == "/kv/incr",
-    };
-    if !is_new {
-        return Ok(());
-    }
-    let topology = cluster.topology();
-    let mut nodes = topology.nodes().iter();
-    match nodes.find(|it| it.feature_level < EXPIRY_LEVEL) {
-        Some(node) => Err(Error::NotUpgraded {
-            needs: format!("`{}` knows no /kv/incr, ttl_ms or Idempotency-Key", node.id),
-        }),
-        None => Ok(()),
-    }
 }
 
 /// Checks the key and the value, and puts the key into the query string, where [`routing_key`] finds it.

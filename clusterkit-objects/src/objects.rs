@@ -79,24 +79,6 @@ impl Objects {
         }
     }
 
-    /// Returns whether the cluster has feature level 10, which responses, renewals, repairs and strikes need.
-    pub fn is_upgraded(&self) -> bool {
-        self.primary.is_upgraded()
-    }
-
-    /// Checks [`Self::is_upgraded`].
-    ///
-    /// # Errors
-    /// An older node would not know the request.
-    pub fn check_upgraded(&self) -> Result<(), ObjectError> {
-        let refusal = || {
-            ObjectError::Unavailable(String::from(
-                "this needs feature level 10: finish the upgrade of all agents",
-            ))
-        };
-        self.is_upgraded().ok_or_else(refusal)
-    }
-
     /// Reads `object`. With a `lock`, it first waits until the caller with this id has its turn.
     ///
     /// # Errors
@@ -179,9 +161,6 @@ impl Objects {
 
     /// Extends the locks of these holders, as far as their primaries respond in time.
     pub async fn renew(&self, holders: Vec<(ObjectId, String)>) {
-        if !self.is_upgraded() {
-            return;
-        }
         let mut by_partition = BTreeMap::<_, Vec<_>>::new();
         for holder in holders {
             by_partition
@@ -232,9 +211,6 @@ impl Objects {
         partition: PartitionId,
         request: Request,
     ) -> Result<Remembered, ObjectError> {
-        if !self.is_upgraded() {
-            return Ok(Remembered::Unknown);
-        }
         match self.send(partition, request).await? {
             Response::Remembered(found) => Ok(found),
             _ => Err(unexpected()),
@@ -251,7 +227,6 @@ impl Objects {
         response: Bytes,
         lock: Option<String>,
     ) -> Result<(), ObjectError> {
-        self.check_upgraded()?;
         let (partition, unlock) = (
             self.partition(&request),
             lock.map(|lock| (request.clone(), lock)),
@@ -271,7 +246,6 @@ impl Objects {
         object: ObjectId,
         repair: AlarmRepair,
     ) -> Result<bool, ObjectError> {
-        self.check_upgraded()?;
         let found = self.read(object.clone(), None, None).await?.object;
         let Some(alarm) = found.and_then(|found| found.alarm) else {
             return Ok(false);
@@ -297,9 +271,6 @@ impl Objects {
 
     /// Has the primary apply `op`.
     pub(crate) async fn apply(&self, partition: PartitionId, op: Op) -> Result<(), ObjectError> {
-        if !self.is_upgraded() {
-            return self.apply_here(partition, op).await;
-        }
         self.send(partition, Request::Apply { op, unlock: None })
             .await
             .map(drop)
@@ -408,7 +379,7 @@ impl Loan<'_> {
             let successor = planned
                 .cloned()
                 .or_else(|| self.objects.cluster().primary(partition))?;
-            if !primary.is_upgraded() || successor.id == *self.objects.cluster().node_id() {
+            if successor.id == *self.objects.cluster().node_id() {
                 return None;
             }
             Box::pin(forwarder.send(&successor, partition, &Request::Inherit(holders)))

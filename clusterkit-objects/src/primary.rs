@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use clusterkit::delegation::Delegation;
 use clusterkit::id::PartitionId;
-use clusterkit_core::level::LIVENESS;
 use clusterkit_replica::{DiskView, Error, Fresh, OnDisk, Replica};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, RwLock};
@@ -44,7 +43,7 @@ pub(crate) enum Request {
         after: Option<ObjectId>,
         limit: usize,
     },
-    /// Reads what a request has written. This request and those below need feature level 10.
+    /// Reads what a request has written.
     Recall {
         object: ObjectId,
         request_id: String,
@@ -119,11 +118,6 @@ impl Primary {
             .map(|_| Slot::default())
             .collect();
         Self { replica, slots }
-    }
-
-    /// Returns whether all members know the operations and requests of feature level 10.
-    pub(crate) fn is_upgraded(&self) -> bool {
-        self.replica.cluster().log_view().state.feature_level() >= LIVENESS
     }
 
     pub(crate) fn begin_loan(&self, delegation: &Arc<Delegation>) {
@@ -207,7 +201,7 @@ impl Primary {
             }
             Request::Write { change, lock } => {
                 let unlock = lock.map(|lock| (change.object.clone(), lock));
-                let op = if change.request_id.is_some() && self.is_upgraded() {
+                let op = if change.request_id.is_some() {
                     Op::PackedChange(change)
                 } else {
                     Op::Change(change)

@@ -12,6 +12,7 @@ use clusterkit_core::config::ConfigError;
 use clusterkit_core::control::ProposeError;
 use clusterkit_core::explain::PlanHistory;
 use clusterkit_core::id::LogIndex;
+use clusterkit_core::level::FLOOR;
 use clusterkit_core::state::ClusterState;
 
 use crate::codec;
@@ -25,8 +26,9 @@ const QUIET_VALUE_BYTES: usize = 4 << 10;
 
 /// Encodes `command`, if every member knows it and it fits in an entry.
 pub(crate) fn encode(command: &Command, state: &ClusterState) -> Result<Bytes, ProposeError> {
-    // The feature level never falls, so a command that an old state allows is allowed.
-    let (needed, current) = (command.needs_level(), state.feature_level());
+    // The feature level never falls, so a command that an old state allows is allowed. Every running build knows
+    // the commands of the floor.
+    let (needed, current) = (command.needs_level(), state.feature_level().max(FLOOR));
     if needed > current {
         return Err(ProposeError::NeedsLevel { needed, current });
     }

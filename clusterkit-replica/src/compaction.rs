@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clusterkit::id::PartitionId;
-use clusterkit_core::level::LIVENESS;
 
 use crate::host::Host;
 use crate::machine::Machine;
@@ -170,14 +169,13 @@ impl Compactor {
             }
             Err(error) => Err(error),
         };
-        let logs_last_write = self.host.view().has_level(LIVENESS);
         self.partitions.update(partition, |local| {
             if let Ok(seq) = written {
                 let bytes = local.replica.persist_again_after(seq);
                 self.disk.stage(partition, &mut local.replica, None);
                 *staged += bytes;
                 self.disk.space().resubmitted(bytes);
-                if logs_last_write && let Some(write) = local.replica.last_known_write() {
+                if let Some(write) = local.replica.last_known_write() {
                     self.disk.stage(
                         partition,
                         &mut local.replica,
@@ -235,9 +233,7 @@ impl Compactor {
             Purpose::Compaction
         };
         // Without the tail, a node that has stopped earlier would need a snapshot. A skipped entry must leave the log, though.
-        let keeps_tail = purpose == Purpose::Shutdown
-            && self.host.has_level()
-            && self.machine.skipped.is_empty();
+        let keeps_tail = purpose == Purpose::Shutdown && self.machine.skipped.is_empty();
         let retain = |local: &mut LocalPartition| {
             let applied = local.replica.applied();
             let first = if keeps_tail {
@@ -311,7 +307,7 @@ impl Compactor {
             let is_usable = replica.log_contains(kept) && kept <= replica.applied();
             let start = if is_usable && replica.applied_bytes_after(kept.seq) <= max_bytes {
                 kept
-            } else if self.host.has_level() && store.ends_at(partition, kept) {
+            } else if store.ends_at(partition, kept) {
                 // The later entries are no-ops, or belong to other states.
                 replica.applied()
             } else {

@@ -145,7 +145,7 @@ impl<S: Store> Replica<S> {
     /// A repetition must have the same bytes: `op` must not contain the time, a random number or a `HashMap`.
     ///
     /// # Errors
-    /// As [`Self::write`]. [`Error::RequestIdReused`], [`Error::TooManyRequestIds`] and [`Error::NotUpgraded`].
+    /// As [`Self::write`]. [`Error::RequestIdReused`] and [`Error::TooManyRequestIds`].
     /// [`Error::NotConfigured`] unless the node was started by [`Self::builder`].
     ///
     /// # Cancel safety

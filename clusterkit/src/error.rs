@@ -204,8 +204,8 @@ pub enum JoinError {
         /// The response of the cluster.
         reason: String,
     },
-    /// The cluster uses features that this node does not know, or does not announce. Start a newer
-    /// build, or announce a higher level.
+    /// The feature levels of the node and of the cluster do not fit. Either the node needs a newer build, or must announce a
+    /// higher level. Or the cluster runs a release before the previous one: then stop all nodes, and start them with this build.
     #[error("{reason}")]
     OlderFeatureLevel {
         /// The level of the node, and the level of the cluster.

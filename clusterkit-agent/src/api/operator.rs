@@ -44,8 +44,8 @@ async fn repair(
 }
 
 async fn pause(State(agent): Agent, reason: Bytes) -> Result<StatusCode, Problem> {
-    // An older agent would ring all the same.
-    objects(&agent)?.check_upgraded()?;
+    // Fails unless this agent has objects.
+    objects(&agent)?;
     agent.node.set_data(ALARMS_PAUSED_KEY, &*reason).await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -205,22 +205,14 @@ impl Restore<'_> {
         }
         if let Some(balancing) = self.backup.manifest.balancing {
             let request = HttpRequest::post("/v1/load/balancing").json_body(&balancing);
-            self.call_if_known(request).await?;
+            self.nodes.call(request, |_, _| Ok(())).await?;
         }
         let path = format!("/v1/backup/epochs?above={}", self.backup.manifest.epoch);
-        self.call_if_known(HttpRequest::post(path)).await?;
+        self.nodes
+            .call(HttpRequest::post(path), |_, _| Ok(()))
+            .await?;
         self.restore_partitions(&mut marker, restored).await?;
         self.restore_custom_data(existing, &mut marker).await
-    }
-
-    /// Sends a request that a cluster with older nodes refuses. It needs its data all the same.
-    async fn call_if_known(&self, request: HttpRequest) -> Result<(), BackupError> {
-        match self.nodes.call(request, |_, _| Ok(())).await {
-            Err(BackupError::Request(HttpError::Status {
-                status: 404 | 409, ..
-            })) => Ok(()),
-            result => result,
-        }
     }
 
     /// Checks that every primary takes snapshots and, unless it overwrites, that the restore would replace nothing.

@@ -233,7 +233,6 @@ pub(crate) struct Cluster {
     pub(crate) replicas: Vec<u64>,
     pub(crate) behind: Vec<u64>,
     pub(crate) joining: Vec<u64>,
-    pub(crate) feature_level: u32,
 }
 
 impl Cluster {
@@ -252,7 +251,6 @@ impl Cluster {
             primary: Some(1),
             behind: Vec::new(),
             joining: Vec::new(),
-            feature_level: clusterkit_core::level::FEATURE_LEVEL,
         }
     }
 
@@ -266,7 +264,6 @@ impl Cluster {
                 ("kv".to_owned(), "127.0.0.1:9080".to_owned()),
                 ("admin".to_owned(), "10.1.1.1:7".to_owned()),
             ]));
-            spec.feature_level = self.feature_level;
             spec.zone = Arc::from(format!("zone-{id}"));
             let mut node = Node::new(RaftId(id), spec, UnixMillis(0));
             node.status = if self.down.contains(&id) {

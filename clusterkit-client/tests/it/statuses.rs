@@ -63,8 +63,8 @@ async fn respond<T: Debug>(
 }
 
 #[tokio::test]
-async fn a_deduplicated_call_is_retried_with_one_id_unless_a_node_is_older() {
-    let (nodes, mut cluster, client) = three(Manner::Streams).await;
+async fn a_deduplicated_call_is_retried_with_one_id() {
+    let (_nodes, _, client) = three(Manner::Streams).await;
     let attempts = async || {
         let mut ids = Vec::new();
         let call = client.call(b"a").deduplicated();
@@ -82,11 +82,6 @@ async fn a_deduplicated_call_is_retried_with_one_id_unless_a_node_is_older() {
     let ((is_done, first), (_, second)) = (attempts().await, attempts().await);
     assert!(is_done && first[0].is_some() && first[0] != second[0]);
     assert_eq!(first, [(); 3].map(|()| first[0].clone()));
-
-    (cluster.epoch, cluster.feature_level) = (2, 5);
-    nodes.iter().for_each(|it| it.publish(&cluster.topology()));
-    soon(client.wait_for_epoch(Epoch(2))).await;
-    assert_eq!(attempts().await, (false, vec![None]));
 }
 
 #[tokio::test]

@@ -91,7 +91,9 @@ pub enum Rejected {
         current: Incarnation,
     },
     /// The node runs an older build than the cluster allows. A newer build is accepted.
-    #[error("node `{id}` supports feature level {given}, the cluster uses {current}")]
+    #[error(
+        "node `{id}` supports feature level {given}, the cluster uses {current}: start it with a newer build, and without a lower CLUSTERKIT_FEATURE_LEVEL"
+    )]
     OlderFeatureLevel {
         /// The node.
         id: NodeId,

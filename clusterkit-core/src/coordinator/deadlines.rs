@@ -176,7 +176,7 @@ impl Deadlines {
         decision: &mut LeaderDecision,
     ) {
         let command = Command::CondenseEvents { at };
-        if !state.exceeds_events_kept() || command.needs_level() > state.feature_level() {
+        if !state.exceeds_events_kept() {
             return;
         }
         let newest = state.last_event();

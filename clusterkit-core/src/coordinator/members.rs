@@ -14,7 +14,6 @@ use crate::command::Command;
 use crate::detector::Liveness;
 use crate::event::LeaveReason;
 use crate::id::RaftId;
-use crate::level::ACTIVATIONS_BATCHED;
 use crate::node::{Node, NodeStatus};
 use crate::pause::Work;
 use crate::planted;
@@ -313,7 +312,7 @@ impl Coordinator {
             }
         }
         let at = wall;
-        if nodes.len() > 1 && state.feature_level() >= ACTIVATIONS_BATCHED {
+        if nodes.len() > 1 {
             decision.commands.push(Command::ActivateAll { nodes, at });
         } else {
             let each = nodes.into_iter().map(|node| Command::Activate { node, at });

@@ -9,6 +9,7 @@ use alloc::string::{String, ToString};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
+use super::floor;
 use super::join_client::{ANSWER_LIMIT, Ask, NoReply};
 use super::message::{JoinReply, JoinRequest, Refusal};
 use super::parts::Purpose;
@@ -17,6 +18,7 @@ use crate::collections::{CollectTree as _, SharedSort as _};
 use crate::command::{Applied, Command};
 use crate::control::ProposeError;
 use crate::id::LogIndex;
+use crate::level::FLOOR;
 use crate::time::Instant;
 
 impl Member {
@@ -24,6 +26,12 @@ impl Member {
     pub(super) fn announce(&mut self, time: Time) -> Instant {
         if self.status != Participation::Announcing || !self.is_settled {
             return Instant::FAR_FUTURE;
+        }
+        if self.is_known() && self.state.feature_level() < FLOOR {
+            // Only the leader of an older release admits a process below the floor.
+            let reason = floor::too_old(&self.state, "the leader");
+            self.refused(Refusal::OlderFeatureLevel, reason);
+            return time.now;
         }
         if self.is_known() {
             self.status = Participation::Member;

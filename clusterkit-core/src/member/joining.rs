@@ -20,6 +20,7 @@
 //! More nodes than expected may start later, while the members of an existing cluster are stopped.
 //! So no cluster is bootstrapped while enough seeds are unreachable to have bootstrapped one.
 
+mod bootstrap;
 mod greeting;
 mod round;
 
@@ -32,6 +33,7 @@ use core::cmp::Reverse;
 use core::time::Duration;
 
 use crate::id::{ClusterId, DiskId, Incarnation, NodeId, RaftId};
+use crate::level::FEATURE_LEVEL;
 use crate::planted;
 use crate::text::{canonical_name, escaped};
 use crate::time::Instant;
@@ -256,6 +258,13 @@ impl ClusterSearch {
         members.map(|(_, _, address)| Arc::clone(address)).collect()
     }
 
+    /// Returns the last greetings of the other nodes of this cluster that run, whether or not they have opened their logs.
+    pub fn running_members(&self, now: Instant) -> impl Iterator<Item = &Greeting> {
+        let greetings = self.recent_contacts(now).map(|contact| &contact.greeting);
+        greetings
+            .filter(|greeting| greeting.cluster == self.cluster && greeting.from.raft_id.is_some())
+    }
+
     /// Returns whether `node`, a member of the same cluster, was seen recently.
     #[must_use]
     pub fn has_met(&self, node: RaftId, now: Instant) -> bool {
@@ -334,6 +343,9 @@ impl ClusterSearch {
                 .collect(),
             disowns: false,
             generation: 0,
+            oldest_join: None,
+            build_level: FEATURE_LEVEL,
+            cluster_level: 0,
         }
     }
 
@@ -488,120 +500,6 @@ impl ClusterSearch {
         }
     }
 
-    /// Returns the next step of a node that is not a member.
-    fn look(&mut self, now: Instant) -> Next {
-        if let Some(through) = self.members_to_join(now) {
-            return Next::Join(through);
-        }
-        if let Some(cluster) = self.cluster {
-            let refusal = self.refusal.clone();
-            let silent = || format!("no member of cluster {cluster} is reachable");
-            return Next::Wait(refusal.unwrap_or_else(silent));
-        }
-        if self.rules.bootstrap == Some(false) {
-            return Next::Wait(
-                "no seed belongs to a cluster, and this node is configured not to bootstrap one"
-                    .into(),
-            );
-        }
-        if let Some(member) = self.returning_member(now) {
-            let (node, address) = (&member.node, &member.address);
-            return Next::Wait(format!(
-                "node `{node}` at {address} is a member of a cluster and is about to rejoin it"
-            ));
-        }
-        if let Some(reason) = &self.refusal {
-            // A second cluster beside that one would look healthy.
-            return Next::Wait(reason.clone());
-        }
-        if let Some(node) = self.member_of_stopped() {
-            return Next::Wait(format!(
-                "the cluster of node `{node}` has stopped; if it is permanently gone, restart this node"
-            ));
-        }
-        let is_first = self.is_first();
-        planted!(TwoBootstraps => let is_first = true);
-        if is_first {
-            self.forms = true;
-            return Next::Bootstrap;
-        }
-        if now.saturating_since(self.asked_at) >= ANSWER_VALID {
-            // The process was paused. Its seeds may have formed a cluster since they answered.
-            return Next::Wait("the responses of the seeds are stale".into());
-        }
-        let founder = self.founder(now);
-        if founder != self.me.disk {
-            let contact = self
-                .contacts
-                .get(&founder)
-                .map(|contact| &contact.greeting.from);
-            let name = contact.map_or_else(
-                || "a node that has become unreachable".into(),
-                |it| format!("node `{}` at {}", it.node, it.address),
-            );
-            return Next::Wait(format!("waiting for {name} to bootstrap the cluster"));
-        }
-        if self.is_partial {
-            return Next::Wait("not all known nodes have been contacted yet".into());
-        }
-        if !self.may_form() {
-            return Next::Wait(
-                "no seed is reachable, and no known seed list contains this node".into(),
-            );
-        }
-        let is_recent =
-            |at: Option<Instant>| at.is_some_and(|at| now.saturating_since(at) < ANSWER_VALID);
-        let (backers, others): (Vec<&Contact>, Vec<&Contact>) = self
-            .searching_peers(now)
-            .partition(|contact| is_recent(contact.backed_at));
-        let (here, needed) = (1 + backers.len(), self.majority());
-        planted!(ForgetBackers => let needed = 0);
-        if here < needed {
-            let expect = self.rules.expect;
-            return Next::Wait(format!(
-                "{here} of {expect} expected nodes agree on the bootstrap node, {needed} are needed"
-            ));
-        }
-        let silent = || {
-            let seeds = self.seeds.iter().filter(|(_, answered)| !**answered);
-            seeds.map(|(address, _)| &**address)
-        };
-        if needed > 1 && silent().count() >= needed {
-            let silent: Vec<&str> = silent().collect();
-            return Next::Wait(format!(
-                "the seeds {} are unreachable and may already have bootstrapped a cluster",
-                silent.join(", ")
-            ));
-        }
-        if needed == 1 {
-            let unreachable = Vec::from_iter(silent());
-            let is_minority =
-                self.needs_seed_majority && !self.insists() && unreachable.len() >= here;
-            planted!(TwoBootstraps => let is_minority = false);
-            if is_minority {
-                return Next::Wait(format!(
-                    "the seeds {} are unreachable and may bootstrap a cluster of their own: start them, or set EXPECT=1 to go on without them",
-                    unreachable.join(", ")
-                ));
-            }
-            if let Some(other) = others.iter().find(|contact| is_recent(contact.answered_at)) {
-                let other = &other.greeting.from;
-                return Next::Wait(format!(
-                    "node `{}` at {} expects another node to bootstrap the cluster",
-                    other.node, other.address
-                ));
-            }
-            let is_complete =
-                silent().next().is_none() && others.is_empty() && !(self.may_be_more && here == 1);
-            if !is_complete && now.saturating_since(self.begun) < LOOK_AROUND {
-                let awaited = silent().next().unwrap_or("further seeds");
-                return Next::Wait(format!("waiting for a response from {awaited}"));
-            }
-        }
-        self.forms = true;
-        Next::Bootstrap
-    }
-
     /// Returns the next step of a member that has not opened its log yet.
     fn rejoin(&self, now: Instant) -> Next {
         if let Some(peer) = &self.elsewhere {
@@ -726,71 +624,6 @@ impl ClusterSearch {
                 )
             });
         best.map(|(_, (_, members))| members)
-    }
-
-    /// Returns the other nodes that look for a cluster and were heard recently.
-    fn searching_peers(&self, now: Instant) -> impl Iterator<Item = &Contact> + '_ {
-        self.contacts.values().filter(move |contact| {
-            let looks = matches!(contact.greeting.standing, SearchState::Looking { .. });
-            looks && now.saturating_since(contact.heard_at) < SEEN
-        })
-    }
-
-    /// Returns the node that should form the cluster, from what this node knows.
-    fn founder(&self, now: Instant) -> DiskId {
-        if self.forms || self.member_of_stopped().is_some() {
-            return self.me.disk;
-        }
-        if let Some((disk, _)) = self.backs.filter(|(_, until)| now < *until) {
-            // A node that backs another node forms no cluster itself, so this node need not back
-            // it.
-            let backs_another = self.contacts.get(&disk).is_some_and(|contact| {
-                matches!(contact.greeting.standing, SearchState::Looking { backs, .. } if backs != disk)
-            });
-            if !backs_another {
-                return disk;
-            }
-        }
-        let others =
-            self.searching_peers(now)
-                .filter_map(|contact| match contact.greeting.standing {
-                    SearchState::Looking {
-                        may_form: true,
-                        insists,
-                        ..
-                    } => Some((!insists, &contact.greeting.from)),
-                    _ => None,
-                });
-        let me = self.may_form().then_some((!self.insists(), &self.me));
-        let first = others
-            .chain(me)
-            .min_by_key(|(rank, peer)| (*rank, &peer.node, peer.disk));
-        first.map_or(self.me.disk, |(_, peer)| peer.disk)
-    }
-
-    /// Returns whether this node may form a cluster. If no known seed list contains it, it must
-    /// not: other nodes would not find its cluster.
-    fn may_form(&self) -> bool {
-        let is_found = self.is_named || self.is_first();
-        self.rules.bootstrap != Some(false) && (is_found || self.insists())
-    }
-
-    /// Returns whether the operator set no seeds: the node is then the first of its cluster.
-    fn is_first(&self) -> bool {
-        self.seeds.is_empty() && !self.may_be_more
-    }
-
-    fn insists(&self) -> bool {
-        self.rules.bootstrap == Some(true)
-    }
-
-    /// Returns how many nodes have to agree, including this one.
-    fn majority(&self) -> usize {
-        planted!(TwoBootstraps => return 1);
-        if self.insists() || self.is_first() {
-            return 1;
-        }
-        self.rules.expect.max(1) / 2 + 1
     }
 }
 

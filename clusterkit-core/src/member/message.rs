@@ -172,7 +172,7 @@ pub enum Refusal {
     /// The cluster removed the node before it was ever active, or the node has joined again since with another data
     /// directory. It may join as a new node.
     Dismissed,
-    /// The feature level of the node is lower than that of the cluster.
+    /// The feature level of the node is lower than that of the cluster, or the cluster is below the floor of the node.
     OlderFeatureLevel,
     /// The cluster does not accept the token of the node.
     Token,

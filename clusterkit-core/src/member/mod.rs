@@ -4,8 +4,8 @@
 //! each [`Output`], until [`Output::Wait`] says that there is nothing left to do. The embedded node and the
 //! simulator run the same state machine.
 //!
-//! [`joining`] runs first: it discovers the cluster. A `Member` starts when the Raft log is open. It announces its
-//! process (`announce`), sends heartbeats to the leader and renews its lease (`heartbeat`), and probes other members
+//! [`joining`] runs first: it discovers the cluster. [`floor`] then raises a cluster of an older release. A `Member` starts
+//! when the Raft log is open. It announces its process (`announce`), sends heartbeats to the leader and renews its lease (`heartbeat`), and probes other members
 //! (`probe`). As the leader it also decides what to propose (`leader`) and admits nodes (`admission`).
 //! [`departure`] has the steps of a graceful shutdown.
 //!
@@ -27,6 +27,7 @@ mod addresses;
 mod admission;
 mod announce;
 pub mod departure;
+pub mod floor;
 mod heartbeat;
 mod io;
 mod join_client;

@@ -1,13 +1,9 @@
 //! Keeps the holder and the leader on the [`LeaseTerms`] of the log, and changes them to the timing of the leader.
 //! [`crate::lease`] says why that is safe.
-//!
-//! Builds below feature level 9 use their own profile, and do not say which. Beside them, a holder takes at most the lease of
-//! the default profile, and a leader waits for that of the slowest one.
 
 use super::{Member, Time};
 use crate::command::Command;
 use crate::lease::{LeaseTerms, LeaseTiming};
-use crate::level::ALARMS;
 use crate::planted;
 use crate::time::Instant;
 
@@ -19,19 +15,14 @@ impl Member {
         if let Some(agreed) = self.state.lease_terms() {
             return agreed;
         }
-        if self.settings.spec.feature_level < ALARMS {
-            return own;
-        }
-        let mut live = self.state.nodes().filter(|node| node.status.is_live());
-        let has_older = live.any(|node| node.feature_level < ALARMS);
-        let longest = if has_older {
+        // The log of an early release has no terms, and a process of that release may still hold a lease of any profile.
+        let longest = if self.state.cluster().is_some() {
             LeaseTiming::WAN
         } else {
             LeaseTiming::LAN
         };
         LeaseTerms {
             heartbeat: LeaseTiming::LAN.heartbeat,
-            // An older leader does not use the longer wait.
             lease: own
                 .usable()
                 .min(LeaseTerms::from(LeaseTiming::LAN).usable()),
@@ -59,9 +50,6 @@ impl Member {
 
     /// Returns the command that takes the terms towards the timing of this leader, if one is due.
     pub(super) fn change_terms(&self, time: Time) -> Option<Command> {
-        if self.state.feature_level() < ALARMS {
-            return None;
-        }
         let (agreed, wait) = (self.state.lease_terms(), self.terms().wait);
         let mut terms = LeaseTerms::from(self.settings.timing);
         let (_, known_since) = self.leading.shortened?;

@@ -48,6 +48,9 @@ fn greeting(spec: NodeSpec) -> PeerReply {
         knows: Vec::new(),
         disowns: false,
         generation: 0,
+        oldest_join: None,
+        build_level: crate::level::FEATURE_LEVEL,
+        cluster_level: 0,
     }))
 }
 

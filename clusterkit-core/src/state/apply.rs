@@ -16,10 +16,10 @@ use crate::config::{
 };
 use crate::event::{EventKind, LeaderChanged, NodeJoined};
 use crate::id::{ClusterId, LogIndex, PartitionId, RaftId};
-use crate::level::{ALARMS, LIVENESS};
 use crate::model::lease_terms::LeaseTerms;
 use crate::node::{Node, NodeSpec, NodeStatus};
 use crate::planted;
+use crate::state::replay::{ALARMS, LIVENESS};
 use crate::time::UnixMillis;
 
 impl ClusterState {
@@ -238,6 +238,7 @@ impl ClusterState {
             Command::SetLeaseTerms { terms, .. } => self.set_lease_terms(*terms, index),
             Command::ResetTime { at, .. } => self.reset_time(*at),
             Command::RecordBackup { at } => self.record_backup(*at),
+            Command::RaiseLevel { level, .. } => self.raise_members_to(*level, &mut change),
             Command::RaiseEpochs { above, .. } => self.raise_epochs(*above, &mut change),
             Command::GiveUpReplicas { partitions, .. } => {
                 self.give_up_replicas(partitions, &mut change)
@@ -507,6 +508,7 @@ fn command_time(command: &Command) -> UnixMillis {
         | Command::ResetTime { at, .. }
         | Command::RaiseEpochs { at, .. }
         | Command::RecordBackup { at }
+        | Command::RaiseLevel { at, .. }
         | Command::GiveUpReplicas { at, .. }
         | Command::UpdatePolicy { at, .. }
         | Command::MarkSlow { at, .. }

@@ -14,9 +14,9 @@ use crate::event::{
     ChangeReason, ChangeStage, Event, EventKind, PartitionChanged, PartitionsChanged, Role,
 };
 use crate::id::{Epoch, EventSeq, LogIndex, PartitionId, RaftId, StageId};
-use crate::level::OPERATOR_EVENTS;
 use crate::partition::Partition;
 use crate::planted;
+use crate::state::replay::OPERATOR_EVENTS;
 use crate::time::UnixMillis;
 
 /// The effects of the command at `index` up to now.

@@ -13,6 +13,7 @@ mod membership;
 mod placing;
 mod primaries;
 mod records;
+mod replay;
 mod replicas;
 
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};

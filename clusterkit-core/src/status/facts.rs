@@ -34,7 +34,7 @@ pub struct Votes {
 pub struct LocalFacts {
     /// The responding node.
     pub node: Option<NodeId>,
-    /// Its own notices. The log lacks them without a quorum, and below feature level 10.
+    /// Its own notices. The log lacks them without a quorum.
     pub notices: Vec<Notice>,
     /// The operations in progress.
     pub operations: Vec<Operation>,

@@ -10,7 +10,6 @@ use super::finding::Finding;
 use super::finding::Severity::Unavailable;
 use super::text::{names, partitions_are};
 use crate::id::{PartitionId, RaftId};
-use crate::level::LIVENESS;
 use crate::node::Node;
 use crate::partition::Partition;
 use crate::text::counted;
@@ -59,10 +58,7 @@ fn missing<'a>(
 fn no_primary(facts: &Facts<'_>, affected: &Affected<'_>) -> Option<Finding> {
     let state = facts.state;
     let newest = missing(facts, affected, &|id, partition, node| {
-        let eligible = state.eligible_replicas(id);
-        let stands_in = state.feature_level() >= LIVENESS
-            || partition.in_sync().all(|member| eligible.contains(&member));
-        partition.is_in_sync(node) || (stands_in && eligible.contains(&node))
+        partition.is_in_sync(node) || state.eligible_replicas(id).contains(&node)
     });
     let cause = format!("{} unavailable", partitions_are(affected.len()));
     if newest.is_empty() {

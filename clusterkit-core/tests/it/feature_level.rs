@@ -8,7 +8,9 @@ use clusterkit_core::config::ConfigChange;
 use clusterkit_core::event::{EventKind, LeaderChanged, LeaveReason};
 use clusterkit_core::health::{Health, HealthReport};
 use clusterkit_core::id::{Incarnation, RaftId};
-use clusterkit_core::level::{FEATURE_LEVEL, LEVELS};
+use clusterkit_core::level::{FEATURE_LEVEL, FLOOR, LEVELS};
+use clusterkit_core::member::floor::{Step, next_step};
+use clusterkit_core::member::joining::{Greeting, Peer, SearchState};
 use clusterkit_core::node::NodeSpec;
 use clusterkit_core::pause::Work;
 
@@ -28,6 +30,8 @@ fn start_as(world: &World, node: u64, level: u32) -> Command {
     }
     command
 }
+
+const ADVICE: &str = "start it with a newer build, and without a lower CLUSTERKIT_FEATURE_LEVEL";
 
 /// The level of the next build.
 const NEXT: u32 = FEATURE_LEVEL + 1;
@@ -68,13 +72,17 @@ fn the_level_rises_with_the_last_upgraded_member_and_then_older_builds_are_refus
     );
     assert_eq!(
         refused.to_string(),
-        format!("node `n3` supports feature level {FEATURE_LEVEL}, the cluster uses {NEXT}")
+        format!(
+            "node `n3` supports feature level {FEATURE_LEVEL}, the cluster uses {NEXT}: {ADVICE}"
+        )
     );
     assert_eq!(
         world
             .refused(join(spec_at_level(4, FEATURE_LEVEL), None))
             .to_string(),
-        format!("node `n4` supports feature level {FEATURE_LEVEL}, the cluster uses {NEXT}")
+        format!(
+            "node `n4` supports feature level {FEATURE_LEVEL}, the cluster uses {NEXT}: {ADVICE}"
+        )
     );
     let newer = start_as(&world, 3, NEXT);
     world.ok(newer);
@@ -108,7 +116,7 @@ fn every_level_is_listed_once_and_the_last_is_the_level_of_this_build() {
 }
 
 #[test]
-fn a_command_with_an_operator_name_needs_level_1_and_its_events_have_the_name() {
+fn the_events_of_a_command_have_the_name_of_its_operator() {
     let mut world = World::placed(2, 1, &[1, 2]);
     let ask = |by: Option<&str>| Command::Remove {
         node: RaftId(2),
@@ -117,8 +125,6 @@ fn a_command_with_an_operator_name_needs_level_1_and_its_events_have_the_name() 
         at: AT,
         by: by.map(Arc::from),
     };
-    assert_eq!(ask(None).needs_level(), 0);
-    assert_eq!(ask(Some("alice")).needs_level(), 1);
     let refused = world.refused(ask(Some(&"a".repeat(129)))).to_string();
     assert!(refused.ends_with("must be at most 128 bytes"), "{refused}");
     let removed = world.ok(ask(Some("alice")));
@@ -179,7 +185,7 @@ fn every_change_of_an_operator_is_one_event_with_the_name_once_all_builds_know_s
         world.ok(join(spec_at_level(2, level), None));
         world.ok(activate(2));
         for (command, expected) in &changes {
-            let command = command.clone().asked_by(Some("ada"), level);
+            let command = command.clone().asked_by(Some("ada"));
             let mut told = Vec::new();
             for _ in 0..2 {
                 // The second time, nothing changes.
@@ -243,7 +249,6 @@ fn the_leader_of_each_term_is_recorded_once() {
         term,
         at: AT,
     };
-    assert_eq!(lead(1, 3).needs_level(), 1);
     let mut check = |node, term, expected: Option<(u64, u64)>| {
         let applied = world.ok(lead(node, term));
         let told = applied.events.iter().map(|event| match event.kind {
@@ -281,4 +286,96 @@ fn a_move_that_keeps_the_primary_keeps_the_epoch_unless_an_older_build_applies_i
             assert_eq!(world.state.partitions()[0].epoch == before, level == 9);
         }
     }
+}
+
+/// Returns three members of a release below the floor.
+fn old_cluster() -> World {
+    let (mut world, mut formed) = (World::default(), bootstrap(4, 2));
+    if let Command::Bootstrap { node, .. } = &mut formed {
+        node.feature_level = 5;
+    }
+    world.ok(formed);
+    for number in [2, 3] {
+        world.ok(join(spec_at_level(number, 5), None));
+    }
+    world
+}
+
+#[test]
+fn a_member_that_stays_away_holds_the_cluster_at_the_floor_and_returns_only_with_a_newer_build() {
+    let mut world = old_cluster();
+    for level in [FLOOR, FLOOR, 1] {
+        world.ok(Command::RaiseLevel { level, at: AT });
+        assert_eq!(world.state.feature_level(), FLOOR);
+    }
+    for node in [1, 2] {
+        let command = start_as(&world, node, FEATURE_LEVEL);
+        world.ok(command);
+    }
+    assert_eq!(world.state.feature_level(), FLOOR);
+    let older = start_as(&world, 3, FLOOR - 1);
+    assert!(matches!(
+        world.refused(older),
+        Rejected::OlderFeatureLevel { .. }
+    ));
+    let newer = start_as(&world, 3, FEATURE_LEVEL);
+    world.ok(newer);
+    assert_eq!(world.state.feature_level(), FEATURE_LEVEL);
+}
+
+#[test]
+fn the_level_is_raised_only_if_a_quorum_runs_this_build_and_no_member_an_older_one() {
+    let mut world = old_cluster();
+    let greeting = |number, build_level, cluster_level| {
+        let spec = spec(number);
+        Greeting {
+            from: Peer {
+                node: spec.id,
+                disk: spec.disk,
+                incarnation: spec.incarnation,
+                raft_id: Some(RaftId(number)),
+                address: spec.address,
+            },
+            number: 1,
+            cluster: None,
+            cluster_name: None,
+            standing: SearchState::Returning,
+            is_seed: false,
+            is_stopping: false,
+            knows: Vec::new(),
+            disowns: false,
+            generation: 0,
+            oldest_join: None,
+            build_level,
+            cluster_level,
+        }
+    };
+    let voters = [1, 2, 3].map(RaftId);
+    let step = |peers: &[&Greeting]| next_step(&world.state, RaftId(1), &voters, peers);
+    let (upgraded, older) = (greeting(2, FEATURE_LEVEL, 5), greeting(3, 0, 0));
+    assert!(matches!(step(&[]), Step::Wait(why) if why.contains("start n2, n3")));
+    assert_eq!(step(&[&upgraded]), Step::Raise);
+    let Step::Refuse(reason) = step(&[&upgraded, &older]) else {
+        panic!("an older build would stop at the command");
+    };
+    assert!(
+        reason.starts_with("node `n3` at ") && reason.contains("stop all nodes"),
+        "{reason}"
+    );
+    // The state of this node is stale.
+    assert_eq!(
+        step(&[&older, &greeting(2, FEATURE_LEVEL, FLOOR)]),
+        Step::Start
+    );
+    // On an external control plane, one node is enough.
+    assert_eq!(next_step(&world.state, RaftId(1), &[], &[]), Step::Raise);
+
+    world.ok(Command::RaiseLevel {
+        level: FLOOR,
+        at: AT,
+    });
+    assert_eq!(
+        next_step(&world.state, RaftId(1), &voters, &[&older]),
+        Step::Start
+    );
 }

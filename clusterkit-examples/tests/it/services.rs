@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use clusterkit::Options;
 use clusterkit_client::Client;
 use clusterkit_client::lock::LockError;
 use clusterkit_examples::kv::{KvNode, Medium};
@@ -11,7 +10,7 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use crate::{LIMIT, PARTITIONS, eventually, get, send, start};
+use crate::{LIMIT, eventually, get, send, start};
 
 /// Repeats `request` while it has no effect.
 async fn serve(node: &KvNode, request: HttpRequest) -> HttpResponse {
@@ -84,36 +83,6 @@ async fn writes_happen_once_keys_expire_and_a_watch_resumes_on_another_node() {
         assert_eq!(get(&first, "b").await.as_deref(), Some("kept"));
         tokio::join!(first.shutdown(), second.shutdown());
     }
-}
-
-#[tokio::test]
-async fn no_node_forwards_a_write_that_an_older_primary_would_ignore_in_part() {
-    let dir = tempfile::tempdir().unwrap();
-    let options = Options::new("older", "127.0.0.1:0").data_dir(dir.path().join("older"));
-    let options = options.partitions(PARTITIONS).feature_level(5);
-    let older = KvNode::start(options, "127.0.0.1:0", None, Medium::Memory)
-        .await
-        .unwrap();
-    let newer = start(2, Some(&older), dir.path(), Medium::Memory).await;
-    for request in [
-        HttpRequest::post("/kv/incr?key=a"),
-        HttpRequest::post("/kv/set?key=a&ttl_ms=5"),
-        HttpRequest::post("/kv/delete?key=a").header("idempotency-key", "a"),
-    ] {
-        let response = send(&newer, request).await;
-        let text = String::from_utf8_lossy(response.body());
-        assert!(
-            response.status() == 503 && text.contains("`older` knows no"),
-            "{text}"
-        );
-    }
-    assert_eq!(
-        serve(&newer, HttpRequest::post("/kv/set?key=a"))
-            .await
-            .status(),
-        200
-    );
-    tokio::join!(older.shutdown(), newer.shutdown());
 }
 
 #[tokio::test]

@@ -116,18 +116,16 @@ async fn a_quiet_stream_sends_its_cursor_by_volume_and_at_its_end() {
 #[tokio::test]
 async fn an_event_source_gets_status_200_from_a_node_that_cannot_serve_it() {
     let dir = tempfile::tempdir().unwrap();
-    let node = start(options(dir.path()).feature_level(5)).await;
-    for reason in ["feature level", "has stopped"] {
-        assert_eq!(send(&node, request("")).await.status(), 503);
-        let response = send(&node, request("").header("accept", "text/event-stream")).await;
-        let text = String::from_utf8_lossy(response.body());
-        assert_eq!(response.status(), 200);
-        assert_eq!(response.header("x-accel-buffering"), Some("no"));
-        assert!(
-            text.contains(reason) && text.contains("\nretry: "),
-            "{text}"
-        );
-        node.cluster().shutdown().await;
-    }
+    let node = start(options(dir.path())).await;
+    node.cluster().shutdown().await;
+    assert_eq!(send(&node, request("")).await.status(), 503);
+    let response = send(&node, request("").header("accept", "text/event-stream")).await;
+    let text = String::from_utf8_lossy(response.body());
+    assert_eq!(response.status(), 200);
+    assert_eq!(response.header("x-accel-buffering"), Some("no"));
+    assert!(
+        text.contains("has stopped") && text.contains("\nretry: "),
+        "{text}"
+    );
     node.shutdown().await;
 }

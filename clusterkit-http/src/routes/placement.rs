@@ -132,7 +132,6 @@ impl ClusterApi {
             params::name("primary_zones", zone)?;
         }
         self.formed()?;
-        // The policy needs a higher feature level.
         let adjustment = if change.policy.is_empty() {
             Adjustment::Config(change.change)
         } else {

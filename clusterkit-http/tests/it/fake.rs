@@ -301,7 +301,7 @@ impl Backend for FakeNode {
         expected: Expected,
         operator: Option<&str>,
     ) -> Result<Applied, Problem> {
-        let command = Command::write_data(key, value, expected).asked_by(operator, 1);
+        let command = Command::write_data(key, value, expected).asked_by(operator);
         Ok(self.control.propose(command).await?)
     }
 
@@ -337,7 +337,7 @@ impl Backend for FakeNode {
             at: NOW,
             by: None,
         };
-        Ok(self.control.apply(&command.asked_by(operator, 1))?)
+        Ok(self.control.apply(&command.asked_by(operator))?)
     }
 
     async fn remove(
@@ -353,7 +353,7 @@ impl Backend for FakeNode {
             at: NOW,
             by: None,
         };
-        Ok(self.control.apply(&command.asked_by(operator, 1))?)
+        Ok(self.control.apply(&command.asked_by(operator))?)
     }
 
     async fn rebalance(
@@ -398,7 +398,7 @@ impl Backend for FakeNode {
         operator: Option<&str>,
     ) -> Result<Applied, Problem> {
         let command = adjustment.command(&self.control.view().state, NOW).unwrap();
-        Ok(self.control.apply(&command.asked_by(operator, 1))?)
+        Ok(self.control.apply(&command.asked_by(operator))?)
     }
 
     async fn recover(&self, _: &[NodeId], _: bool) -> Result<Vec<PartitionId>, Problem> {
@@ -455,7 +455,7 @@ impl Backend for FakeNode {
         operator: Option<&str>,
     ) -> Result<Applied, Problem> {
         let command = operation.cancel(NOW).unwrap();
-        Ok(self.control.apply(&command.asked_by(operator, 1))?)
+        Ok(self.control.apply(&command.asked_by(operator))?)
     }
 }
 

@@ -57,7 +57,7 @@ impl Attempt {
 
     pub(super) async fn run(mut self) {
         let slot = self.slot.take();
-        let (alarm, is_claimed) = (self.ring.alarm, self.context.objects.is_upgraded());
+        let alarm = self.ring.alarm;
         let claim = || self.with_strikes(1, alarm.failures);
         // Another owner may have claimed the alarm itself.
         let claiming = self
@@ -65,7 +65,7 @@ impl Attempt {
             .objects
             .apply_here(self.ring.partition, claim());
         // A full disk takes no claim, but the hook may be what deletes the object.
-        if is_claimed && !matches!(claiming.await, Ok(()) | Err(ObjectError::DiskFull(_))) {
+        if !matches!(claiming.await, Ok(()) | Err(ObjectError::DiskFull(_))) {
             // With the slot, so that a partition that takes no writes is not tried in a tight loop.
             return sleep(BACKOFF_MIN).await;
         }
@@ -83,14 +83,12 @@ impl Attempt {
         let end = tokio::select! {
             biased;
             end = self.context.hook.call(&self.ring) => end,
-            never = extending, if is_claimed => never,
+            never = extending => never,
             never = occupying => never,
         };
         let backoff = doubled(BACKOFF_MIN, alarm.failures).min(BACKOFF_MAX);
         let result = match end {
-            HookEnd::Crashed if is_claimed => {
-                self.with_strikes(2, alarm.failures.saturating_add(1))
-            }
+            HookEnd::Crashed => self.with_strikes(2, alarm.failures.saturating_add(1)),
             _ => Op::Rang {
                 object: self.ring.object.clone(),
                 set_by: alarm.set_by,

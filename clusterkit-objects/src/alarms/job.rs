@@ -81,14 +81,12 @@ impl Job {
         }
     }
 
-    /// Returns whether a hook can store its result after the handover: it has a claim, and this node stays a member.
+    /// Returns whether a hook can store its result after the handover: this node stays a member.
     fn can_finish_later(&self) -> bool {
         let view = self.node().log_view();
-        let stays = view
-            .topology
+        view.topology
             .this_node()
-            .is_some_and(|me| !view.state.departure(me).is_leaving());
-        stays && self.context.objects.is_upgraded()
+            .is_some_and(|me| !view.state.departure(me).is_leaving())
     }
 
     fn node(&self) -> &ClusterKit {
@@ -115,10 +113,7 @@ impl Job {
             self.context.censuses().insert(partition, census);
             *census_at = self.node().now() + CENSUS_INTERVAL;
             is_census_final = is_complete && due.is_empty();
-            if !is_complete
-                && self.context.objects.is_upgraded()
-                && self.owned.write(Op::Count).await.is_ok()
-            {
+            if !is_complete && self.owned.write(Op::Count).await.is_ok() {
                 *census_at = Instant::ZERO;
             }
         }

@@ -53,7 +53,7 @@ pub(crate) enum Op {
         before: UnixMillis,
         limit: usize,
     },
-    /// A change whose receipt has deltas. This operation and those below need feature level 10.
+    /// A change whose receipt has deltas.
     PackedChange(ObjectChange),
     /// Keeps the response to the request whose id is the name in `request`.
     Respond {

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clusterkit_core::lease::ProcessRecord;
-use clusterkit_core::level::RAFT_WAL;
+use clusterkit_core::level::FLOOR;
 use redb::{
     Database, ReadTransaction, ReadableDatabase, ReadableTable, ReadableTableMetadata,
     TableDefinition, TableHandle,
@@ -58,7 +58,7 @@ const SNAPSHOT_KEY: &str = "current";
 /// Length of the checksum in front of every value, in bytes.
 const SUM_BYTES: usize = 8;
 
-/// Keeps the Raft log, metadata and snapshot in a redb file. From feature level 6 on, the latest writes are in a WAL
+/// Keeps the Raft log, metadata and snapshot in a redb file. Once the cluster has reached the floor, the latest writes are in a WAL
 /// beside it, until the storage is closed.
 #[derive(Debug)]
 pub struct RedbStorage {
@@ -340,7 +340,8 @@ impl Storage for RedbStorage {
     }
 
     fn set_feature_level(&self, level: u32) {
-        self.may_use_wal.store(level >= RAFT_WAL, Ordering::Relaxed);
+        // Below the floor, the node may still be refused, and return to a release that reads no WAL.
+        self.may_use_wal.store(level >= FLOOR, Ordering::Relaxed);
     }
 
     fn has_lost_writes(&self) -> Result<bool, StorageError> {

@@ -15,8 +15,8 @@ use crate::disk::{Directory, OsDirectory};
 
 /// Checks the format of a record: `samples` should hold every variant and every field.
 ///
-/// In `directory` each feature level has a directory with two files: `NAME.bin` is a list of records that a
-/// build of that level wrote, and `NAME.txt` is the text of the values that this build reads from it. This
+/// In `directory`, each feature level that has changed the bytes has a directory with two files: `NAME.bin` is a list of
+/// records that a build of that level wrote, and `NAME.txt` is the text of the values that this build reads from it. This
 /// function checks that
 ///
 /// - this build can read every existing file, and the values match the text;
@@ -24,7 +24,8 @@ use crate::disk::{Directory, OsDirectory};
 /// - this build ignores an unknown field in a record;
 /// - no damaged copy of the newest file makes the decoder panic.
 ///
-/// If the environment contains `BLESS`, the newest file and all texts are written instead.
+/// If the environment contains `BLESS`, all texts are written instead, and so is a file for this feature level if the
+/// bytes have changed.
 ///
 /// # Errors
 /// [`StorageViolation`] naming the file and what differs.
@@ -86,6 +87,7 @@ pub(crate) fn compare(
     read: impl Fn(&[u8]) -> Result<String, CodecError>,
 ) -> Result<(), StorageViolation> {
     let bless = std::env::var_os("BLESS").is_some();
+    let mut newest = None;
     for level in 0..=FEATURE_LEVEL {
         let files = OsDirectory::new(directory.join(level.to_string()));
         let (bytes, described) = (format!("{name}.bin"), format!("{name}.txt"));
@@ -95,13 +97,13 @@ pub(crate) fn compare(
             found: format!("{found:?}"),
         };
         if level == FEATURE_LEVEL {
-            if bless {
+            let own = files.read(&bytes).map_err(|error| unlike(&bytes, &error))?;
+            if own.or_else(|| newest.take()).as_deref() != Some(written) {
+                if !bless {
+                    return Err(unlike(&bytes, &"other bytes, or none"));
+                }
                 let made = files.make().and_then(|()| files.publish(&bytes, written));
                 made.map_err(|error| unlike(&bytes, &error))?;
-            }
-            let known = files.read(&bytes).map_err(|error| unlike(&bytes, &error))?;
-            if known.as_deref() != Some(written) {
-                return Err(unlike(&bytes, &"other bytes, or none"));
             }
             for copy in damaged(written) {
                 let reading = catch_unwind(AssertUnwindSafe(|| read(&copy).is_ok()));
@@ -123,6 +125,7 @@ pub(crate) fn compare(
         let expected = String::from_utf8(expected.unwrap_or_default());
         let expected = expected.map_err(|error| unlike(&described, &error))?;
         same("reading a golden file", &found, &expected)?;
+        newest = Some(known);
     }
     Ok(())
 }

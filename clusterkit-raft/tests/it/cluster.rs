@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use clusterkit_core::command::{Command, Expected, Rejected};
+use clusterkit_core::command::{Command, Rejected};
 use clusterkit_core::config::ClusterConfig;
 use clusterkit_core::control::{ControlPlane, ProposeError};
 use clusterkit_core::id::{ClusterId, RaftId};
@@ -657,7 +657,7 @@ async fn a_command_too_large_for_the_log_is_refused_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_command_is_refused_until_all_members_are_upgraded() {
+async fn a_cluster_below_the_floor_takes_the_command_that_raises_it() {
     let network = ChannelNetwork::new();
     let options = RaftOptions::new(cluster_id(), RaftId::BOOTSTRAP, disk("n1"), address("n1"));
     let transport = Arc::new(network.transport("n1:1"));
@@ -667,31 +667,17 @@ async fn a_command_is_refused_until_all_members_are_upgraded() {
     spec.feature_level = 0;
     let formed = member.initialize(ClusterConfig::default(), spec.clone(), UnixMillis(1));
     formed.await.unwrap();
-    let command = Command::DeleteData {
-        key: String::from("key"),
-        expected: Expected::Any,
-        by: Some(Arc::from("alice")),
-    };
-    let refused = Err(ProposeError::NeedsLevel {
-        needed: 1,
-        current: 0,
-    });
-    assert_eq!(member.propose(command.clone()).await, refused);
-    let term = member.stats().term;
-    assert_eq!(
-        member.propose_as_leader(term, command.clone()).await,
-        refused
-    );
-
-    spec.feature_level = 1;
-    spec.incarnation = spec.incarnation.next(1);
-    let upgraded = Command::Announce {
-        node: RaftId::BOOTSTRAP,
-        spec,
+    assert_eq!(member.view().state.feature_level(), 0);
+    let level = clusterkit_core::level::FLOOR;
+    let raise = Command::RaiseLevel {
+        level,
         at: UnixMillis(2),
     };
-    member.propose(upgraded).await.unwrap();
-    member.propose(command).await.unwrap();
+    member
+        .propose_as_leader(member.stats().term, raise)
+        .await
+        .unwrap();
+    assert_eq!(member.view().state.feature_level(), level);
     member.shutdown().await;
 }
 

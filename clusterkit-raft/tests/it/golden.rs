@@ -373,6 +373,8 @@ fn safety_commands() -> Vec<Command> {
     ]
 }
 
+const RAISE_LEVEL: Command = Command::RaiseLevel { level: 12, at: AT };
+
 /// Returns the commands of feature level 10.
 fn liveness_commands() -> Vec<Command> {
     let mut report = clusterkit_core::health::ApplicationReport::default();
@@ -703,7 +705,7 @@ fn is_complete<T: Serialize + DeserializeOwned + Debug>(samples: &[T]) {
 fn commands_of_every_level_are_read() {
     // Every command that can name an operator gets the name.
     for command in commands().into_iter().filter(|it| it.by().is_some()) {
-        let named = command.asked_by(Some("bob"), 1);
+        let named = command.asked_by(Some("bob"));
         assert_eq!(named.by().map(|by| &**by), Some("bob"), "{named:?}");
     }
     is_complete(
@@ -713,6 +715,7 @@ fn commands_of_every_level_are_read() {
             load_commands(),
             safety_commands(),
             liveness_commands(),
+            vec![RAISE_LEVEL],
         ]
         .concat(),
     );
@@ -721,6 +724,7 @@ fn commands_of_every_level_are_read() {
     check("command-load", &load_commands());
     check("command-safety", &safety_commands());
     check("command-liveness", &liveness_commands());
+    check("command-raise-level", &[RAISE_LEVEL]);
 }
 
 #[test]

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use clusterkit::id::{PartitionId, RaftId};
 use clusterkit::internal::Pool;
-use clusterkit_core::level::ALARMS;
 use clusterkit_http::api::verify::Comparison;
 use clusterkit_http::api::{Problem, ProblemCode};
 use clusterkit_http::backend::Snapshots as _;
@@ -62,7 +61,7 @@ impl Backups {
         nodes: &[RaftId],
     ) -> Result<Survey, Problem> {
         let (drift, view, mut survey) = (&self.machine.drift, self.host.view(), Survey::default());
-        if !view.has_level(ALARMS) || !self.machine.stores().any(AnyStore::may_keep) {
+        if !self.machine.stores().any(AnyStore::may_keep) {
             return Ok(survey);
         }
         let me = view
@@ -91,7 +90,6 @@ impl Backups {
     /// Returns false if the rollout has not ended.
     async fn align(self: &Arc<Self>, partition: PartitionId) -> Result<bool, StoreError> {
         let (drift, view) = (&self.machine.drift, self.host.view());
-        self.partitions.clear_early_drift(partition);
         let (Some(mark), Some(record), Some(me)) =
             (drift.get(partition), view.partition(partition), view.me())
         else {

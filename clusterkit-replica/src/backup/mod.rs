@@ -81,7 +81,7 @@ enum Request {
         transfer: u64,
         position: Position,
     },
-    /// Asks for the mark of a replica, and whether its build writes the entry `sample`. Sent from feature level 9 on.
+    /// Asks for the mark of a replica, and whether its build writes the entry `sample`.
     Drift {
         sample: Option<Bytes>,
     },

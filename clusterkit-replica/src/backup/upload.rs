@@ -11,7 +11,7 @@ use super::replace::no_space;
 use super::transfers::{Receiving, Upload};
 use super::{Backups, try_again};
 use crate::machine::format::{PageDecoder, Split, decode_header};
-use crate::machine::pages::{is_preamble, is_tagged};
+use crate::machine::pages::is_preamble;
 use crate::partitions::fetched::FetchedSnapshot;
 
 fn malformed(partition: PartitionId, reason: &str) -> Problem {
@@ -160,12 +160,6 @@ impl Backups {
         split: Option<Split>,
         page: Bytes,
     ) -> Result<(Vec<Bytes>, bool), Problem> {
-        if is_tagged(&page) {
-            let allowed = self
-                .host
-                .require_level("a backup with request ids or named states");
-            allowed.map_err(|error| Problem::new(ProblemCode::Rejected, error))?;
-        }
         let checked = self.machine.call_store(move |machine| {
             let (pages, mut is_checked) = (machine.import(&page)?, true);
             for page in &pages {

@@ -93,7 +93,6 @@ impl Engine {
     }
 
     async fn ask_members(&self, state: &NamedState) -> Result<(), Error> {
-        self.host.require_level("a named state")?;
         // One write at a time asks, and the others need not if it succeeds.
         let alone = tokio::time::timeout(QUERY_TIMEOUT, self.adopting.lock()).await;
         let _alone = alone.ok();

@@ -46,8 +46,7 @@ impl Engine {
             let writing = self.machine.call_store(move |machine| {
                 // After a crash, the last acknowledged writes are in the tail.
                 apply_tail(machine, partition, &mut replica)?;
-                let chunks =
-                    Chunks::new(machine.snapshot(partition, Purpose::Backup, Some(count), &[]))?;
+                let chunks = Chunks::new(machine.snapshot(partition, Purpose::Backup, count, &[]))?;
                 set_aside(
                     &*directory,
                     partition,

@@ -67,9 +67,6 @@ impl Engine {
         known: &mut Option<ClientLog>,
     ) -> Result<Option<Position>, Error> {
         let Some(id) = op.id else { return Ok(None) };
-        if known.is_none() {
-            self.host.require_level("a request id")?;
-        }
         // The ids come with the snapshot.
         if !local.condition().is_complete() {
             return Err(Error::TooOld { partition });
@@ -98,8 +95,7 @@ impl Engine {
             let (position, bytes) = entries.find(|it| Operation::decode(it.1).id == Some(id))?;
             Some((position, fingerprint(bytes)))
         };
-        // Below its feature level, the floor is not stored, and the command counts as a request id.
-        let is_full = || match op.floor.and_then(|_| Operation::decode(&op.bytes).floor) {
+        let is_full = || match op.floor {
             Some(_) => ids.has_too_many_sessions(),
             None => ids.is_full(),
         };

@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use clusterkit::cluster::{Node, Topology};
 use clusterkit::id::{PartitionId, RaftId};
-use clusterkit_core::level::ALARMS;
 use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -60,8 +59,7 @@ impl Feeds {
     ) -> Result<String, Error> {
         if base.is_none() {
             let text = cursor.to_string();
-            // Earlier builds read only whole cursors.
-            if text.len() <= max_len || !self.host.view().has_level(ALARMS) {
+            if text.len() <= max_len {
                 return Ok(text);
             }
         }

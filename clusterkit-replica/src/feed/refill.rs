@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use clusterkit::id::RaftId;
-use clusterkit_core::level::ALARMS;
 
 use super::sources::FETCH_TIMEOUT;
 use super::{Feeds, RETRY_BACKOFF};
@@ -18,7 +17,7 @@ impl Feeds {
     pub(crate) async fn refill_histories(self: Arc<Self>) {
         let node = self.host.node();
         let mut left = VecDeque::from(node.nodes());
-        left.retain(|other| other.id != *node.node_id() && other.feature_level >= ALARMS);
+        left.retain(|other| other.id != *node.node_id());
         while let Some(other) = left.pop_front() {
             let mut has_failed = false;
             for state in &self.machine.states {
@@ -27,12 +26,7 @@ impl Feeds {
             if has_failed {
                 tokio::time::sleep(RETRY_BACKOFF).await;
                 let view = self.host.view();
-                let current = view.node(other.raft_id);
-                left.extend(
-                    current
-                        .filter(|other| other.feature_level >= ALARMS)
-                        .cloned(),
-                );
+                left.extend(view.node(other.raft_id).cloned());
             }
         }
     }

@@ -117,8 +117,8 @@ where
     /// Returns a text for [`Self::cursor`] that fits into a header or a URL, however many partitions there are.
     /// [`Replica::resolve_bookmark`](crate::Replica::resolve_bookmark) reads it on any node.
     ///
-    /// The text has at most `max_len` characters, or 64 if that is more. It is the cursor's own text if that fits, and in
-    /// any case below feature level 9. Otherwise it refers to a cursor that the cluster keeps in bounded memory.
+    /// The text has at most `max_len` characters, or 64 if that is more. It is the cursor's own text if that fits.
+    /// Otherwise it refers to a cursor that the cluster keeps in bounded memory.
     ///
     /// # Errors
     /// [`Error::TooOld`] when that cursor could not be replicated within 5 s, or before this node stopped.
@@ -267,7 +267,6 @@ impl Feeds {
                 format!("the state `{name}` has no change feed: see `ReplicaBuilder::feed`");
             return Err(Error::NotConfigured { needs });
         }
-        self.host.require_level("a change feed")?;
         self.host.pass_fence().await?;
         Ok(xxh3_64(self.host.node().cluster().id.as_bytes()).max(1))
     }

@@ -16,7 +16,6 @@ use clusterkit::id::{PartitionId, RaftId};
 use clusterkit::internal::{Attempt, ReplicaHandle};
 use clusterkit::options::Execution;
 use clusterkit_core::detector::LocalHealth;
-use clusterkit_core::level::REPLICA_STATES;
 use clusterkit_core::time::Instant;
 use tokio::sync::watch;
 
@@ -139,18 +138,6 @@ impl Host {
         self.view()
             .partition(partition)
             .is_some_and(PartitionView::is_elsewhere)
-    }
-
-    /// Returns whether all members read what feature level 7 has added.
-    pub(crate) fn has_level(&self) -> bool {
-        self.view().has_level(REPLICA_STATES)
-    }
-
-    pub(crate) fn require_level(&self, what: &str) -> Result<(), Error> {
-        self.has_level().ok_or_else(|| {
-            let needs = format!("{what} needs feature level {REPLICA_STATES} on every member");
-            Error::NotUpgraded { needs }
-        })
     }
 
     pub(crate) fn awaits_restore(&self) -> bool {

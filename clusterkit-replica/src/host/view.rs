@@ -158,11 +158,6 @@ impl<'a> ClusterView<'a> {
         self.state().alarms()
     }
 
-    /// Returns whether all members know the feature level `level`.
-    pub(crate) fn has_level(&self, level: u32) -> bool {
-        self.state().feature_level() >= level
-    }
-
     pub(crate) fn min_in_sync(&self) -> u32 {
         self.state().config().min_in_sync
     }

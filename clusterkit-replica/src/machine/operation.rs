@@ -19,7 +19,7 @@ const TAGGED: u8 = 3;
 pub(crate) struct Encoded {
     pub(crate) bytes: Bytes,
     pub(crate) id: Option<IdHash>,
-    /// See [`Operation::floor`]. Below its feature level, it is not in `bytes`.
+    /// See [`Operation::floor`].
     pub(crate) floor: Option<NonZeroU64>,
     /// Whether it must be refused if the operation before it in its batch is.
     pub(crate) needs_previous: bool,

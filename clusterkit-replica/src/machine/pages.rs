@@ -103,8 +103,8 @@ fn untag(page: &Bytes) -> Result<(u8, &str, Bytes), StoreError> {
     Ok((kind, name, page.slice_ref(rest)))
 }
 
-/// Returns whether builds below feature level 7 cannot read `page`.
-pub(crate) fn is_tagged(page: &[u8]) -> bool {
+/// Returns whether `page` begins with a tag.
+fn is_tagged(page: &[u8]) -> bool {
     page.starts_with(MAGIC)
 }
 
@@ -138,12 +138,12 @@ pub(crate) enum Fields {
 
 impl Machine {
     /// Returns a snapshot of `partition`, without the stores that have `kept` their data. Call it between two
-    /// operations. With `count`, the number of partitions, it may have what only feature level 7 reads.
+    /// operations. `count` is the number of partitions.
     pub(crate) fn snapshot(
         &self,
         partition: PartitionId,
         purpose: Purpose,
-        count: Option<u32>,
+        count: u32,
         kept: &[usize],
     ) -> Box<dyn Snapshot> {
         let mut parts: Vec<Pages> = Vec::new();
@@ -209,8 +209,7 @@ impl Machine {
         ));
         let ids = self.ids.pages(partition);
         parts.push(Box::new(ids.map(|it| Ok(tag(IDS, "", &it?)))));
-        let count = count.filter(|_| !is_backup);
-        for (state, count) in self.states.iter().filter_map(|it| Some((it, count?))) {
+        for state in self.states.iter().filter(|_| !is_backup) {
             let Some(history) = &state.history else {
                 continue;
             };

@@ -50,7 +50,7 @@ pub(crate) enum Request {
     Stranded(Vec<(PartitionId, Epoch, Position)>),
     /// Several replicas ask to follow this primary.
     FollowAll(Vec<Follow>),
-    /// Asks the primary of this epoch whether a position is part of its history. Sent from feature level 9 on.
+    /// Asks the primary of this epoch whether a position is part of its history.
     HasPassed(PartitionId, Epoch, Position),
 }
 

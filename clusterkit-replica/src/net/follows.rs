@@ -18,8 +18,8 @@ const BATCH_PARTITIONS: usize = 512;
 const BATCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Peers {
-    /// Asks `primary` to replicate to this node. If the batch fails, the request is sent alone: an older build reads
-    /// no batch, and a repeated request does no harm.
+    /// Asks `primary` to replicate to this node. If the batch fails, the request is sent alone: a repeated
+    /// request does no harm.
     pub(crate) async fn request_follow(
         self: &Arc<Self>,
         primary: RaftId,
@@ -113,7 +113,7 @@ mod tests {
             };
             let epochs = follows.iter().map(|it| Ok(Epoch(it.0.value().into())));
             std::future::ready(match requests.replace(requests.get() + 1) {
-                0 => Err("an older build".into()),
+                0 => Err("a timeout".into()),
                 _ => Ok(Response::FollowingAll(epochs.collect())),
             })
         });

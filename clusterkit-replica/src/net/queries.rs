@@ -17,7 +17,7 @@ use crate::machine::ids::{IdHash, Remembered};
 use crate::net::Peers;
 use crate::position::Position;
 
-/// The name under which members exchange these messages. Builds below feature level 7 refuse it.
+/// The name under which members exchange these messages.
 pub(crate) const PROTOCOL: &str = "replica-query-1";
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -30,9 +30,9 @@ pub(crate) enum Query {
     Version(String, u64),
     /// The write with this request id.
     Write(PartitionId, IdHash),
-    /// How the entries of this partition have ended, and whether the node reads this entry. Sent from feature level 9 on.
+    /// How the entries of this partition have ended, and whether the node reads this entry.
     Outcomes(PartitionId, Option<Bytes>),
-    /// The changes of the state with this name up to these positions. Sent from feature level 9 on, like the next two.
+    /// The changes of the state with this name up to these positions.
     Older(String, BTreeMap<PartitionId, Position>),
     /// Keep these bases of bookmarks.
     KeepBases(Vec<Arc<Segment>>),

@@ -1,8 +1,7 @@
 //! Sends requests to other members: directly, or through a third member while the link is broken.
 //!
 //! Two replicas that cannot reach each other may both be needed: for `min_in_sync`, or because only one of them has an
-//! operation that a quorum acknowledged. The node finds the relay. The envelope is this crate's own, because builds below
-//! feature level 10 relay nothing else.
+//! operation that a quorum acknowledged. The node finds the relay.
 //!
 //! The target trusts the relay about who the sender is. A member is trusted with the data anyway.
 

@@ -86,7 +86,6 @@ impl Partitions {
         self.machine.record(partition, &due);
         if let Some(disk) = &self.disk
             && self.machine.must_log_answer(&due)
-            && self.host.has_level()
         {
             disk.submit_answer(partition, &due);
         }

@@ -3,8 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use clusterkit_core::level::ALARMS;
-
 use crate::partitions::Partitions;
 use crate::persist::record::Change;
 
@@ -28,13 +26,12 @@ impl Partitions {
         }
     }
 
-    /// Submits the new checkpoints to the WAL. Builds below feature level 5 cannot read them.
+    /// Submits the new checkpoints to the WAL.
     pub(crate) fn write_checkpoints(&self) {
-        let is_readable = self.host.view().enforces_min_in_sync();
-        let Some(disk) = self.disk.as_ref().filter(|_| is_readable) else {
+        let Some(disk) = &self.disk else {
             return;
         };
-        let logs_results = self.machine.encodes_answers() && self.host.view().has_level(ALARMS);
+        let logs_results = self.machine.encodes_answers();
         for partition in self.uncheckpointed.take(usize::MAX) {
             self.peek(partition, |local| {
                 local.awaits_checkpoint = false;

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use clusterkit::cluster::UnixMillis;
 use clusterkit::id::{Epoch, PartitionId};
-use clusterkit_core::level::ALARMS;
 use tokio::sync::OwnedRwLockReadGuard;
 
 use crate::error::Error;
@@ -111,14 +110,6 @@ impl Partitions {
         calling.await
     }
 
-    /// Clears the mark of `partition` below feature level 9. A replica without one may then have dropped fields, so
-    /// it must not replace this one.
-    pub(crate) fn clear_early_drift(&self, partition: PartitionId) {
-        if !self.host.view().has_level(ALARMS) {
-            self.machine.drift.clear(partition);
-        }
-    }
-
     /// See [`Machine::snapshot`].
     pub(crate) fn snapshot(
         &self,
@@ -127,8 +118,6 @@ impl Partitions {
         kept: &[usize],
     ) -> Box<dyn Snapshot> {
         let count = self.host.node().topology().partition_count();
-        let count = self.host.has_level().then_some(count);
-        self.clear_early_drift(partition);
         self.machine.snapshot(partition, purpose, count, kept)
     }
 

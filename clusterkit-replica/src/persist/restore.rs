@@ -289,7 +289,6 @@ impl Replay {
         for due in batch.iter_mut().filter(|it| it.position.seq > pages_at) {
             match self.index.answers.remove(&due.position) {
                 Some(answer) if due.was_kept => due.encoded = Some(answer),
-                // Only a cluster at feature level 7 has request ids.
                 None if due.id.is_some() && machine.must_log_answer(due) => {
                     disk.submit_answer(partition, due);
                 }

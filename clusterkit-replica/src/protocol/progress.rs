@@ -311,7 +311,7 @@ impl ReplicaState {
             primary.noop_seq
         };
         if !(min_applied..=self.commit).contains(&self.applied.seq) {
-            // The node retries. Older builds could not decode a more precise variant.
+            // The node retries.
             return Err(NotFollowed::UnknownStage);
         }
         primary

@@ -9,8 +9,8 @@ impl<S: Store> Replica<S> {
     /// Returns a cursor for all partitions, after every write that was acknowledged before this call.
     ///
     /// # Errors
-    /// [`Error::TooOld`] when the primary of a partition has not responded within 5 s. [`Error::NotConfigured`] and
-    /// [`Error::NotUpgraded`] when there is no feed.
+    /// [`Error::TooOld`] when the primary of a partition has not responded within 5 s. [`Error::NotConfigured`]
+    /// when there is no feed.
     ///
     /// # Cancel safety
     /// Dropping the future changes nothing.
@@ -35,7 +35,7 @@ impl<S: Store> Replica<S> {
     ///
     /// # Errors
     /// [`Error::CursorExpired`]. [`Error::Invalid`] when `cursor` has no partition, or one that does not exist.
-    /// [`Error::NotConfigured`] and [`Error::NotUpgraded`] when there is no feed.
+    /// [`Error::NotConfigured`] when there is no feed.
     ///
     /// # Cancel safety
     /// Dropping the future changes nothing.

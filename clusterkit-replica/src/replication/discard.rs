@@ -9,7 +9,6 @@ use std::time::Duration;
 use clusterkit::alarm::AlarmKind;
 use clusterkit::error::describe;
 use clusterkit::id::PartitionId;
-use clusterkit_core::level::ALARMS;
 
 use crate::net::envelope::{Request, Response};
 use crate::partitions::Partitions;
@@ -198,7 +197,7 @@ impl Replication {
         let is_overwritten = view
             .last_restore()
             .is_some_and(|restore| position.epoch < restore.epoch);
-        if !view.has_level(ALARMS) || is_overwritten || self.host.awaits_restore() {
+        if is_overwritten || self.host.awaits_restore() {
             return Ok(false);
         }
         let record = view

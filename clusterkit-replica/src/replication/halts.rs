@@ -16,7 +16,6 @@ use clusterkit::alarm::AlarmKind;
 use clusterkit::id::{PartitionId, RaftId};
 use clusterkit::internal::Pool;
 use clusterkit_core::collections::CollectTree as _;
-use clusterkit_core::level::ALARMS;
 use clusterkit_core::text::counted;
 use futures_util::future::join_all;
 
@@ -223,13 +222,6 @@ impl Replication {
         );
         if halt.cause == Cause::LocalPanic {
             return Ok(Retry::InNextEpoch);
-        }
-        if !view.has_level(ALARMS) {
-            // The peers cannot be asked, and the cluster would not replace this primary.
-            if is_field || halt.cause.is_panic() {
-                self.resume(partition, halt);
-            }
-            return Ok(Retry::Soon);
         }
         let entry = match &halt.cause {
             Cause::Entry { bytes, .. } => Some(bytes.clone()),

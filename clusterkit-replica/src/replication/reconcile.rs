@@ -11,7 +11,6 @@ use std::time::Duration;
 use clusterkit::alarm::AlarmKind;
 use clusterkit::id::{Epoch, PartitionId, RaftId};
 use clusterkit_core::collections::CollectTree as _;
-use clusterkit_core::level::LIVENESS;
 use clusterkit_core::text::counted;
 use futures_util::future::join_all;
 
@@ -85,10 +84,7 @@ impl Reconciliation {
         let responders = || found.iter().map(|(_, node)| *node);
         let intact = found.iter().filter(|(log, _)| log.is_intact).count();
         let can_continue = !local.condition().needs_snapshot();
-        // Below that level, nothing would record the loss.
-        let records_losses = view.has_level(LIVENESS);
-        let given_up = if records_losses { record.given_up() } else { 0 };
-        if !replica.has_read_quorum(found.len() + given_up, intact) {
+        if !replica.has_read_quorum(found.len() + record.given_up(), intact) {
             return awaits(
                 record.members().collect(),
                 can_continue && found.len() == self.live.len(),
@@ -103,7 +99,8 @@ impl Reconciliation {
             .filter(|node| !record.has_lost_data(*node))
             .count();
         let known_loss = view.last_loss(self.partition).map(|loss| loss.epoch);
-        (records_losses && replica.has_unrecorded_loss(keepers, known_loss))
+        replica
+            .has_unrecorded_loss(keepers, known_loss)
             .then_some(Obstacle::Loss)
     }
 

@@ -6,7 +6,6 @@ use std::num::NonZeroU64;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use clusterkit_core::level::SEQUENCE_NUMBERS;
 use clusterkit_http::calls::{CallMode, CallRefusal, CallRequest};
 
 use super::handler::{Command, Kind, Prepared, catching, refusal};
@@ -30,13 +29,12 @@ impl Batch {
             Vec::with_capacity(requests.len()),
             Vec::with_capacity(requests.len()),
         );
-        let has_floors = self.engine.host().view().has_level(SEQUENCE_NUMBERS);
         for known in requests
             .into_iter()
             .filter_map(|request| self.resolve(request, true))
         {
             let before = ops.len();
-            let refused = self.prepare(&known, has_floors, &mut ops).err();
+            let refused = self.prepare(&known, &mut ops).err();
             if let Some(first) = ops.get(before)
                 && let Err(error) = self.admit(&known, first).await
             {
@@ -89,12 +87,7 @@ impl Batch {
     }
 
     /// Adds the operations of a request to `ops`, up to the first one that is refused.
-    fn prepare(
-        &self,
-        known: &Known,
-        has_floors: bool,
-        ops: &mut Vec<Encoded>,
-    ) -> Result<(), CallRefusal> {
+    fn prepare(&self, known: &Known, ops: &mut Vec<Encoded>) -> Result<(), CallRefusal> {
         let CallMode::Command(sequence) = known.request.mode else {
             unreachable!("a batch has one mode");
         };
@@ -113,15 +106,12 @@ impl Batch {
                     [] => ([client, number], NonZeroU64::new(sequence.floor)),
                     own => (IdempotencyKey::parse("request id", own)?.0, None),
                 };
-                // Below the feature level, the id is remembered for the whole window, as one of the caller's.
-                let stored = (Some(id), floor.filter(|_| has_floors));
                 Ok(Encoded {
-                    floor,
                     needs_previous: number > sequence.number,
                     ..self
                         .engine
                         .machine()
-                        .encode(state, stored, &record, is_delete)?
+                        .encode(state, (Some(id), floor), &record, is_delete)?
                 })
             };
             ops.push(encode().map_err(|error: Error| refusal(&error))?);

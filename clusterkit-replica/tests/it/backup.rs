@@ -475,26 +475,6 @@ async fn a_split_that_would_lose_data_is_refused_before_anything_changes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_without_a_balancer_restores_the_backup_of_one_with_it() {
-    let start = async |level| {
-        let options = options(1, None).directory(Machine::large().disk());
-        let starting = Replica::start(options.feature_level(level), InMemory::<Sum>::default());
-        starting.await.unwrap()
-    };
-    let (new, backup) = (start(8).await, tempfile::tempdir().unwrap());
-    new.write(P, 5).await.unwrap();
-    let admin = new.cluster().admin();
-    admin.set_balancing(BalanceMode::All).await.unwrap();
-    admin.backups().backup(&backup).await.unwrap();
-    new.shutdown().await;
-    let old = start(7).await;
-    let backups = old.cluster().admin().backups();
-    backups.restore(&backup).await.unwrap();
-    assert_eq!(old.write(P, 1).await.unwrap().answer, 6);
-    old.shutdown().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_backup_of_another_application_is_refused_before_anything_changes() {
     let (backup, machine) = (small_backup(1).await, Machine::large());
     let node = sum_of_three(&machine).await;

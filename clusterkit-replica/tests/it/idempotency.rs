@@ -160,30 +160,15 @@ async fn a_full_memory_refuses_new_ids_and_forgets_none() {
 
 #[tokio::test]
 async fn an_id_that_could_not_be_honoured_is_refused() {
-    let cluster = cluster(2, |number, options| async move {
-        let store = InMemory::<Tally>::default();
-        match number {
-            1 => {
-                Replica::builder(options.feature_level(5), store)
-                    .start()
-                    .await
-            }
-            _ => Replica::start(options, store).await,
-        }
+    let cluster = cluster(1, |_, options| {
+        Replica::start(options, InMemory::<Tally>::default())
     })
     .await;
-    let write = async |number, partition| {
-        let node = cluster.application(number);
-        node.write_once(partition, id("a"), Op::Add(1)).await
-    };
-    assert_matches!(write(2, P).await, Err(Error::NotConfigured { .. }));
-    let topology = cluster.node(1).topology();
-    let own = topology.partitions().find(|it| topology.is_primary(*it));
-    until("the primary refuses it", async || {
-        let refused = write(1, own.unwrap()).await.unwrap_err();
-        matches!(refused, Error::NotUpgraded { .. })
-    })
-    .await;
+    let refused = cluster
+        .application(1)
+        .write_once(P, id("a"), Op::Add(1))
+        .await;
+    assert_matches!(refused, Err(Error::NotConfigured { .. }));
     cluster.shutdown().await;
 
     for text in ["", "\"\"", "a\tb", "ä", &"x".repeat(256)] {

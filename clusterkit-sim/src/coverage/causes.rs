@@ -64,8 +64,6 @@ pub(crate) enum Cause {
     Fork,
     /// The directory of a member lacks entries that the member has acknowledged.
     StaleDirectory,
-    /// A member runs a build without the feature.
-    OlderBuild,
     /// The operator has left too few nodes that take data.
     TooFewNodes,
     /// The faults are more than the cluster must tolerate.
@@ -98,7 +96,6 @@ impl Cause {
                 FaultKind::Damage,
                 FaultKind::LoseWalEnd,
             ]],
-            Self::OlderBuild => &[&[FaultKind::Restart]],
             Self::TooFewNodes => &[&[FaultKind::Drain, FaultKind::Weight, FaultKind::Remove]],
             Self::Prolonged => &[&[FaultKind::Stay]],
             Self::PausedRepair => &[&[FaultKind::PauseMoves]],

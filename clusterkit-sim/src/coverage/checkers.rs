@@ -87,7 +87,6 @@ checkers! {
     EpochsFollowTheTopology = "epochs-follow-the-topology" [800, 0, 0];
     EpochsNeverReturn = "epochs-never-return" [800, 0, 0];
     OnlyMovedKeysNotice = "only-moved-keys-notice" [400, 0, 0];
-    RevertingRaisesTheEpoch = "reverting-raises-the-epoch" [50, 0, 0];
     CopiesDoNotDrop = "copies-do-not-drop" [800, 0, 0];
     HandoversKeepTheirLimit = "handovers-keep-their-limit" [250, 0, 0];
     WorkEndsBeforeAHandover = "work-ends-before-a-handover" [300, 0, 0];

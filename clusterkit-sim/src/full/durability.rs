@@ -15,7 +15,6 @@ use std::time::Duration;
 use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::config::AckMode;
 use clusterkit_core::id::{PartitionId, RaftId, StoreId};
-use clusterkit_core::level::ELIGIBLE_REPLICAS;
 use clusterkit_core::state::ClusterState;
 use clusterkit_core::topology::Topology;
 
@@ -160,8 +159,7 @@ impl Durability {
         }
         let acks_quorum = state.ack_mode() == AckMode::Quorum;
         self.has_quorum_writes |= acks_quorum;
-        let awaits_newest = state.feature_level() >= ELIGIBLE_REPLICAS;
-        let enforces = awaits_newest && (self.is_known || state.enforces_min_in_sync());
+        let enforces = self.is_known || state.enforces_min_in_sync();
         self.given_up.retain_mut(|(.., until, repeating)| {
             if repeating.strong_count() > 0 {
                 *until = now + COMMAND_SETTLES;
@@ -177,11 +175,7 @@ impl Durability {
                 let is_given_up = given_up.any(|it| it.0 == node && it.1.is_none_or(|it| it == id));
                 (!is_given_up && !self.destroyed.contains(&node)).then_some(node)
             };
-            let counted = || {
-                partition
-                    .members()
-                    .filter(|&it| awaits_newest || partition.is_in_sync(it))
-            };
+            let counted = || partition.members();
             let holds = |node: u32| counted().any(|member| intact(member) == Some(node));
             let is_dropped = |node: &u32| !emptied.contains(node) && !holds(*node);
             if !emptied.is_empty() {

@@ -4,13 +4,12 @@
 
 use clusterkit::alarm::AlarmKind;
 use clusterkit_core::id::PartitionId;
-use clusterkit_core::level::ALARMS;
 
 use super::program::SimClient;
 use super::world::World;
 use crate::Violation;
 use crate::check::History;
-use crate::coverage::{Cause, Checker};
+use crate::coverage::Checker;
 
 /// The rule that is broken, and how.
 pub(super) type Verdict = Result<(), (&'static str, String)>;
@@ -70,10 +69,6 @@ impl World {
         let Some(state) = self.oracle.newest().filter(|_| !losses.is_empty()) else {
             return Ok(());
         };
-        if state.feature_level() < ALARMS {
-            Checker::LossIsShown.skip(Cause::OlderBuild);
-            return Ok(());
-        }
         Checker::LossIsShown.ran();
         let has_alarm = state
             .alarms()

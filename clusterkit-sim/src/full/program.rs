@@ -31,8 +31,6 @@ use crate::{Fault, FaultKind, FaultSchedule, OpenChecks, Rng, Violation};
 
 /// Port of the embedded node.
 pub(super) const HTTP_PORT: u16 = 8_080;
-/// The feature level of an older build: that of the last release.
-const RELEASED_LEVEL: u32 = 5;
 /// Timeout for joining. After it the application ends and is started again.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -249,7 +247,7 @@ pub(super) struct Start {
     pub(super) wall_shift: WallShift,
     /// Whether the node may form a cluster. Once there is one, a node with an empty disk must not.
     pub(super) may_form: bool,
-    /// Whether it runs an older build with a lower feature level.
+    /// Whether it runs the previous release, which has a lower feature level.
     pub(super) older: bool,
     pub(super) profile: Profile,
     /// Addresses of the seeds.
@@ -365,7 +363,7 @@ impl Process {
             options = options.memory(bytes);
         }
         if self.older {
-            options = options.feature_level(RELEASED_LEVEL);
+            options = options.feature_level(clusterkit_core::level::FLOOR);
         }
         let seeds = match self.lists {
             // The log in etcd names the members, so users give no seeds.

@@ -14,7 +14,6 @@ use bytes::Bytes;
 use clusterkit_client::{CallError, Client, HttpSource, HttpSourceTimeouts, Target};
 use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::id::LogIndex;
-use clusterkit_core::level::REPLICA_STATES;
 use clusterkit_examples::kv::calls::{GetValue, SetValue};
 use clusterkit_http::client::{ClientLimits, HttpClient, HttpError, HttpRequest, HttpResponse};
 use clusterkit_http::{Method, headers};
@@ -267,15 +266,9 @@ impl Worker {
         self.work.key("k", self.me.rng().below(self.work.keys))
     }
 
-    /// Returns whether the call with this number is a typed one. A command needs request ids.
+    /// Returns whether the call with this number is a typed one.
     fn is_typed(&self, number: u64) -> bool {
-        let topology = self.client.topology();
-        self.work.has_typed_calls
-            && number.is_multiple_of(2)
-            && topology
-                .nodes()
-                .iter()
-                .all(|node| node.feature_level >= REPLICA_STATES)
+        self.work.has_typed_calls && number.is_multiple_of(2)
     }
 
     async fn put(&self, key: &str) -> Outcome {

@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use clusterkit::Options;
 use clusterkit_core::id::{DiskId, NodeId};
-use clusterkit_core::level::RAFT_WAL;
+use clusterkit_core::level::FLOOR;
 use clusterkit_examples::kv::{KvNode, Medium};
 use clusterkit_http::client::{HttpClient, HttpRequest};
 use clusterkit_raft::storage::{
@@ -43,7 +43,7 @@ fn open_at(disk: &SimDisk, level: u32) -> Result<RedbStorage, StorageError> {
 
 #[test]
 fn redb_on_a_simulated_disk_keeps_the_contract() {
-    for level in [0, RAFT_WAL] {
+    for level in [0, FLOOR] {
         let disk = disk(1);
         check_storage(|| open_at(&disk, level)).unwrap();
     }
@@ -52,7 +52,7 @@ fn redb_on_a_simulated_disk_keeps_the_contract() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_raft_library_s_suite_passes_on_a_simulated_disk() {
     let count = AtomicU64::new(0);
-    check_raft_storage(|| open_at(&disk(count.fetch_add(1, Ordering::Relaxed)), RAFT_WAL))
+    check_raft_storage(|| open_at(&disk(count.fetch_add(1, Ordering::Relaxed)), FLOOR))
         .await
         .unwrap();
     assert!(count.into_inner() > 40);
@@ -216,7 +216,7 @@ impl Life {
             sure: Content::default(),
             perhaps: Content::default(),
             starts: 0,
-            level: RAFT_WAL - u32::from(seed.is_multiple_of(2)),
+            level: FLOOR - u32::from(seed.is_multiple_of(2)),
         }
     }
 
@@ -431,7 +431,7 @@ fn wal(life: &Life) -> Option<Vec<u8>> {
 }
 
 #[test]
-fn the_wal_exists_only_from_its_feature_level_on_and_until_the_storage_is_closed() {
+fn the_wal_exists_only_from_the_floor_on_and_until_the_storage_is_closed() {
     for (seed, has_wal) in [(0, false), (1, true)] {
         let mut life = Life::new(seed);
         let storage = life.start().unwrap();

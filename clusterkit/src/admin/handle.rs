@@ -269,7 +269,7 @@ impl Admin<'_> {
     /// Changes what writes wait for, or the zones of the primaries.
     ///
     /// # Errors
-    /// [`NodeError`] if the zones are invalid, or the cluster is below feature level 10.
+    /// [`NodeError`] if the zones are invalid.
     ///
     /// # Cancel safety
     /// Dropping the future leaves the outcome unknown.

@@ -237,7 +237,7 @@ impl Admin<'_> {
     /// Clears the alarms about lost data and diverged replicas. It changes no data.
     ///
     /// # Errors
-    /// [`NodeError::Propose`] when Raft is unavailable, or the feature level is below 9.
+    /// [`NodeError::Propose`] when Raft is unavailable.
     ///
     /// # Cancel safety
     /// Dropping the future leaves the outcome unknown.
@@ -248,7 +248,7 @@ impl Admin<'_> {
     /// Lets the replicated partitions whose timestamps are in the future return to the present.
     ///
     /// # Errors
-    /// [`NodeError::Propose`] when Raft is unavailable, or the feature level is below 9.
+    /// [`NodeError::Propose`] when Raft is unavailable.
     ///
     /// # Cancel safety
     /// Dropping the future leaves the outcome unknown.

@@ -28,7 +28,7 @@ use futures_util::future::join_all;
 use crate::config::address::HostPort;
 use crate::config::options::Settings;
 use crate::discovery::rejoin::RejoinState;
-use crate::member::codec::decode;
+use crate::member::codec::{decode, encode};
 use crate::member::handle::MemberHandle;
 use crate::member::local::{LocalNode, Phase};
 use crate::member::peer_addresses::Routes;
@@ -132,7 +132,7 @@ impl Discovery {
         let kind = RpcKind::Identify;
         match tokio::time::timeout(limit, self.transport.send(peer, kind, request)).await {
             Ok(Ok(response)) => decode(kind, &response)
-                .inspect(|greeting| self.check_response(greeting, &response))
+                .inspect(|greeting| self.check_response(greeting))
                 .map_err(|error| IdentifyError {
                     reason: error.to_string(),
                     is_refusal: false,
@@ -173,7 +173,7 @@ impl Discovery {
         let mut targets = self.search().begin_round(&seeds, may_be_more, now);
         targets.retain(|address| !skip.contains(address));
         let asked = targets.into_iter().map(|address| async move {
-            let request = self.encode_greeting(&self.greeting(Some(&address), None));
+            let request = encode(RpcKind::Identify, &self.greeting(Some(&address), None));
             // The process on the original of a copied directory gets a longer timeout: the two must never both run.
             let is_original = self.search().is_original(&address);
             let limit = if is_original { IDENTIFY_LIMIT } else { limit };
@@ -246,6 +246,8 @@ impl Discovery {
         if let Some(control) = self.raft.try_control() {
             let view = control.view();
             greeting.generation = view.state.generation();
+            greeting.cluster_level = view.state.feature_level();
+            greeting.oldest_join = self.oldest_join();
             let mut known = self.members(&view);
             let requester = request.map(|request| request.from.disk);
             known.order_by_key(|peer| Some(peer.disk) != requester);

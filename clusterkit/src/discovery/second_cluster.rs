@@ -16,49 +16,21 @@ use clusterkit_http::client::ClientLimits;
 use clusterkit_http::transport::HttpTransport;
 use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport as _};
 use clusterkit_tls::TlsNetwork;
-use serde::{Deserialize, Serialize};
 
 use crate::discovery::Discovery;
-use crate::member::codec::{decode, encode};
+use crate::member::codec::decode;
 
 const KIND: RpcKind = RpcKind::Identify;
 
 /// How long another cluster counts after its last greeting. It allows for one that gets lost.
 const REMEMBERED: Duration = GREET_EVERY.saturating_mul(3);
 
-/// A greeting with the field of [`Age`]. [`Greeting`] is exhaustive, so it cannot get that field.
-#[derive(Serialize)]
-struct DatedGreeting<'a> {
-    #[serde(flatten)]
-    greeting: &'a Greeting,
-    oldest_join: UnixMillis,
-}
-
-#[derive(Deserialize)]
-struct Age {
-    /// When the longest-serving member has joined. Builds before 0.1.5 do not send it.
-    oldest_join: Option<UnixMillis>,
-}
-
 impl Discovery {
     /// Returns `None` unless this node is a member of a cluster that will not be abandoned.
-    fn oldest_join(&self) -> Option<UnixMillis> {
+    pub(super) fn oldest_join(&self) -> Option<UnixMillis> {
         let view = self.raft.try_control()?.view();
         let oldest = view.state.nodes().map(|node| node.joined_at).min();
         oldest.filter(|_| self.local.identity().settled)
-    }
-
-    pub(crate) fn encode_greeting(&self, greeting: &Greeting) -> Bytes {
-        match self.oldest_join() {
-            Some(oldest_join) => encode(
-                KIND,
-                &DatedGreeting {
-                    greeting,
-                    oldest_join,
-                },
-            ),
-            None => encode(KIND, greeting),
-        }
     }
 
     fn is_of_other_cluster(&self, greeting: &Greeting) -> bool {
@@ -96,9 +68,9 @@ impl Discovery {
             })
     }
 
-    /// Returns whether `greeting`, which is also `encoded`, comes from another cluster with members of this one, and shows
+    /// Returns whether `greeting` comes from another cluster with members of this one, and shows
     /// that in the status.
-    pub(crate) fn check_second_cluster(&self, greeting: &Greeting, encoded: &[u8]) -> bool {
+    pub(crate) fn check_second_cluster(&self, greeting: &Greeting) -> bool {
         if !self.is_of_other_cluster(greeting) {
             return false;
         }
@@ -107,13 +79,9 @@ impl Discovery {
             return false;
         }
         shared.order();
-        let is_younger = match decode(KIND, encoded) {
-            Ok(Age {
-                oldest_join: other @ Some(_),
-            }) => other < self.oldest_join(),
-            // Only the older cluster knows the nodes that have kept their directories.
-            _ => !shared.contains(&greeting.from.node.as_str()),
-        };
+        let is_younger = greeting
+            .oldest_join
+            .is_some_and(|other| Some(other) < self.oldest_join());
         let (shared, Peer { node, address, .. }) = (shared.join(", "), &greeting.from);
         let way_back = "stop the nodes of the second cluster, and start them on their original data directories. If those are \
                         lost, start them on empty ones, after `clusterkit recover` if the first cluster has no quorum";
@@ -137,8 +105,8 @@ impl Discovery {
     }
 
     /// Checks the response of a seed, or of the address of a member that is down.
-    pub(super) fn check_response(&self, greeting: &Greeting, encoded: &[u8]) {
-        if self.is_of_other_cluster(greeting) && !self.check_second_cluster(greeting, encoded) {
+    pub(super) fn check_response(&self, greeting: &Greeting) {
+        if self.is_of_other_cluster(greeting) && !self.check_second_cluster(greeting) {
             let Peer { node, address, .. } = &greeting.from;
             let notice = Notice::new(
                 "seed",
@@ -169,11 +137,10 @@ impl Discovery {
             let transport =
                 HttpTransport::over(&(Arc::new(secured) as _), &ClientLimits::default());
             let response = transport.send(peer, KIND, request).await.ok()?;
-            Some((decode(KIND, &response).ok()?, response))
+            decode(KIND, &response).ok()
         };
-        if let Ok(Some((greeting, encoded))) = tokio::time::timeout(IDENTIFY_LIMIT, greeting).await
-        {
-            return self.check_response(&greeting, &encoded);
+        if let Ok(Some(greeting)) = tokio::time::timeout(IDENTIFY_LIMIT, greeting).await {
+            return self.check_response(&greeting);
         }
         let notice = Notice::new(
             "seed",

@@ -577,7 +577,7 @@ impl Inner {
                 }
                 Participation::Refused(Refusal::OlderFeatureLevel, reason) => tracing::error!(
                     %reason,
-                    "this build is too old for the cluster: start a newer one"
+                    "the feature level of this node does not fit the cluster"
                 ),
                 Participation::Refused(_, reason) => {
                     tracing::error!(%reason, "this node is no longer a member");

@@ -39,10 +39,7 @@ impl Inner {
     pub(crate) fn own_notices(&self, state: &ClusterState) -> Vec<Notice> {
         let now = self.clock.now();
         let mut notices = self.notices.current(now, self.clock.wall());
-        let settings = self
-            .ignored_options(state)
-            .into_iter()
-            .chain(self.clocks.periods.warning(state));
+        let settings = self.ignored_options(state).into_iter();
         notices.extend(settings.map(|text| Notice::new("setting", text)));
         notices.extend(
             self.clocks

@@ -5,6 +5,7 @@
 //! before it knows which member its data directory belongs to.
 
 mod external;
+mod floor;
 mod membership;
 mod outcome;
 mod retries;

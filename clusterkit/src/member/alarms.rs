@@ -8,7 +8,6 @@ use clusterkit_core::alarm::{Alarm, AlarmKind};
 use clusterkit_core::command::Command;
 use clusterkit_core::health::ApplicationReport;
 use clusterkit_core::id::{Incarnation, PartitionId, RaftId};
-use clusterkit_core::level::{ALARMS, LIVENESS};
 use clusterkit_core::notice::Notice;
 use clusterkit_core::state::ClusterState;
 use clusterkit_core::time::UnixMillis;
@@ -65,7 +64,7 @@ impl OwnAlarms {
         drop(raised.wait_for(|raised| !raised.contains_key(&kind)).await);
     }
 
-    /// Returns the alarms that `state` lacks, as notices: the cluster may have no quorum, or older members.
+    /// Returns the alarms that `state` lacks, as notices: the cluster may have no quorum.
     pub(crate) fn uncommitted(&self, state: &ClusterState) -> Vec<Notice> {
         let (raised, committed) = (self.raised.borrow().clone(), state.alarms());
         let missing = raised
@@ -99,24 +98,14 @@ impl OwnAlarms {
         let (node, mut changes) = (raft.control().raft_id(), self.raised.subscribe());
         let (mut halted, mut stop_request) =
             (self.halted.subscribe(), self.stop_request.subscribe());
-        let (mut notices, awaits_replicas) =
-            (self.notices.subscribe(), report.awaits_replicas.take());
-        let (machine, moves_data) = (
-            report.machine.take(),
-            std::mem::take(&mut report.moves_data),
-        );
+        let mut notices = self.notices.subscribe();
         loop {
             self.withdraw_abandoned_stop(&raft.view().state, node, clock.wall());
             report.halted.clone_from(&halted.borrow_and_update());
             report.stop_request = *stop_request.borrow_and_update();
             let alarms = Vec::from_iter(changes.borrow_and_update().values().cloned());
             let view = raft.view();
-            let released = notices.borrow_and_update().clone();
-            if view.state.feature_level() >= LIVENESS {
-                (report.notices, report.awaits_replicas) = (released, awaits_replicas);
-                report.machine.clone_from(&machine);
-                report.moves_data = moves_data;
-            }
+            report.notices.clone_from(&notices.borrow_and_update());
             let is_announced = view
                 .state
                 .node(node)
@@ -129,9 +118,7 @@ impl OwnAlarms {
                 == report
                 && view.state.machine_of(node) == report.machine.as_ref();
             let has_alarms = view.state.current_alarms(node) == alarms;
-            let is_due = is_announced
-                && view.state.feature_level() >= ALARMS
-                && !(has_alarms && is_reported);
+            let is_due = is_announced && !(has_alarms && is_reported);
             let version = view.version;
             drop(view);
             if !is_due {

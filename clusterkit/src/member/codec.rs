@@ -204,6 +204,9 @@ mod tests {
             knows: vec![from.clone()],
             disowns: false,
             generation: 0,
+            oldest_join: Some(UnixMillis(1_700_000_000_000)),
+            build_level: 13,
+            cluster_level: 12,
         });
         check("greeting", &greetings);
     }

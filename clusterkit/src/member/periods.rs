@@ -12,8 +12,6 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Periods {
-    /// It matters only below feature level 9. Later, the log has the length of leases.
-    pub(crate) lease: Duration,
     pub(crate) lock_grace: Duration,
     pub(crate) request_ids: Duration,
 }
@@ -44,20 +42,5 @@ impl PeriodTable {
             .values()
             .map(period)
             .fold(period(&self.own), Duration::max)
-    }
-
-    /// Returns the warning about a member with another profile, while the log cannot have the length of leases.
-    pub(crate) fn warning(&self, state: &ClusterState) -> Option<String> {
-        let others = self.others();
-        let (node, _) = others
-            .iter()
-            .find(|(_, periods)| periods.lease != self.own.lease)?;
-        state.lease_terms().is_none().then(|| {
-            format!(
-                "{} has another profile: below feature level 9, a partition can then have two owners; finish the \
-                 upgrade first",
-                state.name_of(*node)
-            )
-        })
     }
 }

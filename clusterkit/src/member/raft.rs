@@ -66,8 +66,7 @@ impl RaftHandle {
         operator: Option<&str>,
         command: Command,
     ) -> Result<Applied, ProposeError> {
-        let level = self.view().state.feature_level();
-        self.propose(command.asked_by(operator, level)).await
+        self.propose(command.asked_by(operator)).await
     }
 
     /// Proposes a decision of this leader, and measures the time until its commit.

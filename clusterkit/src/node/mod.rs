@@ -24,7 +24,6 @@ use clusterkit_core::control::{ControlStats, View};
 use clusterkit_core::health::{Health, HealthReport};
 use clusterkit_core::id::{Epoch, Incarnation, LogIndex, NodeId, PartitionId, RaftId};
 use clusterkit_core::lease::{NoToken, OwnershipToken};
-use clusterkit_core::level::ELIGIBLE_REPLICAS;
 use clusterkit_core::node::Node;
 use clusterkit_core::notice::Notice;
 use clusterkit_core::time::{Instant, UnixMillis};
@@ -360,19 +359,13 @@ impl ClusterKit {
     /// partitions below the minimum as unavailable. The declaration holds for the whole cluster, and cannot be
     /// withdrawn.
     ///
-    /// Waits until the cluster has reached feature level 5.
-    ///
     /// # Errors
     /// [`NodeError::Propose`] when Raft has no quorum: call it again.
     ///
     /// # Cancel safety
     /// Dropping the future leaves the outcome unknown.
     pub async fn enforce_min_in_sync(&self) -> Result<(), NodeError> {
-        let mut view = self.log_view();
-        while view.state.feature_level() < ELIGIBLE_REPLICAS {
-            view = self.log_changed_for(view.version, None).await;
-        }
-        if !view.state.enforces_min_in_sync() {
+        if !self.log_view().state.enforces_min_in_sync() {
             let at = self.wall();
             self.inner
                 .raft

@@ -186,13 +186,17 @@ impl Inner {
 
     fn not_a_member(&self) -> Option<String> {
         let text = |text: &str| Some(String::from(text));
-        let (Some(control), Some(me)) = (self.raft.try_control(), self.local.raft_id()) else {
+        let waits_for = || {
             let waits_for = self.local.waits_for.lock();
-            return text(&waits_for.unwrap_or_else(PoisonError::into_inner));
+            text(&waits_for.unwrap_or_else(PoisonError::into_inner))
+        };
+        let (Some(control), Some(me)) = (self.raft.try_control(), self.local.raft_id()) else {
+            return waits_for();
         };
         match self.local.phase() {
             Phase::Member => {}
-            Phase::Starting | Phase::Announcing => {
+            Phase::Starting => return waits_for(),
+            Phase::Announcing => {
                 return text("the cluster does not know of this start yet");
             }
             Phase::Left | Phase::Stopped => return text("this node is no longer a member"),

@@ -8,7 +8,6 @@ use bytes::Bytes;
 use clusterkit_core::alarm::{Alarm, AlarmKind};
 use clusterkit_core::command::Command;
 use clusterkit_core::id::{Epoch, PartitionId, RaftId};
-use clusterkit_core::level::ALARMS;
 use clusterkit_core::notice::Notice;
 use clusterkit_core::time::{Instant, UnixMillis};
 
@@ -50,12 +49,9 @@ impl ReplicaHandle {
         self.0.inner.alarms.clear(kind);
     }
 
-    /// Waits until the last alarm of `kind`, which needs an acknowledgement, would survive a crash. Returns at once if
-    /// the feature level has no alarms.
+    /// Waits until the last alarm of `kind`, which needs an acknowledgement, would survive a crash.
     pub async fn alarm_committed(&self, kind: AlarmKind) {
-        if self.0.log_view().state.feature_level() >= ALARMS {
-            self.0.inner.alarms.committed(kind).await;
-        }
+        self.0.inner.alarms.committed(kind).await;
     }
 
     /// Shows `text` in the status until the process ends.

@@ -24,7 +24,7 @@ impl ClusterKit {
     /// likewise while this node hands the partition over; writes in progress may finish first. If
     /// another node is the primary, the function returns an error at once. The second proof is awaited
     /// in the same way: a short break in the connection to the leader does not make a write fail.
-    /// From feature level 9 on, neither does a move that changes only the followers of the partition.
+    /// Neither does a move that changes only the followers of the partition.
     ///
     /// # Errors
     /// [`GuardError::NotOwner`] when `write` was not run. [`GuardError::Lost`] when it was run, but

@@ -7,10 +7,9 @@ use std::time::Duration;
 use clusterkit_core::alarm::{Alarm, AlarmKind};
 use clusterkit_core::control::View;
 use clusterkit_core::id::RaftId;
-use clusterkit_core::level::ALARMS;
 use clusterkit_core::node::Node;
 use clusterkit_core::time::{Instant, UnixMillis};
-use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport as _, TransportError};
+use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport as _};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use serde::{Deserialize, Serialize};
@@ -60,12 +59,7 @@ pub(crate) struct ClockReply {
     periods: Periods,
 }
 
-type Readings = Vec<Result<Reading, NoReading>>;
-
-enum NoReading {
-    OlderBuild,
-    Silent,
-}
+type Readings = Vec<Option<Reading>>;
 
 /// The comparison of clocks, and what its messages show about the other members.
 pub(crate) struct ClockCheck {
@@ -92,7 +86,6 @@ impl ClockCheck {
     ) -> Self {
         let settings = &shared.settings;
         let own = Periods {
-            lease: settings.timing.leases.lease,
             lock_grace: settings.lock_grace,
             request_ids: settings.request_id_window,
         };
@@ -136,8 +129,7 @@ impl ClockCheck {
             // A node that was alone has followed its own clock so far.
             let before = std::mem::replace(&mut members, view.state.nodes().len());
             let has_grown = before < members && before < WITNESSES;
-            let can_compare =
-                clock.anchor().is_some() || (members > 1 && view.state.feature_level() >= ALARMS);
+            let can_compare = clock.anchor().is_some() || members > 1;
             let is_in_doubt = !was_checked || has_grown || (!is_right && can_compare);
             if view.state.node(control.raft_id()).is_some()
                 && (is_in_doubt || self.clock.now() >= due)
@@ -221,7 +213,7 @@ impl ClockCheck {
         }
         while let Some(result) = requests.next().await {
             let own = self.cluster_clock.reading().system;
-            if let Ok(Reading {
+            if let Some(Reading {
                 system,
                 cluster: Some(cluster),
             }) = result
@@ -242,9 +234,6 @@ impl ClockCheck {
     /// `guess_at` is when this process stops waiting for better readings.
     fn vote_on_time(&self, view: &View, results: Readings, guess_at: &mut Option<Instant>) {
         let (clock, is_alone) = (&self.cluster_clock, results.is_empty());
-        let has_older = results
-            .iter()
-            .any(|result| matches!(result, Err(NoReading::OlderBuild)));
         let mut readings = vec![clock.reading()];
         readings.extend(results.into_iter().flatten());
         // The lease shows that the state is current, so the other members are down.
@@ -263,14 +252,14 @@ impl ClockCheck {
                 &readings,
                 Offset::of(reached.unwrap_or_default(), now),
             ));
-        } else if has_older || view.state.nodes().len() == 1 {
+        } else if view.state.nodes().len() == 1 {
             clock.set_anchor(None);
         } else if is_last {
             clock.set_anchor(clock.anchor());
         }
     }
 
-    async fn read_clock_of(&self, node: &Node) -> Result<Reading, NoReading> {
+    async fn read_clock_of(&self, node: &Node) -> Option<Reading> {
         let (kind, sent) = (RpcKind::Program, self.clock.now());
         let peer = PeerAddress::member(node.raft_id, node.peer_address());
         let request = write_message(
@@ -278,17 +267,8 @@ impl ClockCheck {
             PROTOCOL,
             &encode(kind, &self.periods.own),
         );
-        let reply: ClockReply =
-            match timeout(ROUND_TRIP_MAX, self.transport.send(&peer, kind, request)).await {
-                Ok(Ok(reply)) => decode(kind, &reply).map_err(|_| NoReading::Silent)?,
-                Ok(Err(error))
-                    if node.feature_level < ALARMS
-                        && !matches!(error, TransportError::Unreachable { .. }) =>
-                {
-                    return Err(NoReading::OlderBuild);
-                }
-                _ => return Err(NoReading::Silent),
-            };
+        let reply = timeout(ROUND_TRIP_MAX, self.transport.send(&peer, kind, request)).await;
+        let reply: ClockReply = decode(kind, &reply.ok()?.ok()?).ok()?;
         self.periods
             .record(node.raft_id, reply.periods, &self.raft.view().state);
         // The process may have been paused, which no timeout prevents.
@@ -301,9 +281,7 @@ impl ClockCheck {
             system: offset(reply.system),
             cluster: reply.cluster.map(offset),
         };
-        (took <= ROUND_TRIP_MAX)
-            .then_some(reading)
-            .ok_or(NoReading::Silent)
+        (took <= ROUND_TRIP_MAX).then_some(reading)
     }
 
     fn report_clock(&self) {

@@ -14,7 +14,6 @@ use bytes::Bytes;
 use clusterkit_core::collections::SharedSort as _;
 use clusterkit_core::control::View;
 use clusterkit_core::id::RaftId;
-use clusterkit_core::level::{ELIGIBLE_REPLICAS, LIVENESS};
 use clusterkit_core::notice::Notice;
 use clusterkit_core::planted;
 use clusterkit_core::time::UnixMillis;
@@ -152,8 +151,7 @@ impl Relays {
         timeout: Duration,
     ) -> Result<Bytes, RpcError> {
         let send = |relay: Option<RaftId>| async move {
-            let Some(relay) = relay.filter(|_| self.raft.view().state.feature_level() >= LIVENESS)
-            else {
+            let Some(relay) = relay else {
                 return self.messenger.ask(to, protocol, &message, timeout).await;
             };
             let protocol = protocol.to_owned();
@@ -228,7 +226,7 @@ impl Relays {
         };
         let peer = PeerAddress::member(to, node.peer_address());
         let ping = write_message(me, PROTOCOL, &encode(KIND, &RelayRequest::Ping));
-        // An older build refuses the protocol.
+        // A refusal, too, has come over the link.
         let response = timeout(PROBE_TIMEOUT, self.transport.send(&peer, KIND, ping)).await;
         matches!(response, Ok(Ok(_) | Err(TransportError::Refused { .. })))
     }
@@ -251,10 +249,7 @@ impl Relays {
 
     async fn revise_route(&self, to: RaftId, round: usize) {
         let (view, known) = (self.raft.view(), self.get(to));
-        // Builds below this feature level do not relay.
-        let can_relay = view.state.is_live(to)
-            && view.state.feature_level() >= ELIGIBLE_REPLICAS
-            && self.local.raft_id() != Some(to);
+        let can_relay = view.state.is_live(to) && self.local.raft_id() != Some(to);
         let mut relay = None;
         if can_relay && !self.reaches(to).await {
             relay = self.find_relay(&view, to, round).await;
@@ -303,18 +298,14 @@ impl Relays {
         let probe = &encode(KIND, &RelayRequest::Probe(to));
         let mut probes = FuturesOrdered::new();
         for node in candidates.into_iter().take(CANDIDATES) {
-            let (relay, can_probe) = (node.raft_id, node.feature_level >= LIVENESS);
+            let relay = node.raft_id;
             probes.push_back(async move {
-                let works = if can_probe {
-                    let response = self
-                        .messenger
-                        .ask(relay, PROTOCOL, probe, PROBE_TIMEOUT)
-                        .await;
-                    response.is_ok_and(|response| matches!(decode(KIND, &response), Ok(true)))
-                } else {
-                    // The leader reaches every member that is up.
-                    Some(relay) == leader && self.reaches(relay).await
-                };
+                let response = self
+                    .messenger
+                    .ask(relay, PROTOCOL, probe, PROBE_TIMEOUT)
+                    .await;
+                let works =
+                    response.is_ok_and(|response| matches!(decode(KIND, &response), Ok(true)));
                 works.then_some(relay)
             });
         }

@@ -10,7 +10,6 @@ use std::time::Duration;
 use arc_swap::ArcSwapOption;
 use clusterkit_core::command::Command;
 use clusterkit_core::id::RaftId;
-use clusterkit_core::level::LOAD;
 use clusterkit_core::load::rules::{LoadBook, LoadReport, Sketch, Summary};
 use clusterkit_core::state::ClusterState;
 use futures_util::{StreamExt as _, stream};
@@ -101,14 +100,12 @@ impl LoadBalancer {
         let interval = self.settings.load.interval;
         let mut book = LoadBook::new(interval);
         while let Some(state) = self.state_in(term) {
-            let is_known = state.feature_level() >= LOAD;
-            if state.cluster().is_none() || (is_known && state.term() < term) {
+            if state.cluster().is_none() || state.term() < term {
                 sleep(NAMED_POLL).await;
                 continue;
             }
             let own = self.settings.load.balancing;
-            let own = own
-                .filter(|it| is_known && *it != state.balancing() && !state.is_balancing_chosen());
+            let own = own.filter(|it| *it != state.balancing() && !state.is_balancing_chosen());
             drop(state);
             if let Some(balancing) = own {
                 let command = Command::SetBalancing {
@@ -123,7 +120,7 @@ impl LoadBalancer {
                 () = sleep(interval) => {}
                 () = self.leads.notified() => continue,
             }
-            if is_known && let Some(newer) = self.sample(term, &book).await {
+            if let Some(newer) = self.sample(term, &book).await {
                 book = newer;
             }
         }

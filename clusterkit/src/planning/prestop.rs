@@ -7,7 +7,6 @@ use std::time::Duration;
 use clusterkit_core::adjust::Adjustment;
 use clusterkit_core::id::RaftId;
 use clusterkit_core::intent::Intent;
-use clusterkit_core::level::ALARMS;
 use clusterkit_core::notice::Notice;
 use clusterkit_core::platform::{DesiredSize, Prestop, STOP_REQUEST_TTL, StopFacts, prestop};
 use clusterkit_core::time::Instant;
@@ -186,7 +185,7 @@ impl StopPreparation {
             .map(NodeError::to_string)
     }
 
-    /// Makes or renews the request of this process to stop. Returns whether the other nodes can see it, or never will.
+    /// Makes or renews the request of this process to stop. Returns whether the other nodes can see it.
     async fn request_stop(&self, me: RaftId) -> bool {
         let now = self.clock.wall();
         self.alarms.stop_request.send_if_modified(|until| {
@@ -198,11 +197,10 @@ impl StopPreparation {
         });
         let committed = async {
             let mut view = self.raft.view();
-            while view.state.feature_level() >= ALARMS
-                && view
-                    .state
-                    .departure_of(me)
-                    .is_none_or(|departure| !departure.wants_to_stop(now))
+            while view
+                .state
+                .departure_of(me)
+                .is_none_or(|departure| !departure.wants_to_stop(now))
             {
                 view = self.raft.control().changed(view.version).await;
             }

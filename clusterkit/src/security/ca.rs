@@ -13,7 +13,6 @@ use clusterkit_core::command::Command;
 use clusterkit_core::config::ConfigError;
 use clusterkit_core::control::{ProposeError, View};
 use clusterkit_core::id::{KeyId, RaftId};
-use clusterkit_core::level::AUTHORITY_CHANGES;
 use clusterkit_core::node::Node;
 use clusterkit_core::notice::Notice;
 use clusterkit_core::security::{Authority, CaRotation};
@@ -118,10 +117,6 @@ impl SecurityManager {
         overlap.check()?;
         let credentials = self.credentials.as_ref().ok_or(NodeError::NotSecured)?;
         let control = self.raft.control();
-        let (needed, current) = (AUTHORITY_CHANGES, control.view().state.feature_level());
-        if current < needed {
-            return Err(ProposeError::NeedsLevel { needed, current }.into());
-        }
         let replaced = match self.should_hold_ca_key(control.raft_id()) {
             true => self.rotate_locally(credentials, overlap).await?,
             false => self.rotate_on_leader(overlap).await?,
@@ -177,7 +172,7 @@ impl SecurityManager {
         kept.map_err(|source| NodeError::Storage {
             source: Box::new(source),
         })?;
-        // This disk may be lost before another node has fetched the key. Older builds only fetch.
+        // This disk may be lost before another node has fetched the key.
         let keep = AboutAuthority::Keep {
             secret: secret.clone(),
         };
@@ -404,8 +399,7 @@ impl SecurityManager {
     ) {
         let now = self.clock.now();
         let is_recent = |at: Instant| now.saturating_since(at) < AUDIT_INTERVAL;
-        let may_ask = view.state.feature_level() >= AUTHORITY_CHANGES;
-        if !view.leadership.is_leader || !may_ask || audit.counted_at.is_some_and(is_recent) {
+        if !view.leadership.is_leader || audit.counted_at.is_some_and(is_recent) {
             return;
         }
         audit.counted_at = Some(now);

@@ -186,7 +186,7 @@ impl SecurityManager {
     /// Renews the certificate of this node, and then the introduction of its token.
     pub(crate) async fn renew(&self, credentials: &Credentials, view: &View) -> Result<(), String> {
         let at = self.clock.wall();
-        // An issuer with an older build or a wrong clock repeats the defect. So `needs_reissue` is not part of
+        // An issuer with a wrong clock repeats the defect. So `needs_reissue` is not part of
         // `renews_at`, and is retried only at the next regular check.
         if credentials.renews_at() <= at || credentials.needs_reissue(at) {
             let (kind, public) = (RpcKind::Certificate, credentials.key().public());

@@ -59,10 +59,10 @@ impl PeerHandler for Peers {
                         .name_logged_process(&mut response, &request.from);
                     response.disowns = self.0.discovery.disowns(request);
                     if self.holds_join_token(proof) {
-                        self.0.discovery.check_second_cluster(request, &body);
+                        self.0.discovery.check_second_cluster(request);
                     }
                 }
-                Ok(self.0.discovery.encode_greeting(&response))
+                Ok(encode(kind, &response))
             }
             RpcKind::Heartbeat => {
                 let heartbeat: Heartbeat = decode(kind, &body)?;

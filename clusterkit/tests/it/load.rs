@@ -376,28 +376,9 @@ async fn an_operator_moves_a_primary_and_a_replica_and_a_rebalance_leaves_them()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_with_an_older_node_says_why_it_has_no_load_and_few_partitions_get_a_warning() {
-    let cluster = steady_cluster(2, |it| {
-        quick(it)
-            .partitions(16)
-            .feature_level(7)
-            .balance(BalanceMode::All)
-    })
-    .await;
+async fn an_unknown_mode_is_refused_and_few_partitions_get_a_warning() {
+    let cluster = steady_cluster(2, |it| quick(it).partitions(16).balance(BalanceMode::All)).await;
     let node = cluster.node(1);
-    for (method, path, body) in [
-        (Method::Get, "/v1/load", ""),
-        (Method::Post, "/v1/load/balancing", r#"{"mode":"all"}"#),
-    ] {
-        let (_, problem) = send(node, method, path, body).await;
-        assert!(
-            problem["message"]
-                .as_str()
-                .unwrap()
-                .contains("upgrade every node"),
-            "{problem}"
-        );
-    }
     let (status, problem) =
         send(node, Method::Post, "/v1/load/balancing", r#"{"mode":"on"}"#).await;
     assert_eq!(

@@ -7,6 +7,7 @@ use clusterkit::cluster::FEATURE_LEVEL;
 use clusterkit::error::StartError;
 use clusterkit::options::HashAlgorithm;
 use clusterkit::{ClusterKit, Options};
+use clusterkit_core::level::FLOOR;
 
 use crate::support::{Nodes, is_settled, options, wait_until};
 
@@ -178,22 +179,27 @@ async fn an_older_build_is_refused_naming_both_levels_and_returns_as_a_newer_one
     let seed = cluster.nodes[0].address();
     let dir = tempfile::tempdir().unwrap();
     let third = || options("node-3", dir.path()).join(seed);
-    let expected =
-        format!("node `node-3` supports feature level 0, the cluster uses {FEATURE_LEVEL}");
-    assert_eq!(refused(third().feature_level(0)).await, expected);
+    let expected = format!(
+        "node `node-3` supports feature level {FLOOR}, the cluster uses {FEATURE_LEVEL}: start it with a newer build, and without a lower CLUSTERKIT_FEATURE_LEVEL"
+    );
+    assert_eq!(refused(third().feature_level(FLOOR)).await, expected);
     assert_eq!(cluster.nodes[0].nodes().len(), 2);
 
     let joined = ClusterKit::start(third()).await.unwrap();
     wait_until("all three nodes are members", || is_settled(&joined, 3)).await;
     joined.shutdown().await;
     // The node is a member and finds out from its own directory.
-    assert_eq!(refused(third().feature_level(0)).await, expected);
+    assert_eq!(refused(third().feature_level(FLOOR)).await, expected);
     let again = ClusterKit::start(third()).await.unwrap();
     wait_until("the node has returned", || is_settled(&again, 3)).await;
     again.shutdown().await;
-    assert_eq!(
-        refused(third().feature_level(99)).await,
-        format!("feature_level is `99`, must be at most {FEATURE_LEVEL}, the level of this build")
-    );
+    for level in [FLOOR - 1, FEATURE_LEVEL + 1] {
+        assert_eq!(
+            refused(third().feature_level(level)).await,
+            format!(
+                "feature_level is `{level}`, must be {FLOOR} to {FEATURE_LEVEL}, the levels of the previous release and of this build"
+            )
+        );
+    }
     cluster.stop().await;
 }

@@ -7,6 +7,7 @@ use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
 use crate::id::{ClusterId, DiskId, Incarnation, NodeId, RaftId};
+use crate::time::UnixMillis;
 
 /// A process of a node, and its address.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,6 +56,15 @@ pub struct Greeting {
     /// The log index at which the generation of the cluster began: see [`crate::state::ClusterState::generation`].
     #[serde(default, skip_serializing_if = "is_first")]
     pub generation: u64,
+    /// When the longest-serving member has joined. `None` unless the sender is a member of a settled cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub oldest_join: Option<UnixMillis>,
+    /// The feature level of the sender's build, whatever level it announces. 0 from a build below level 13.
+    #[serde(default)]
+    pub build_level: u32,
+    /// The feature level of the cluster in the sender's state. 0 from a build below level 13, or without a state.
+    #[serde(default)]
+    pub cluster_level: u32,
 }
 
 #[allow(

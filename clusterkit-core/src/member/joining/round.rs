@@ -120,7 +120,7 @@ impl ClusterSearch {
         guide.map(|contact| &contact.greeting.from)
     }
 
-    fn recent_contacts(&self, now: Instant) -> impl Iterator<Item = &Contact> {
+    pub(super) fn recent_contacts(&self, now: Instant) -> impl Iterator<Item = &Contact> {
         let contacts = self.contacts.values();
         contacts.filter(move |contact| now.saturating_since(contact.heard_at) < SEEN)
     }

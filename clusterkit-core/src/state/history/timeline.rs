@@ -6,10 +6,10 @@
 use alloc::sync::Arc;
 
 use crate::id::LogIndex;
-use crate::level::ALARMS;
 use crate::planted;
 use crate::state::ClusterState;
 use crate::state::records::{Segment, Timeline};
+use crate::state::replay::ALARMS;
 
 /// How many segments a timeline remembers.
 const SEGMENTS_MAX: usize = 256;

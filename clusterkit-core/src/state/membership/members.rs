@@ -16,11 +16,11 @@ use crate::event::{
     LeaveReason, NodeChanged, NodeJoined, NodeRejoined, Role,
 };
 use crate::id::{Epoch, Incarnation, PartitionId, RaftId};
-use crate::level::{ALARMS, LIVENESS};
 use crate::node::{Drain, NODE_TEXT_MAX_BYTES, Node, NodeSpec, NodeStatus};
 use crate::partition::{OutOfSync, Partition, Stage};
 use crate::planted;
 use crate::state::change::{Change, What};
+use crate::state::replay::{ALARMS, LIVENESS};
 use crate::state::{Absence, ClusterState};
 use crate::store;
 use crate::time::UnixMillis;
@@ -157,6 +157,16 @@ impl ClusterState {
             });
         }
         Ok(())
+    }
+
+    /// Counts every member as one of at least `level`. A member that returns with a lower level is then rejected.
+    pub(in crate::state) fn raise_members_to(&mut self, level: u32, change: &mut Change) {
+        for node in self.nodes.values_mut() {
+            if node.feature_level < level {
+                Arc::make_mut(node).spec.feature_level = level;
+                change.published = true;
+            }
+        }
     }
 
     /// Raises the feature level of the cluster to the lowest level of all members.

@@ -7,11 +7,11 @@ use alloc::vec::Vec;
 use crate::collections::CollectTree as _;
 use crate::event::{ChangeReason, EventKind, LeaveReason, NodeLeft, PartitionLost};
 use crate::id::{Epoch, PartitionId, RaftId};
-use crate::level::{ALARMS, ELIGIBLE_REPLICAS};
 use crate::node::{Drain, Node, NodeStatus};
 use crate::partition::{Joining, OutOfSync, Partition, Stage};
 use crate::planted;
 use crate::state::change::Change;
+use crate::state::replay::{ALARMS, ELIGIBLE_REPLICAS};
 use crate::state::{ClusterState, DEPARTED_KEPT};
 
 impl ClusterState {

@@ -7,7 +7,6 @@ use core::time::Duration;
 use crate::command::Rejected;
 use crate::config::ConfigError;
 use crate::id::{KeyId, TokenId};
-use crate::level::AUTHORITY_CHANGES;
 use crate::model::credentials::{
     Authority, CaRotation, DROPPED_MAX, Grant, InvalidToken, SPENT_MAX, Security, TOKENS_MAX,
     TokenRecord,
@@ -15,6 +14,7 @@ use crate::model::credentials::{
 use crate::node::{NODE_TEXT_MAX_BYTES, Node, NodeSpec};
 use crate::planted;
 use crate::state::ClusterState;
+use crate::state::replay::AUTHORITY_CHANGES;
 use crate::time::UnixMillis;
 
 /// The maximum size of a certificate in the Raft log. A typical one has about 600 bytes.

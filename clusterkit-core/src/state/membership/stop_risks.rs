@@ -4,11 +4,11 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use crate::id::{PartitionId, RaftId};
-use crate::level::FINDINGS;
 use crate::model::stop_risk::{MayStop, StopRisk, copy_risks};
 use crate::node::Node;
 use crate::planted;
 use crate::state::ClusterState;
+use crate::state::replay::FINDINGS;
 
 /// Whether a replica on a full disk counts as one that can acknowledge writes. It does in `apply`, below feature level 11.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -16,13 +16,13 @@ use crate::event::{
     ChangeReason, ChangeStage, EventKind, PlanTrigger, RebalanceCompleted, RebalanceStarted, Role,
 };
 use crate::id::{Epoch, LogIndex, PartitionId, PlanId, RaftId, StageId};
-use crate::level::ALARMS;
 use crate::node::Node;
 use crate::partition::{Joining, Migration, OutOfSync, Partition, Stage, has_duplicates};
 use crate::planted;
 use crate::state::change::{Change, What};
 use crate::state::containers::home::Home;
 use crate::state::membership::members::mark_behind;
+use crate::state::replay::ALARMS;
 use crate::state::{Absence, ActivePlan, ClusterState, Plan};
 
 impl ClusterState {

@@ -11,11 +11,11 @@ use crate::collections::SharedSort as _;
 use crate::command::Rejected;
 use crate::event::{EventKind, WorkPaused, WorkResumed};
 use crate::id::PartitionId;
-use crate::level::ELIGIBLE_REPLICAS;
 use crate::node::Node;
 use crate::pause::{Pause, Work};
 use crate::state::ClusterState;
 use crate::state::change::Change;
+use crate::state::replay::ELIGIBLE_REPLICAS;
 
 impl ClusterState {
     /// Returns the paused kinds of work.

@@ -3,11 +3,11 @@
 use super::moves::what;
 use crate::event::{ChangeReason, ChangeStage, Role};
 use crate::id::{Epoch, PartitionId, RaftId, StageId};
-use crate::level::ALARMS;
 use crate::partition::Stage;
 use crate::planted;
 use crate::state::ClusterState;
 use crate::state::change::Change;
+use crate::state::replay::ALARMS;
 
 impl ClusterState {
     pub(in crate::state) fn synced(

@@ -12,12 +12,12 @@ use crate::command::Rejected;
 use crate::event::{ChangeReason, EventKind, NodeUnhealthy};
 use crate::health::{Health, HealthReport, UnhealthyReport};
 use crate::id::{Incarnation, PartitionId, RaftId};
-use crate::level::{LINKS_RECORDED, UNHEALTHY_EVENTS};
 use crate::node::Node;
 use crate::placement::RELUCTANCE_MAX;
 use crate::state::ClusterState;
 use crate::state::change::Change;
 use crate::state::records::Outages;
+use crate::state::replay::{LINKS_RECORDED, UNHEALTHY_EVENTS};
 use crate::time::UnixMillis;
 
 /// Maximum number of times that the repair delay of a flapping node is doubled: up to 8 times the delay.

@@ -13,13 +13,13 @@ use core::time::Duration;
 
 use crate::event::{ChangeReason, Role};
 use crate::id::{PartitionId, RaftId, StageId};
-use crate::level::HANDOVERS_WAIT;
 use crate::partition::{Partition, Stage};
 use crate::planted;
 use crate::state::ClusterState;
 use crate::state::change::Change;
 use crate::state::membership::members::{set_primary, switched};
 use crate::state::records::Handover;
+use crate::state::replay::HANDOVERS_WAIT;
 use crate::time::UnixMillis;
 
 impl ClusterState {

@@ -8,12 +8,12 @@ use crate::command::Rejected;
 use crate::config::{AckMode, ConfigChange, WritePolicy};
 use crate::event::EventKind;
 use crate::id::RaftId;
-use crate::level::QUORUM_END;
 use crate::node::Node;
 use crate::placement::RELUCTANCE_MAX;
 use crate::planted;
 use crate::state::ClusterState;
 use crate::state::change::Change;
+use crate::state::replay::QUORUM_END;
 use crate::text::canonical_name;
 use crate::time::UnixMillis;
 

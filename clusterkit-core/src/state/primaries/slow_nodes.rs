@@ -10,11 +10,11 @@ use core::time::Duration;
 
 use crate::event::{ChangeReason, EventKind, NodeUnhealthy};
 use crate::id::{PartitionId, RaftId};
-use crate::level::LIVENESS;
 use crate::model::slow_node::{Resource, SlowNode};
 use crate::planted;
 use crate::state::change::Change;
 use crate::state::membership::members::mark_behind;
+use crate::state::replay::LIVENESS;
 use crate::state::{ClusterState, RESTORE_KEY};
 
 /// A node that turns slow again within this time has relapsed.

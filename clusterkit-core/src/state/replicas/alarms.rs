@@ -12,8 +12,8 @@ use crate::alarm::{Alarm, AlarmKind};
 use crate::collections::SharedSort as _;
 use crate::command::Rejected;
 use crate::id::{Epoch, Incarnation, PartitionId, RaftId};
-use crate::level::{ALARMS, FINDINGS};
 use crate::state::ClusterState;
+use crate::state::replay::{ALARMS, FINDINGS};
 use crate::text::counted;
 use crate::time::UnixMillis;
 

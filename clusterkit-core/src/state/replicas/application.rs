@@ -12,12 +12,12 @@ use crate::command::Rejected;
 use crate::event::ChangeReason;
 use crate::health::{ApplicationReport, RETIRED};
 use crate::id::{Incarnation, PartitionId, RaftId};
-use crate::level::LIVENESS;
 use crate::node::Node;
 use crate::notice::Notice;
 use crate::planted;
 use crate::state::ClusterState;
 use crate::state::change::Change;
+use crate::state::replay::LIVENESS;
 use crate::time::UnixMillis;
 
 impl ClusterState {

@@ -11,10 +11,10 @@
 use alloc::vec::Vec;
 
 use crate::id::{Epoch, PartitionId, RaftId};
-use crate::level::LIVENESS;
 use crate::partition::Partition;
 use crate::planted;
 use crate::state::change::Change;
+use crate::state::replay::LIVENESS;
 use crate::state::{ClusterState, Partitions};
 
 impl ClusterState {

@@ -5,9 +5,9 @@
 use core::time::Duration;
 
 use crate::id::{LogIndex, RaftId};
-use crate::level::LINKS_RECORDED;
 use crate::partition::Partition;
 use crate::state::change::Change;
+use crate::state::replay::LINKS_RECORDED;
 use crate::state::{BrokenLink, ClusterState};
 
 /// How long a link must be broken before the replica behind it counts as missing for repair.

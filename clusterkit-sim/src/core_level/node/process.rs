@@ -7,7 +7,7 @@ use std::time::Duration;
 use clusterkit_core::health::{Health, HealthReport};
 use clusterkit_core::hooks::HookOrder;
 use clusterkit_core::id::{DiskId, Incarnation, NodeId, PartitionId, RaftId};
-use clusterkit_core::level::FEATURE_LEVEL;
+use clusterkit_core::level::{FEATURE_LEVEL, FLOOR};
 use clusterkit_core::member::{JoinClient, Member};
 use clusterkit_core::node::NodeSpec;
 use clusterkit_core::state::ClusterState;
@@ -18,8 +18,8 @@ use super::parts::{Copies, Job, LeaderHistory, Search, Stop, Twin};
 use crate::core_level::world::agenda::Slot;
 use crate::run::nanos;
 
-/// Feature levels of the two simulated builds.
-pub(crate) const OLDER: u32 = 1;
+/// Feature levels of the two simulated builds: the previous release and this one.
+pub(crate) const OLDER: u32 = FLOOR;
 pub(crate) const NEWER: u32 = FEATURE_LEVEL;
 
 /// Membership status of a process.

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use clusterkit_core::command::Command;
 use clusterkit_core::id::{Epoch, PartitionId, RaftId, StageId};
-use clusterkit_core::level::ELIGIBLE_REPLICAS;
 use clusterkit_core::partition::Partition;
 use clusterkit_core::state::ClusterState;
 
@@ -51,7 +50,7 @@ impl World {
             if view.is_below_min_in_sync(partition) {
                 return Ok(());
             }
-        } else if self.settings.enforces && view.feature_level() >= ELIGIBLE_REPLICAS {
+        } else if self.settings.enforces {
             let at = self.process(slot).clock.wall(self.now);
             self.propose(slot, Command::EnforceMinInSync { at }, Purpose::None);
         }

@@ -17,8 +17,7 @@ use clusterkit_core::event::{
     NodeRejoined, PartitionChanged, PartitionLost, RebalanceCompleted, RebalanceStarted,
 };
 use clusterkit_core::id::{Epoch, PartitionId, RaftId};
-use clusterkit_core::level::{ALARMS, ELIGIBLE_REPLICAS};
-use clusterkit_core::partition::{Partition, Stage};
+use clusterkit_core::partition::Partition;
 use clusterkit_core::state::ClusterState;
 
 use super::facts::{Step, about};
@@ -294,7 +293,7 @@ impl World {
         // The cluster may not know yet that the member which it has chosen has lost its disk, too.
         let is_intact = |node| self.data_of(node, step.before).is_some();
         let is_choice_intact = after.in_sync().all(is_intact);
-        if step.before.feature_level() < ELIGIBLE_REPLICAS || !is_choice_intact {
+        if !is_choice_intact {
             return Ok(());
         }
         let dropped = self.app.truth[id.index()].acknowledged & !rest;
@@ -546,7 +545,7 @@ fn is_published_change(old: &Partition, new: &Partition) -> bool {
 }
 
 /// Checks that an epoch of a partition never has two primaries and never returns, and that a
-/// move which keeps the primary raises it only below feature level 9.
+/// move which keeps the primary keeps the epoch.
 fn check_fence(step: &Step<'_>, id: PartitionId, old: &Partition, new: &Partition) -> Check {
     ensure(new.epoch >= old.epoch, Checker::EpochsNeverReturn, || {
         format!("{id}: the epoch falls from {} to {}", old.epoch, new.epoch)
@@ -558,40 +557,21 @@ fn check_fence(step: &Step<'_>, id: PartitionId, old: &Partition, new: &Partitio
             old.primary, new.primary, new.epoch
         )
     })?;
-    if step.after.feature_level() >= ALARMS {
-        let is_move = matches!(
-            step.command,
-            Command::Plan { .. }
-                | Command::StartMoves { .. }
-                | Command::Switch { .. }
-                | Command::Revert { .. }
-        );
-        let is_interrupted = old.primary == new.primary && old.epoch != new.epoch;
-        return ensure(
-            !(is_move && is_interrupted),
-            Checker::OnlyMovedKeysNotice,
-            || {
-                format!(
-                    "{id}: a move keeps the primary, but ends its ownership of epoch {}",
-                    old.epoch
-                )
-            },
-        );
-    }
-    let Stage::Syncing(migration) = &old.stage else {
-        return Ok(());
-    };
-    let mut copying = migration.joining.iter().map(|joining| joining.node);
-    let is_kept =
-        |node| new.is_member(node) || new.joining().iter().any(|joining| joining.node == node);
-    let goes_on = matches!(new.stage, Stage::Syncing(_)) && copying.all(is_kept);
+    let is_move = matches!(
+        step.command,
+        Command::Plan { .. }
+            | Command::StartMoves { .. }
+            | Command::Switch { .. }
+            | Command::Revert { .. }
+    );
+    let is_interrupted = old.primary == new.primary && old.epoch != new.epoch;
     ensure(
-        goes_on || new.epoch > old.epoch,
-        Checker::RevertingRaisesTheEpoch,
+        !(is_move && is_interrupted),
+        Checker::OnlyMovedKeysNotice,
         || {
             format!(
-                "{id}: move {} ended and the epoch stayed {}",
-                migration.id, new.epoch
+                "{id}: a move keeps the primary, but ends its ownership of epoch {}",
+                old.epoch
             )
         },
     )

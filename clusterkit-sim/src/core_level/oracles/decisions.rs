@@ -154,7 +154,7 @@ impl World {
         let process = self.process(slot);
         let state = &process.view;
         let is_named = process.leads.is_none_or(|term| state.term() >= term);
-        let names = matches!(command, Command::Lead { .. }) || state.feature_level() == 0;
+        let names = matches!(command, Command::Lead { .. });
         ensure(is_named || names, Checker::LeaderIsNamedFirst, || {
             format!("n{slot} proposes {command:?} before the log names it as leader")
         })

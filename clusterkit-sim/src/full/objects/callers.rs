@@ -276,12 +276,10 @@ impl Callers<'_> {
             value: None,
             ..change.clone()
         };
-        let keeps_values = self.objects.is_upgraded();
         if let Some(written) = self.objects.write(change, lock).await? {
             self.books.open().requests[number].insert(value);
             // A client reuses the id. An acknowledgement would be a second response: that the counter is gone.
-            if keeps_values
-                && !written.is_replay
+            if !written.is_replay
                 && number % 4 == 1
                 && let Ok(Some(_)) = self.objects.write(deletion, None).await
             {

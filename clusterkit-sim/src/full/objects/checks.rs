@@ -44,7 +44,7 @@ pub(super) struct Seen {
     pub(super) has_rung: BTreeSet<(ObjectId, Position)>,
     /// Every call of the hook, with the time of the cluster.
     pub(super) rings: Vec<(DueAlarm, UnixMillis)>,
-    /// The calls that have brought an application down, from feature level 10 on.
+    /// The calls that have brought an application down.
     pub(super) crashes: Vec<DueAlarm>,
     pub(super) turns: Turns,
     /// Whether the callers must complete all requests, and read the registers once more.

@@ -46,10 +46,7 @@ impl AlarmHook for Hook {
             return HookEnd::Failed;
         }
         if ring.object.key() == CRASHING {
-            self.books
-                .open()
-                .crashes
-                .extend(self.objects.is_upgraded().then(|| ring.clone()));
+            self.books.open().crashes.push(ring.clone());
             self.is_down.send_replace(true);
             sleep(RESTART_LASTS).await;
             self.is_down.send_replace(false);

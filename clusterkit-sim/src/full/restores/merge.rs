@@ -1,5 +1,5 @@
 //! Rewrites a backup of `kv` as if a cluster with fewer partitions had written it, so that its restore splits them.
-//! That cluster had the settings of a balancer, which one with older nodes cannot take. The first partition of `OnDisk` may
+//! That cluster had the settings of a balancer. The first partition of `OnDisk` may
 //! become one of `InMemory`, so that the restore imports it.
 //!
 //! It follows the manual's page "Storage and wire formats", and shares no code with the product's reader.

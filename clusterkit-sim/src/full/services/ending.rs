@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 
 use clusterkit_core::id::PartitionId;
-use clusterkit_core::level::REPLICA_STATES;
 use clusterkit_http::client::HttpRequest;
 use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
@@ -39,13 +38,6 @@ impl Caller<'_> {
         if !unplaced.is_empty() {
             Checker::WritesResume.skip(Cause::TooFewNodes);
             return skip_rest(Cause::TooFewNodes);
-        }
-        if topology
-            .nodes()
-            .iter()
-            .any(|node| node.feature_level < REPLICA_STATES)
-        {
-            return skip_rest(Cause::OlderBuild);
         }
         if is_restored {
             Cause::Restore.skips(FINAL_STATE);

@@ -24,7 +24,7 @@ impl Options {
         self
     }
 
-    /// Sets the feature level that this node announces, at most the level of this build. Default
+    /// Sets the feature level that this node announces, from that of the previous release to that of this build. Default
     /// [`FEATURE_LEVEL`](crate::cluster::FEATURE_LEVEL).
     ///
     /// The cluster uses only features that all its members announce, and its level never decreases.
@@ -67,11 +67,6 @@ impl Options {
         if name.is_empty() || name == RAFT {
             let limit = "a name that is not empty and not `raft`";
             return Err(ConfigError::new("control_plane", name, limit));
-        }
-        // Level 0 has no command that names the leader.
-        if self.feature_level == 0 {
-            let limit = format_args!("at least 1 on {name}");
-            return Err(ConfigError::new("feature_level", 0, limit));
         }
         Ok(Some(engine))
     }

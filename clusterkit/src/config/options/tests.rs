@@ -181,7 +181,7 @@ fn every_variable_ignores_white_space_and_quotes_and_is_unset_when_blank() {
         let clean = match (variable.short(), variable.form) {
             ("STRICT_LEASE", _) => "false",
             ("STANDBYS" | "REPLICATION_FACTOR", _) => "1",
-            ("FEATURE_LEVEL", _) => "0",
+            ("FEATURE_LEVEL", _) => "12",
             (_, "NUMBER" | "PORT") => "3",
             (_, "MS" | "BYTES") => "7000",
             (_, "PARTITION:POSITION,..") => "3:12.7, 4:12.9",
@@ -408,7 +408,6 @@ fn incomplete_etcd_variables_never_select_raft() {
         (&[("CLUSTERKIT_ETCD_PREFIX", "/a/")][..], "CLUSTERKIT_ETCD"),
         (&[("CLUSTERKIT_ETCD", "ftp://host:2379")], "etcd"),
         (&[etcd, ("CLUSTERKIT_ETCD_USER", "nodes")], "etcd_password"),
-        (&[etcd, ("CLUSTERKIT_FEATURE_LEVEL", "0")], "feature_level"),
     ] {
         assert_eq!(&*validate(variables).unwrap_err().field, field);
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use clusterkit_core::config::{ConfigError, NODES_MAX};
 use clusterkit_core::id::NodeId;
-use clusterkit_core::level::FEATURE_LEVEL;
+use clusterkit_core::level::{FEATURE_LEVEL, FLOOR};
 use clusterkit_core::text::clean;
 use clusterkit_http::input;
 use clusterkit_http::net::DnsCache;
@@ -90,8 +90,10 @@ impl Options {
             let limit = "host:port that others can reach";
             return Err(ConfigError::new("advertise_addr", advertise, limit));
         }
-        if self.feature_level > FEATURE_LEVEL {
-            let limit = format_args!("at most {FEATURE_LEVEL}, the level of this build");
+        if !(FLOOR..=FEATURE_LEVEL).contains(&self.feature_level) {
+            let limit = format_args!(
+                "{FLOOR} to {FEATURE_LEVEL}, the levels of the previous release and of this build"
+            );
             let given = self.feature_level;
             return Err(ConfigError::new("feature_level", given, limit));
         }

@@ -18,6 +18,7 @@ use clusterkit_core::state::ClusterState;
 use clusterkit_core::text::describe;
 use clusterkit_raft::engine::{ControlEngine, EngineContext, EngineError, ExternalLog, LocalState};
 
+use super::floor::reach_floor;
 use super::membership::{
     attach_control, check_feature_level, check_versions, control_error, create_ca,
     record_bootstrap, start_driver,
@@ -129,6 +130,7 @@ impl<'a> Entering<'a> {
         }
         check_feature_level(self.inner, &view.state)?;
         self.become_member(cluster, me)?;
+        reach_floor(self.inner).await?;
         Ok(start_driver(self.inner, cluster, me, false)?)
     }
 
@@ -166,6 +168,7 @@ impl<'a> Entering<'a> {
                 Some(cluster) => match self.join(cluster).await {
                     Ok(me) => {
                         self.become_member(cluster, me)?;
+                        reach_floor(inner).await?;
                         return Ok(start_driver(inner, cluster, me, false)?);
                     }
                     Err(JoinError::Timeout { attempts, .. }) => attempts,

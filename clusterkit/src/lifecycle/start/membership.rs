@@ -12,7 +12,6 @@ use clusterkit_core::command::{Command, Rejected};
 use clusterkit_core::config::ConfigChange;
 use clusterkit_core::coordinator::Coordinator;
 use clusterkit_core::id::{ClusterId, DiskId, RaftId};
-use clusterkit_core::level::{ALARMS, LIVENESS};
 use clusterkit_core::member::joining::Next;
 use clusterkit_core::member::{IDENTIFY_LIMIT, Input, Member, MemberSettings, RETURN_LIMIT};
 use clusterkit_core::state::ClusterState;
@@ -20,6 +19,7 @@ use clusterkit_raft::transport::Transport;
 use clusterkit_raft::{RaftControlPlane, RaftOptions, Rejoin, is_recovery_ordered, recover};
 use tokio::sync::mpsc;
 
+use super::floor::reach_floor;
 use super::outcome::{Aborted, abandon};
 use super::retries::Retries;
 use crate::config::address::HostPort;
@@ -99,6 +99,7 @@ pub(super) async fn resume(
         bootstrap(inner).await?;
     }
     check_feature_level(inner, &view.state)?;
+    reach_floor(inner).await?;
     Ok(start_driver(inner, cluster, raft_id, false)?)
 }
 
@@ -346,11 +347,9 @@ async fn bootstrap(inner: &Inner) -> Result<(), StartError> {
 /// Records the application's versions and the write policy in the log of a new cluster. If it is secured, also the CA and the first token.
 pub(super) async fn record_bootstrap(inner: &Inner) -> Result<(), StartError> {
     let mut report = inner.settings.application.clone();
-    if !report.versions.is_empty() && inner.view().state.feature_level() >= ALARMS {
+    if !report.versions.is_empty() {
         // There is no earlier version to return to.
         report.holds_version = false;
-        // They need a higher feature level, and follow with the next report.
-        (report.awaits_replicas, report.machine) = (None, None);
         let command = Command::ReportApplication {
             node: inner.raft.control().raft_id(),
             incarnation: inner.local.spec.incarnation,
@@ -360,7 +359,7 @@ pub(super) async fn record_bootstrap(inner: &Inner) -> Result<(), StartError> {
         inner.raft.propose(command).await.map_err(control_error)?;
     }
     let policy = &inner.settings.requested.policy;
-    if !policy.is_empty() && inner.view().state.feature_level() >= LIVENESS {
+    if !policy.is_empty() {
         let command = Command::UpdatePolicy {
             policy: policy.clone(),
             change: ConfigChange::default(),

@@ -12,7 +12,6 @@ use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::command::{Applied, Command};
 use clusterkit_core::control::ProposeError;
 use clusterkit_core::id::{PlanId, RaftId};
-use clusterkit_core::level::LOAD;
 use clusterkit_core::load::rules::{LoadBook, LoadReport, Round};
 use clusterkit_core::load::{Balancing, LoadStep};
 use clusterkit_core::state::ClusterState;
@@ -143,13 +142,6 @@ impl LoadBalancer {
 
     async fn ask_leader<T: DeserializeOwned>(&self, request: LoadRequest) -> Result<T, Problem> {
         let view = self.raft.view();
-        let current = view.state.feature_level();
-        if current < LOAD {
-            let message = format_args!(
-                "measuring load and moving one partition need feature level {LOAD}, the cluster is at level {current}: upgrade every node first"
-            );
-            return Err(Problem::new(ProblemCode::Rejected, message));
-        }
         let response = match view.leadership.leader {
             Some(leader) => self.ask_about_load(leader, request, LEADER_TIMEOUT).await,
             None => Err(String::from("no leader is known")),

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clusterkit_core::id::{Incarnation, PartitionId, RaftId};
-use clusterkit_core::level::LIVENESS;
 use clusterkit_core::node::Node;
 use clusterkit_core::planted;
 use clusterkit_http::api::ProblemCode;
@@ -249,7 +248,7 @@ impl OwnerLayer {
         let (inner, to) = (&self.node.inner, owner.raft_id);
         let route = inner.relays.get(to);
         let relay = route.and_then(|relay| inner.view().state.node(relay).cloned());
-        let relay = relay.filter(|relay| !is_relay && relay.feature_level >= LIVENESS);
+        let relay = relay.filter(|_| !is_relay);
         planted!(ForwardWithoutRelay => let relay = None);
         planted!(StatusIgnoresRequests => let relay = None);
         let address = self.address_of(relay.as_deref().unwrap_or(owner))?;

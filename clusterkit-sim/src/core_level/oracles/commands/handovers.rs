@@ -9,9 +9,6 @@ use crate::core_level::oracles::facts::{Step, about};
 use crate::core_level::oracles::violation::{Check, ensure};
 use crate::coverage::Checker;
 
-/// The level from which on planned changes wait.
-const WAITS_FROM: u32 = 2;
-
 pub(super) fn check(step: &Step<'_>, told: &[PartitionChanged]) -> Check {
     let (before, after) = (step.before, step.after);
     let is_told = |id: PartitionId, node: RaftId, stage: ChangeStage| {
@@ -47,7 +44,7 @@ pub(super) fn check(step: &Step<'_>, told: &[PartitionChanged]) -> Check {
             format!("{id}: the primary does not learn that {open:?} has ended: {told:?}")
         })?;
     }
-    if before.feature_level() < WAITS_FROM || before.config().handover_deadline_ms == 0 {
+    if before.config().handover_deadline_ms == 0 {
         return Ok(());
     }
     let may_change = match step.command {

@@ -2,7 +2,6 @@
 
 use clusterkit_core::command::Command;
 use clusterkit_core::id::LogIndex;
-use clusterkit_core::level::ALARMS;
 
 use crate::core_level::oracles::facts::Step;
 use crate::core_level::oracles::violation::{Check, ensure};
@@ -16,9 +15,6 @@ pub(super) fn check(step: &Step<'_>) -> Check {
 /// A node repeats its report until it sees it applied. Few runs delay one beyond a change of the primary, so this
 /// delivers it to a copy of the state.
 fn check_repeated_admission(step: &Step<'_>) -> Check {
-    if step.after.feature_level() < ALARMS {
-        return Ok(());
-    }
     for (id, new, old) in step
         .changed()
         .filter(|(_, new, old)| new.epoch != old.epoch)

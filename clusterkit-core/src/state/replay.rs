@@ -1,0 +1,34 @@
+//! The feature levels below the floor at which the rules of `apply` have changed.
+//!
+//! Each node replays its own log from its own snapshot. An entry must therefore be applied by the rules of the level at
+//! which it was written, or the nodes would compute different states. No code outside `state` may depend on these levels.
+
+/// From this level on, a planned handover waits for the primary's in-flight work.
+pub(super) const HANDOVERS_WAIT: u32 = 2;
+
+/// From this level on, the changes that operators make emit events.
+pub(super) const OPERATOR_EVENTS: u32 = 4;
+
+/// From this level on, the name of an invalid token can be reused.
+pub(super) const AUTHORITY_CHANGES: u32 = 4;
+
+/// From this level on, the newest replica replaces a lost one.
+pub(super) const ELIGIBLE_REPLICAS: u32 = 5;
+
+/// From this level on, the state records broken links, and which unhealthy nodes are blocked.
+pub(super) const LINKS_RECORDED: u32 = 5;
+
+/// From this level on, the report of an unhealthy node emits an event.
+pub(super) const UNHEALTHY_EVENTS: u32 = 6;
+
+/// From this level on, the state has alarms, records of lost data, and the length of leases.
+pub(super) const ALARMS: u32 = 9;
+
+/// From this level on, the state has the notices of the nodes, and a partition waits only for replicas that it needs.
+pub(super) const LIVENESS: u32 = 10;
+
+/// From this level on, `apply` refuses a stop that leaves only full disks, and withdraws a loss that is disproved.
+pub(super) const FINDINGS: u32 = 11;
+
+/// From this level on, the state records when `ack=quorum` has ended.
+pub(super) const QUORUM_END: u32 = 12;
