@@ -10,6 +10,7 @@ use clusterkit::delegation::Delegation;
 use clusterkit::id::PartitionId;
 use clusterkit::{ClusterKit, Options};
 use clusterkit_core::planted;
+use clusterkit_replica::internal::with_timers_that_forget_ids;
 use clusterkit_replica::{Error, OnDisk, Replica};
 use futures_util::future::join_all;
 use tokio::time::timeout;
@@ -48,7 +49,8 @@ impl Objects {
     /// # Errors
     /// As [`Replica::start`].
     pub async fn start(options: Options) -> Result<Self, Error> {
-        let (store, started) = (OnDisk::open(&options).await?, Arc::new(OnceLock::new()));
+        let store = with_timers_that_forget_ids(OnDisk::open(&options).await?);
+        let started = Arc::new(OnceLock::new());
         let options = options.answer(PROTOCOL, Receiver(Arc::clone(&started)));
         let primary = Arc::new(Primary::new(Replica::start(options, store).await?));
         let _ = started.set(Arc::downgrade(&primary));

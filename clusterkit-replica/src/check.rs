@@ -11,6 +11,7 @@ use clusterkit::id::{Epoch, PartitionId};
 use clusterkit_raft::codec;
 
 use crate::position::{Position, Write};
+use crate::store::internals;
 use crate::store::{PAGE_BYTES, Snapshot, Store, StoreError};
 use clusterkit_core::collections::CollectTree as _;
 
@@ -156,7 +157,7 @@ impl<S: Store<Answer: PartialEq + Debug>, V: PartialEq + Debug> Check<'_, S, V> 
             .write(count)?
             .map(|write| store.apply(partition, write));
         if answer.is_none() {
-            let upgraded = store.apply_upgrade(partition, entry(count, S::VERSION));
+            let upgraded = internals::upgrade(store, partition, entry(count, S::VERSION));
             called("upgrade", "upgrade", upgraded)?;
         }
         expect_no_failure(store)?;

@@ -107,6 +107,14 @@ pub mod testing;
 pub mod timers;
 pub mod typed;
 
+/// What the other crates of ClusterKit need from this one beyond its API. Any release may change it.
+#[doc(hidden)]
+pub mod internal {
+    #[cfg(feature = "redb")]
+    pub use crate::on_disk::with_timers_that_forget_ids;
+    pub use crate::store::internals::{Migrator, StoreInternals};
+}
+
 pub use ack::Ack;
 pub use check::{StoreDefect, check_store};
 pub use clusterkit::cluster::UnixMillis;

@@ -332,7 +332,11 @@ impl<S: Store> Replica<S> {
         self.check_storage()
     }
 
-    /// Returns the failure of the store or the WAL that has stopped the node, if there is one.
+    /// Checks whether the node has stopped because of its storage. An application that does not use
+    /// [`Self::run_until_signal`] calls this after [`Self::shutdown`], to choose its exit code.
+    ///
+    /// # Errors
+    /// The failure of the store or the WAL.
     pub fn check_storage(&self) -> io::Result<()> {
         self.0.engine.check_storage()
     }

@@ -1,14 +1,14 @@
 //! What the application implements: a [`State`] for one partition in memory, or a [`Store`] for all partitions.
 
 pub mod buffer;
+mod error;
+pub(crate) mod internals;
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::error::Error;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, Once, PoisonError, RwLock};
-use std::thread::ThreadId;
 
 use bytes::Bytes;
 use clusterkit::cluster::UnixMillis;
@@ -21,12 +21,11 @@ use serde::de::DeserializeOwned;
 
 use crate::position::{Position, Write};
 use crate::store::buffer::WriteBuffer;
+pub use crate::store::error::StoreError;
+use crate::store::internals::StoreInternals;
 
 /// The size of a page of a snapshot, in bytes.
 pub(crate) const PAGE_BYTES: usize = 1 << 20;
-
-/// The reason why a store could not carry out a request.
-pub type StoreError = Box<dyn Error + Send + Sync>;
 
 /// A replicated state machine: the data of one partition, in memory.
 ///
@@ -294,31 +293,6 @@ pub trait Store: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Called at the start if the store has kept nothing of `partition`, but should have. Returns true if only this partition is
-    /// lost, which is then [damaged](Self::damaged). Otherwise the node does not start.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
-    fn mark_lost(&self, _partition: PartitionId) -> bool {
-        false
-    }
-
-    /// Returns a warning for the status, and what ends it. Called often, and must not block.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
-    fn warning(&self) -> Option<(String, &'static str)> {
-        None
-    }
-
-    /// Returns the threads on which the store has made progress since the last call, so that their calls do not count as hung.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
-    fn take_busy_threads(&self) -> Vec<ThreadId> {
-        Vec::new()
-    }
-
     // Timers.
 
     /// Returns the next timer of `partition`: see [`State::next_timer`]. Called between two operations. The default is
@@ -336,14 +310,6 @@ pub trait Store: Send + Sync + 'static {
         _limit: usize,
     ) -> Vec<Self::Op> {
         Vec::new()
-    }
-
-    /// Returns whether the timers delete request ids, so that a forward step of the clock must not fire them.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
-    fn timers_forget_ids(&self) -> bool {
-        false
     }
 
     // Versions.
@@ -369,38 +335,6 @@ pub trait Store: Send + Sync + 'static {
         _to: u32,
     ) -> Result<(), StoreError> {
         Ok(())
-    }
-
-    /// Calls [`Self::upgrade`] for the entry `write`, whose operation is the new version. A store that needs its time replaces this.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
-    fn apply_upgrade(&self, partition: PartitionId, write: Write<u32>) -> Result<(), StoreError> {
-        self.upgrade(partition, write.position, write.version, write.op)
-    }
-
-    /// Returns whether the entry of an upgrade must have the current time. Otherwise it has that of the entry before it.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
-    fn dates_upgrades(&self) -> bool {
-        false
-    }
-
-    /// Returns a field of `page`, the whole snapshot, that [`Self::restore`] would drop. Fails if it would change a value.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
-    fn ignored_field(&self, _page: &[u8]) -> Result<Option<String>, StoreError> {
-        Ok(None)
-    }
-
-    /// Returns whether another build has written `page`, the whole snapshot, so that its canonical snapshot may differ too.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
-    fn is_from_other_build(&self, _page: &[u8]) -> bool {
-        false
     }
 
     // Backups.
@@ -452,6 +386,12 @@ pub trait Store: Send + Sync + 'static {
     /// so it should not read all of the data. The default is `None`: its size in the WAL counts.
     fn partition_size(&self, _partition: PartitionId) -> Option<u64> {
         None
+    }
+
+    /// Returns what the node knows only about the stores of ClusterKit.
+    #[doc(hidden)]
+    fn internals(&self) -> &dyn StoreInternals {
+        &()
     }
 }
 
@@ -580,22 +520,6 @@ impl<T: State> Store for InMemory<T> {
         Ok(())
     }
 
-    fn is_from_other_build(&self, page: &[u8]) -> bool {
-        let Ok(state) = codec::decode::<T>("state", page) else {
-            return true;
-        };
-        codec::encode("state", &state).is_ok_and(|again| {
-            // Otherwise a `HashMap` may have changed the order.
-            let is_canonical =
-                || codec::encode("state", &state.canonical()).is_ok_and(|bytes| bytes == again);
-            again != page && (codec::has_other_fields(page, &again) || is_canonical())
-        })
-    }
-
-    fn ignored_field(&self, page: &[u8]) -> Result<Option<String>, StoreError> {
-        recode::<T>(page).map_or(Ok(None), |again| Ok(ignored_field::<T>(page, &again)?))
-    }
-
     fn apply(&self, partition: PartitionId, write: Write<T::Op>) -> T::Answer {
         self.0.with(partition, |state| state.apply(write))
     }
@@ -675,6 +599,28 @@ impl<T: State> Store for InMemory<T> {
     fn clear(&self, partition: PartitionId) -> Result<(), StoreError> {
         self.0.remove(partition);
         Ok(())
+    }
+
+    fn internals(&self) -> &dyn StoreInternals {
+        self
+    }
+}
+
+impl<T: State> StoreInternals for InMemory<T> {
+    fn ignored_field(&self, page: &[u8]) -> Result<Option<String>, StoreError> {
+        recode::<T>(page).map_or(Ok(None), |again| Ok(ignored_field::<T>(page, &again)?))
+    }
+
+    fn is_from_other_build(&self, page: &[u8]) -> bool {
+        let Ok(state) = codec::decode::<T>("state", page) else {
+            return true;
+        };
+        codec::encode("state", &state).is_ok_and(|again| {
+            // Otherwise a `HashMap` may have changed the order.
+            let is_canonical =
+                || codec::encode("state", &state.canonical()).is_ok_and(|bytes| bytes == again);
+            again != page && (codec::has_other_fields(page, &again) || is_canonical())
+        })
     }
 }
 

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clusterkit::error::ConfigError;
+use clusterkit_replica::internal::{Migrator, StoreInternals};
 use clusterkit_replica::typed::{QueryContext, Rejection, TypedAnswer, TypedQuery};
 use clusterkit_replica::{
     Options, PartitionId, Position, Snapshot, Store, StoreError, UnixMillis, Write,
@@ -267,6 +268,7 @@ impl<S: Schema> Store for Sqlite<S> {
         S::is_delete(op)
     }
 
+    /// Only a store that wraps this one calls it. Such a store does not know the time of the entry.
     fn upgrade(
         &self,
         partition: PartitionId,
@@ -274,19 +276,7 @@ impl<S: Schema> Store for Sqlite<S> {
         _from: u32,
         to: u32,
     ) -> Result<(), StoreError> {
-        self.apply_upgrade(partition, Write::new(position, UnixMillis(0), to))
-    }
-
-    fn apply_upgrade(&self, partition: PartitionId, write: Write<u32>) -> Result<(), StoreError> {
-        self.files.with(partition, WhenFull::Exceed, |handle| {
-            let moment = Moment::of_entry(partition, write.position, write.time);
-            migrate(&self.files, handle, write.op.min(Self::VERSION), moment)?;
-            handle.store_position(write.position)
-        })
-    }
-
-    fn dates_upgrades(&self) -> bool {
-        true
+        self.migrate(partition, Write::new(position, UnixMillis(0), to))
     }
 
     fn apply(&self, partition: PartitionId, write: Write<S::Op>) -> TypedAnswer {
@@ -405,15 +395,6 @@ impl<S: Schema> Store for Sqlite<S> {
         lock(&self.files.damaged).clone()
     }
 
-    fn mark_lost(&self, partition: PartitionId) -> bool {
-        // Without any database, the node may have the wrong directory.
-        let has_others = self.files.has_any();
-        if has_others {
-            lock(&self.files.damaged).insert(partition);
-        }
-        has_others
-    }
-
     fn failure(&self) -> Option<String> {
         self.failure.get().cloned()
     }
@@ -425,6 +406,21 @@ impl<S: Schema> Store for Sqlite<S> {
 
     fn drop_cache(&self) -> Result<(), StoreError> {
         self.reclaim_space()
+    }
+
+    fn internals(&self) -> &dyn StoreInternals {
+        self
+    }
+}
+
+impl<S: Schema> StoreInternals for Sqlite<S> {
+    fn mark_lost(&self, partition: PartitionId) -> bool {
+        // Without any database, the node may have the wrong directory.
+        let has_others = self.files.has_any();
+        if has_others {
+            lock(&self.files.damaged).insert(partition);
+        }
+        has_others
     }
 
     fn warning(&self) -> Option<(String, &'static str)> {
@@ -444,6 +440,20 @@ impl<S: Schema> Store for Sqlite<S> {
 
     fn take_busy_threads(&self) -> Vec<ThreadId> {
         self.files.setup().busy.take()
+    }
+
+    fn migrator(&self) -> Option<&dyn Migrator> {
+        Some(self)
+    }
+}
+
+impl<S: Schema> Migrator for Sqlite<S> {
+    fn migrate(&self, partition: PartitionId, write: Write<u32>) -> Result<(), StoreError> {
+        self.files.with(partition, WhenFull::Exceed, |handle| {
+            let moment = Moment::of_entry(partition, write.position, write.time);
+            migrate(&self.files, handle, write.op.min(Self::VERSION), moment)?;
+            handle.store_position(write.position)
+        })
     }
 }
 

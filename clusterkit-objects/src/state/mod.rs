@@ -133,10 +133,6 @@ impl DiskState for ObjectState {
         }))
     }
 
-    fn timers_forget_ids() -> bool {
-        true
-    }
-
     /// A full disk takes only operations that add no record. A receipt would be a copy of the deleted value.
     fn is_delete(op: &Op) -> bool {
         match op {

@@ -5,7 +5,6 @@ use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::thread::ThreadId;
 
 use bytes::Bytes;
 use clusterkit::cluster::UnixMillis;
@@ -20,6 +19,7 @@ use crate::error::Error;
 use crate::position::{Position, Write};
 use crate::rt::calls::Calls;
 use crate::store::buffer::WriteBuffer;
+use crate::store::internals::{self, StoreInternals};
 use crate::store::{Snapshot, Store, StoreError, catch_apply, ignored_field};
 
 /// The most timers of a state that fire in one commit. Other writes of the partition wait behind them.
@@ -34,6 +34,7 @@ pub(crate) struct TimerOp {
 /// A [`Store`] without its types. Most methods are those of that trait.
 pub(crate) trait AnyStore: Any + Send + Sync {
     fn version(&self) -> u32;
+    fn internals(&self) -> &dyn StoreInternals;
     /// Decodes an operation. If `is_strict`, this build must ignore no field and change no value, and the flag
     /// tells whether this build would write it with other fields.
     fn read(
@@ -41,8 +42,6 @@ pub(crate) trait AnyStore: Any + Send + Sync {
         record: &[u8],
         is_strict: bool,
     ) -> Result<(Box<dyn Any + Send>, bool), Unreadable>;
-    fn ignored_field(&self, page: &[u8]) -> Result<Option<String>, StoreError>;
-    fn is_from_other_build(&self, page: &[u8]) -> bool;
     fn apply(&self, partition: PartitionId, due: &mut Due) -> Result<(), StoreError>;
     fn apply_batch(&self, partition: PartitionId, batch: Vec<&mut Due>) -> Result<(), StoreError>;
     fn write_buffer(&self) -> Option<&dyn WriteBuffer>;
@@ -63,11 +62,6 @@ pub(crate) trait AnyStore: Any + Send + Sync {
     fn canonical_snapshot(&self, partition: PartitionId) -> Option<Box<dyn Snapshot>>;
     fn damaged(&self) -> BTreeSet<PartitionId>;
     fn failure(&self) -> Option<String>;
-    fn warning(&self) -> Option<(String, &'static str)>;
-    fn take_busy_threads(&self) -> Vec<ThreadId>;
-    fn dates_upgrades(&self) -> bool;
-    fn timers_forget_ids(&self) -> bool;
-    fn mark_lost(&self, partition: PartitionId) -> bool;
     fn reclaim_space(&self) -> Result<(), StoreError>;
     fn drop_cache(&self) -> Result<(), StoreError>;
     fn import(&self, page: Bytes) -> Result<Vec<Bytes>, StoreError>;
@@ -228,7 +222,7 @@ impl<S: Store> Adapter<S> {
             ..Write::new(due.position, due.time, to)
         };
         let upgraded = catch_apply(partition, due.position, || {
-            self.store.apply_upgrade(partition, write)
+            internals::upgrade(&self.store, partition, write)
         });
         due.result = self.checked(upgraded)?.transpose()?.map(|()| 0);
         Ok(())
@@ -362,6 +356,10 @@ impl<S: Store> AnyStore for Adapter<S> {
         S::VERSION
     }
 
+    fn internals(&self) -> &dyn StoreInternals {
+        self.store.internals()
+    }
+
     fn read(
         &self,
         record: &[u8],
@@ -369,14 +367,6 @@ impl<S: Store> AnyStore for Adapter<S> {
     ) -> Result<(Box<dyn Any + Send>, bool), Unreadable> {
         let (op, has_other_fields) = Self::decode(record, is_strict)?;
         Ok((Box::new(op), has_other_fields))
-    }
-
-    fn ignored_field(&self, page: &[u8]) -> Result<Option<String>, StoreError> {
-        self.store.ignored_field(page)
-    }
-
-    fn is_from_other_build(&self, page: &[u8]) -> bool {
-        self.store.is_from_other_build(page)
     }
 
     fn apply(&self, partition: PartitionId, due: &mut Due) -> Result<(), StoreError> {
@@ -479,26 +469,6 @@ impl<S: Store> AnyStore for Adapter<S> {
 
     fn failure(&self) -> Option<String> {
         self.store.failure()
-    }
-
-    fn warning(&self) -> Option<(String, &'static str)> {
-        self.store.warning()
-    }
-
-    fn mark_lost(&self, partition: PartitionId) -> bool {
-        self.store.mark_lost(partition)
-    }
-
-    fn timers_forget_ids(&self) -> bool {
-        self.store.timers_forget_ids()
-    }
-
-    fn dates_upgrades(&self) -> bool {
-        self.store.dates_upgrades()
-    }
-
-    fn take_busy_threads(&self) -> Vec<ThreadId> {
-        self.store.take_busy_threads()
     }
 
     fn reclaim_space(&self) -> Result<(), StoreError> {

@@ -281,7 +281,7 @@ impl Machine {
         match untag(page)? {
             (STORE, name, body) => {
                 let store = &self.states[self.index_of(name)?].store;
-                store.ignored_field(&body)?;
+                store.internals().ignored_field(&body)?;
                 store.check_page(body)
             }
             (NAMES, _, names) => {
@@ -328,6 +328,7 @@ impl Machine {
             Ok((STORE, name, body)) => self.index_of(name).is_ok_and(|index| {
                 let store = &self.states[index].store;
                 store
+                    .internals()
                     .ignored_field(&body)
                     .is_ok_and(|ignored| ignored.is_none() || fields == Fields::Known)
                     && store.check_page(body).is_ok()
@@ -342,8 +343,12 @@ impl Machine {
         let Ok((STORE, name, body)) = untag(page) else {
             return false;
         };
-        self.index_of(name)
-            .is_ok_and(|index| self.states[index].store.is_from_other_build(&body))
+        self.index_of(name).is_ok_and(|index| {
+            self.states[index]
+                .store
+                .internals()
+                .is_from_other_build(&body)
+        })
     }
 
     /// Adds one page of a snapshot to `partition`.
@@ -352,7 +357,7 @@ impl Machine {
             (STORE, name, body) => {
                 let index = self.mark_used(name)?;
                 let store = &self.states[index].store;
-                if let Some(field) = store.ignored_field(&body)? {
+                if let Some(field) = store.internals().ignored_field(&body)? {
                     let reason = format!("its snapshot has the {}", Unreadable::Field(field));
                     self.halts
                         .halt_at_snapshot(partition, index, page.clone(), &reason);

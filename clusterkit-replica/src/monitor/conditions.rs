@@ -11,7 +11,6 @@ use clusterkit_core::notice::Notice;
 use clusterkit_core::text::counted;
 use tokio::time::sleep;
 
-use crate::machine::adapter::AnyStore;
 use crate::monitor::Monitor;
 use crate::persist::writer::{DAMAGED_FILE, Disk};
 use crate::protocol::condition::{End, Flaw};
@@ -26,11 +25,11 @@ const LOOK_EVERY: Duration = Duration::from_secs(5);
 pub(crate) type Onsets = BTreeMap<PartitionId, BTreeMap<Flaw, UnixMillis>>;
 
 impl Monitor {
-    /// The stores that date their upgrades are those that take long for them, even in an empty partition.
+    /// Only a store with a migrator takes long for an upgrade, even in an empty partition.
     fn awaits_migration(&self, partition: PartitionId) -> bool {
         self.machine.states.iter().any(|state| {
             let versions = &state.versions;
-            state.store.dates_upgrades()
+            state.store.internals().migrator().is_some()
                 && versions.before(partition, u64::MAX) < versions.cluster()
         })
     }
@@ -75,7 +74,10 @@ impl Monitor {
                     .with_next(format!("this ends when {end}")),
             )
         });
-        let warnings = self.machine.stores().filter_map(AnyStore::warning);
+        let warnings = self
+            .machine
+            .stores()
+            .filter_map(|store| store.internals().warning());
         let warnings = warnings.map(|(text, next)| Notice::new("schema", text).with_next(next));
         let warnings = warnings.chain(is_migrating.then(|| {
             Notice::new(

@@ -30,7 +30,7 @@ impl Monitor {
                     monitor
                         .machine
                         .calls
-                        .note_progress(&store.take_busy_threads());
+                        .note_progress(&store.internals().take_busy_threads());
                 }
                 let oldest = monitor.machine.calls.tick();
                 let hung = oldest.filter(|(_, ticks)| TICK * *ticks >= STALL_TIMEOUT);

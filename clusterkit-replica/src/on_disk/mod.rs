@@ -39,6 +39,7 @@ use crate::error::Error;
 use crate::machine::{DEFAULT, check_name, store_file};
 use crate::position::{Position, Write};
 use crate::store::buffer::WriteBuffer;
+use crate::store::internals::StoreInternals;
 use crate::store::{PAGE_BYTES, Snapshot, Store, StoreError, catch_apply};
 
 /// The first byte of a page. Records follow, each as key and value with a big-endian length of 32 bits before both.
@@ -95,14 +96,6 @@ pub trait DiskState: 'static {
     /// That of `data`. The node then replaces the replica, or stops.
     fn next_timer(_data: &DiskView) -> Result<Option<(UnixMillis, Self::Op)>, Error> {
         Ok(None)
-    }
-
-    /// Returns whether the timers delete request ids, so that a forward step of the clock must not fire them.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
-    fn timers_forget_ids() -> bool {
-        false
     }
 
     /// Returns a batch of timers: see [`State::due_timers`](crate::State::due_timers). The default returns none.
@@ -165,6 +158,7 @@ pub trait DiskState: 'static {
 #[doc(alias = "redb")]
 pub struct OnDisk<T> {
     database: Database,
+    timers_forget_ids: bool,
     state: PhantomData<fn() -> T>,
 }
 
@@ -227,6 +221,7 @@ impl<T: DiskState> OnDisk<T> {
     ) -> Result<Self, StoreError> {
         Ok(Self {
             database: Database::open(directory, file, memory)?,
+            timers_forget_ids: false,
             state: PhantomData,
         })
     }
@@ -309,10 +304,6 @@ impl<T: DiskState> Store for OnDisk<T> {
         let next = self.view(partition, T::next_timer);
         next.inspect_err(|error| tracing::warn!(%partition, %error, "cannot read the next timer"))
             .ok()?
-    }
-
-    fn timers_forget_ids(&self) -> bool {
-        T::timers_forget_ids()
     }
 
     fn due_timers(&self, partition: PartitionId, now: UnixMillis, limit: usize) -> Vec<T::Op> {
@@ -424,6 +415,23 @@ impl<T: DiskState> Store for OnDisk<T> {
     fn clear(&self, partition: PartitionId) -> Result<(), StoreError> {
         self.database.clear(partition)
     }
+
+    fn internals(&self) -> &dyn StoreInternals {
+        self
+    }
+}
+
+impl<T> StoreInternals for OnDisk<T> {
+    fn timers_forget_ids(&self) -> bool {
+        self.timers_forget_ids
+    }
+}
+
+/// Declares that the timers of `store` delete request ids: see [`StoreInternals::timers_forget_ids`].
+#[must_use]
+pub fn with_timers_that_forget_ids<T>(mut store: OnDisk<T>) -> OnDisk<T> {
+    store.timers_forget_ids = true;
+    store
 }
 
 /// The snapshot of a partition: an open read transaction.

@@ -71,7 +71,11 @@ impl Partitions {
     fn fires_at(&self, timing: &Timing, timer: &Timer) -> UnixMillis {
         let due = timing.fires_at(timer);
         planted!(StepForgetsIds => return due);
-        if !self.machine.states[timer.state].store.timers_forget_ids() {
+        if !self.machine.states[timer.state]
+            .store
+            .internals()
+            .timers_forget_ids()
+        {
             return due;
         }
         let lead = self.host.wall_and_lead();

@@ -5,7 +5,6 @@ use std::time::Duration;
 use clusterkit::id::PartitionId;
 
 use crate::host::view::ClusterView;
-use crate::machine::adapter::AnyStore;
 use crate::machine::operation::Operation;
 use crate::machine::versions::encode_upgrade;
 use crate::partitions::Partitions;
@@ -16,7 +15,9 @@ const CLOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Partitions {
     fn dates_upgrades(&self) -> bool {
-        self.machine.stores().any(AnyStore::dates_upgrades)
+        self.machine
+            .stores()
+            .any(|store| store.internals().migrator().is_some())
     }
 
     /// Appends the upgrades that have waited for the check of this node's clock.

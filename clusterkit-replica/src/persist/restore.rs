@@ -342,7 +342,7 @@ fn find_source(
         (None, _) if state.versions.own == RETIRED && !state.store.may_keep() => {
             Err(HAS_DATA.into())
         }
-        (None, Some(_)) if kept.is_none() && state.store.mark_lost(partition) => {
+        (None, Some(_)) if kept.is_none() && state.store.internals().mark_lost(partition) => {
             Ok(Source::Itself(index.layout.pages_at.seq))
         }
         (None, _) => {

@@ -2,7 +2,7 @@
 
 use clusterkit::id::PartitionId;
 
-use crate::store::StoreError;
+use crate::store::error::StoreError;
 
 /// The write buffer (memtable) of a store: see [`Store::write_buffer`](crate::Store::write_buffer).
 ///

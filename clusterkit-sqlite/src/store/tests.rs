@@ -215,7 +215,7 @@ impl Replica {
             let (position, time) = (Self::position(seq), UnixMillis(100_000 * seq as u64));
             let Some((run, expected)) = command else {
                 self.store
-                    .apply_upgrade(P, Write::new(position, time, *version))
+                    .migrate(P, Write::new(position, time, *version))
                     .unwrap();
                 continue;
             };

@@ -1,6 +1,7 @@
 //! Migrations that are edited, fail, or come from other tools.
 
 use clusterkit_replica::Store as _;
+use clusterkit_replica::internal::StoreInternals as _;
 use clusterkit_sqlite::Sqlite;
 
 use crate::shelf::{P, Shelf, expect_error, options, schema};
@@ -117,4 +118,12 @@ fn a_new_index_does_not_take_the_current_time_from_a_row() {
         shelf.run("SELECT 1 -- 2"),
         "non-deterministic use of date()",
     );
+}
+
+#[test]
+fn a_store_that_wraps_this_one_migrates_it_through_upgrade() {
+    let shelf = Shelf::<First>::empty();
+    let position = shelf.entry(()).position;
+    shelf.store.upgrade(P, position, 0, 1).unwrap();
+    assert_eq!(shelf.query("SELECT count(*) FROM users").unwrap(), "0");
 }

@@ -3,6 +3,7 @@
 use std::cell::Cell;
 
 use bytes::Bytes;
+use clusterkit_replica::internal::Migrator as _;
 use clusterkit_replica::{Epoch, Options, PartitionId, Position, Store as _, UnixMillis, Write};
 use clusterkit_sqlite::{Schema, Sqlite};
 use tempfile::TempDir;
@@ -113,7 +114,7 @@ impl<S: Schema<Op = Run>> Shelf<S> {
 
     pub(crate) fn upgrade(&self) {
         self.store
-            .apply_upgrade(P, self.entry(Sqlite::<S>::VERSION))
+            .migrate(P, self.entry(Sqlite::<S>::VERSION))
             .unwrap();
     }
 
