@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
 use crate::args::Args;
+use crate::health::set_warning;
 use crate::key::KeySource;
 
 /// The key of the record in the custom data.
@@ -129,7 +130,7 @@ impl Flags {
                 (OTHER_HOOKS, recorded.hooks != self.hooks),
                 (OTHER_LOCAL, recorded.local != self.local),
             ] {
-                if node.set_warning(warning, applies) && applies {
+                if set_warning(node, warning, applies) {
                     tracing::warn!("{warning}");
                 }
             }

@@ -17,6 +17,7 @@ use tokio::time::{sleep, timeout};
 use crate::application::Run;
 use crate::args::Args;
 use crate::health;
+use crate::health::set_warning;
 use crate::hooks::{HookError, Outcome};
 use crate::partitions::Partitions;
 
@@ -191,12 +192,13 @@ async fn report(
         ] {
             alarms.set(&[("state", state)], count.cast_signed());
         }
-        node.set_warning(PAUSED, is_paused);
-        node.set_warning(LATE, census.late > 0 && !is_paused);
-        node.set_warning(FAILING, census.failing > 0);
-        node.set_warning(PARKED, census.parked > 0);
+        set_warning(node, PAUSED, is_paused);
+        set_warning(node, LATE, census.late > 0 && !is_paused);
+        set_warning(node, FAILING, census.failing > 0);
+        set_warning(node, PARKED, census.parked > 0);
         let overdue_at = *partitions.overdue_lock_at.borrow();
-        node.set_warning(
+        set_warning(
+            node,
             HELD,
             overdue_at.is_some_and(|at| node.now() < at + HELD_LASTS),
         );

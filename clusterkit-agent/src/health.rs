@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use clusterkit::ClusterKit;
+use clusterkit::internal::{LocalFinding, NodeHandle};
 use clusterkit::status::{Health, HealthReport};
 use tokio::time::{sleep, timeout};
 
@@ -29,12 +30,18 @@ pub(crate) enum Storage {
     Agent,
 }
 
+/// Shows the warning `text` in the status while it `applies`. Returns whether it has just appeared.
+pub(crate) fn set_warning(node: &ClusterKit, text: &'static str, applies: bool) -> bool {
+    let finding = applies.then(|| LocalFinding::application(text));
+    NodeHandle::new(node.clone()).report(text, finding) && applies
+}
+
 /// Follows the application from run to run. Never returns.
 pub(crate) async fn watch(node: ClusterKit, application: Arc<Application>, storage: Storage) {
     let partitions = Vec::from_iter(node.topology().partitions());
     loop {
         if let Ok(run) = application.current() {
-            if node.set_warning(EXPOSED, run.is_exposed()) && run.is_exposed() {
+            if set_warning(&node, EXPOSED, run.is_exposed()) {
                 tracing::warn!("{EXPOSED}");
             }
             tokio::select! {

@@ -10,7 +10,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::{Request, StatusCode};
 use clusterkit::ClusterKit;
 use clusterkit::cluster::Node;
-use clusterkit::internal::{Impact, Notice};
+use clusterkit::internal::{Impact, LocalFinding, NodeHandle, Notice};
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
@@ -18,6 +18,7 @@ use tokio::time::sleep;
 use crate::application::{HOOK, Run};
 use crate::args::Args;
 use crate::health;
+use crate::health::set_warning;
 
 /// The first and the longest delay before a retry, as for the hooks of a node.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
@@ -177,7 +178,7 @@ impl HttpHooks {
                 statuses.get("copy").is_some_and(is_not_found),
             ),
         ] {
-            if self.node.set_warning(warning, applies) && applies {
+            if set_warning(&self.node, warning, applies) {
                 tracing::warn!(hooks = prefix, "{warning}");
             }
         }
@@ -239,7 +240,7 @@ impl<'a> Failing<'a> {
             .since(hooks.node.wall())
             .with_error(&error.root_cause())
             .with_next("repair the hook, and let the path in --hooks pass any login check");
-            hooks.node.set_notice(name, Some(notice));
+            NodeHandle::new(hooks.node.clone()).report(name, [LocalFinding::Notice(notice)]);
         }
         Self { hooks, name }
     }
@@ -255,7 +256,7 @@ impl Drop for Failing<'_> {
         let count = failing.entry(self.name).or_default();
         *count -= 1;
         if *count == 0 {
-            self.hooks.node.set_notice(self.name, None);
+            NodeHandle::new(self.hooks.node.clone()).report(self.name, []);
         }
     }
 }

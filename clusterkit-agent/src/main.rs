@@ -50,7 +50,7 @@ use anyhow::Context;
 use clap::Parser;
 use clusterkit::cluster::StopCause;
 use clusterkit::event::ChangeStage;
-use clusterkit::internal::ReplicaHandle;
+use clusterkit::internal::NodeHandle;
 use clusterkit::log::LogOutput;
 use clusterkit::options::{Settings, Volatile};
 use clusterkit::status::Health;
@@ -350,7 +350,7 @@ impl Agent {
         let is_sidecar = args.command.is_empty();
         let following = Arc::clone(&partitions).run(is_sidecar);
         let agreed = || self.agreed.clone().cancelled_owned();
-        let handle = ReplicaHandle::new(node.clone());
+        let handle = NodeHandle::new(node.clone());
         let mut spawn = |name, task| drop(self.tasks.spawn(handle.supervise(name, task)));
         spawn("partitions", agreed().then(|()| following).boxed());
         if let Some(objects) = self.objects.clone() {

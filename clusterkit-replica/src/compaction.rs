@@ -109,7 +109,7 @@ impl Compactor {
                 .as_ref()
                 .is_err_and(|error| error.is::<UnreadableSnapshot>())
             {
-                self.host.handle().warn_in_status("the application cannot read its own snapshot back, so the WAL grows and backups fail: the log output has the reason");
+                self.host.warn("the application cannot read its own snapshot back, so the WAL grows and backups fail: the log output has the reason");
             }
             let seq = copied.map_err(|it| format!("no snapshot of partition {partition}: {it}"))?;
             starts.push((partition, seq));

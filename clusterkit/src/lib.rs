@@ -222,7 +222,8 @@ pub mod internal {
     pub use clusterkit_http::tower::{is_grpc, rules};
 
     pub use crate::config::memory::{MemoryBudget, Pool};
-    pub use crate::node::replica_handle::ReplicaHandle;
+    pub use crate::node::handle::NodeHandle;
+    pub use crate::node::local_finding::LocalFinding;
     pub use crate::node::requests::{Attempt, WaitPermit};
     pub use clusterkit_core::notice::{Impact, Notice};
     pub use clusterkit_http::api::objects::{ALARMS_PAUSED_KEY, OPERATOR_PATH};

@@ -11,6 +11,7 @@ use clusterkit::alarm::AlarmKind;
 use clusterkit::cluster::Instant;
 use clusterkit::error::describe;
 use clusterkit::id::PartitionId;
+use clusterkit::internal::LocalFinding;
 use clusterkit_http::api::{Problem, ProblemCode};
 use tokio::time::sleep;
 
@@ -39,7 +40,7 @@ impl Backups {
             node.topology().partition_count(),
         );
         if interval.is_zero() {
-            return self.host.handle().warn_in_status(IS_OFF);
+            return self.host.warn(IS_OFF);
         }
         self.check_comparable().await;
         // From a random place, so that frequent restarts leave nothing out. The step after the last partition is the WAL.
@@ -60,7 +61,7 @@ impl Backups {
                         .as_ref()
                         .is_err_and(|problem| problem.code == ProblemCode::Rejected);
                     if !can_compare {
-                        self.host.handle().warn_in_status(CANNOT_COMPARE);
+                        self.host.warn(CANNOT_COMPARE);
                     }
                     compared.map_err(|problem| problem.message.into())
                 }
@@ -97,10 +98,7 @@ impl Backups {
             .with_data(partition, shared, move |machine, _| {
                 machine.canonical_snapshot(partition).is_none()
             });
-        probing
-            .await
-            .ok()??
-            .then(|| self.host.handle().warn_in_status(CANNOT_COMPARE))
+        probing.await.ok()??.then(|| self.host.warn(CANNOT_COMPARE))
     }
 
     async fn scrub_replicas(&self, partition: PartitionId, transfer: u64) -> Result<(), Problem> {
@@ -115,9 +113,8 @@ impl Backups {
                 "the replicas of partition {partition} differ on {}",
                 nodes.join(", ")
             );
-            self.host
-                .handle()
-                .raise_alarm(AlarmKind::Divergence, &text, 1);
+            let alarm = LocalFinding::alarm(AlarmKind::Divergence, text, 1);
+            self.host.handle().report("scrub", [alarm]);
         }
         Ok(())
     }

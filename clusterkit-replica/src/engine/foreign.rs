@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use clusterkit::alarm::AlarmKind;
 use clusterkit::id::PartitionId;
+use clusterkit::internal::LocalFinding;
 
 use crate::engine::Engine;
 use crate::host::DIVERGED_FILE;
@@ -62,9 +63,8 @@ impl Engine {
                 "{} had the data of another cluster: {ADVICE}",
                 node.node_id()
             );
-            self.host
-                .handle()
-                .raise_alarm(AlarmKind::DataLoss, &text, 0);
+            let alarm = LocalFinding::alarm(AlarmKind::DataLoss, text, 0);
+            self.host.handle().report("foreign data", [alarm]);
         }
         // After the deletion, no restart would raise the alarm again.
         self.host

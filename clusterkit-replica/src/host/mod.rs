@@ -13,7 +13,7 @@ use std::time::Duration;
 use clusterkit::ClusterKit;
 use clusterkit::cluster::UnixMillis;
 use clusterkit::id::{PartitionId, RaftId};
-use clusterkit::internal::{Attempt, ReplicaHandle};
+use clusterkit::internal::{Attempt, LocalFinding, NodeHandle};
 use clusterkit::options::Execution;
 use clusterkit_core::detector::LocalHealth;
 use clusterkit_core::time::Instant;
@@ -29,13 +29,13 @@ use crate::rt::tasks::Tasks;
 pub(crate) const STOPPED: &str = "the replica has stopped";
 
 /// The node leaves this file in its directory if the stores are from a history that the cluster has lost.
-pub(crate) const DIVERGED_FILE: &str = ReplicaHandle::DIVERGED_FILE;
+pub(crate) const DIVERGED_FILE: &str = NodeHandle::DIVERGED_FILE;
 
 /// The timeout of a read. A write waits as long for write budget, and then again for its acknowledgement.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct Host {
-    handle: OnceLock<ReplicaHandle>,
+    handle: OnceLock<NodeHandle>,
     is_open: watch::Sender<bool>,
     steps: Mutex<Steps>,
     pub(crate) execution: Execution,
@@ -57,7 +57,7 @@ impl Host {
 
     /// Takes the `node` that has just started.
     pub(crate) fn attach(&self, node: ClusterKit) {
-        let _ = self.handle.set(ReplicaHandle::new(node));
+        let _ = self.handle.set(NodeHandle::new(node));
     }
 
     /// Ends [`Self::started`], so that hooks and handlers use the replicas.
@@ -78,9 +78,14 @@ impl Host {
         self.handle().node()
     }
 
-    /// Returns the unstable methods of the node, once it has started.
-    pub(crate) fn handle(&self) -> &ReplicaHandle {
+    /// Returns the internal methods of the node, once it has started.
+    pub(crate) fn handle(&self) -> &NodeHandle {
         self.handle.get().expect("invariant: the node has started")
+    }
+
+    /// Shows the warning `text` in the status until the process ends.
+    pub(crate) fn warn(&self, text: &'static str) {
+        self.handle().report(text, [LocalFinding::setting(text)]);
     }
 
     /// Starts a task that the node cannot do without: its panic stops the node.

@@ -248,7 +248,7 @@ async fn write(
         Action::Acquire { ttl_ms, .. } | Action::Renew { ttl_ms, .. } => {
             let ttl = Duration::from_millis(ttl_ms);
             if ttl > host.handle().lock_grace() {
-                host.handle().warn_in_status(OUTLIVES_GRACE);
+                host.warn(OUTLIVES_GRACE);
             }
             Some(now + ttl)
         }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use clusterkit::cluster::UnixMillis;
 use clusterkit::id::PartitionId;
+use clusterkit::internal::LocalFinding;
 use clusterkit_core::notice::Notice;
 use clusterkit_core::text::counted;
 use tokio::time::sleep;
@@ -86,14 +87,15 @@ impl Monitor {
             )
             .with_next("wait: a node migrates one partition after the other")
         }));
-        self.host
-            .handle()
-            .set_notices("conditions", notices.chain(warnings).collect());
+        let findings = notices.chain(warnings).map(LocalFinding::Notice);
+        self.host.handle().report("conditions", findings);
     }
 
     /// Warns of a corrupted WAL that was set aside, until its file is gone.
     pub(crate) async fn show_damaged_wal(self: Arc<Self>, disk: Arc<Disk>) {
-        let show = |notices| self.host.handle().set_notices("damaged WAL", notices);
+        let show = |finding: Option<LocalFinding>| {
+            self.host.handle().report("damaged WAL", finding);
+        };
         let node = self.host.node().node_id();
         let text = format!("{node} has set a corrupted WAL aside as {DAMAGED_FILE}");
         let notice = Notice::new("replica", text)
@@ -101,8 +103,8 @@ impl Monitor {
             .with_next("check the disk, and delete that file when all replicas are in sync");
         loop {
             match disk.has_damaged_wal().await {
-                Some(true) => show(vec![notice.clone()]),
-                Some(false) => return show(Vec::new()),
+                Some(true) => show(Some(LocalFinding::Notice(notice.clone()))),
+                Some(false) => return show(None),
                 // An I/O error neither begins the warning nor ends it.
                 None => {}
             }

@@ -7,6 +7,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit::internal::LocalFinding;
+
 use crate::monitor::Monitor;
 use crate::persist::space::FULL_REASON;
 use crate::rt::tasks::repeat;
@@ -71,10 +73,8 @@ impl Monitor {
                         false => tracing::info!("the disk has space again: writes are accepted"),
                     }
                     monitor.host.metrics.set_full(is_full);
-                    monitor
-                        .host
-                        .node()
-                        .set_storage_full(is_full.then_some(FULL_REASON));
+                    let finding = is_full.then_some(LocalFinding::StorageFull(FULL_REASON));
+                    monitor.host.handle().report("disk space", finding);
                 }
             },
         );

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clusterkit::error::describe;
 use clusterkit::id::PartitionId;
+use clusterkit::internal::LocalFinding;
 use clusterkit_core::notice::Notice;
 use clusterkit_core::planted;
 
@@ -136,7 +137,7 @@ impl Partitions {
         });
         self.host
             .handle()
-            .set_notices("ballast", Vec::from_iter(notice));
+            .report("ballast", notice.map(LocalFinding::Notice));
         is_spent
     }
 

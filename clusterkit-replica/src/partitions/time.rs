@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clusterkit::alarm::AlarmKind;
+use clusterkit::internal::LocalFinding;
 use clusterkit_core::text::counted;
 
 use crate::partitions::Partitions;
@@ -42,16 +43,15 @@ impl Partitions {
                 }
             }
             if count == 0 {
-                self.host.handle().clear_alarm(AlarmKind::TimeAhead);
+                self.host.handle().report("timestamps", []);
             } else {
                 let text = format!(
                     "timers fire late in {} on {}, whose timestamps are in the future",
                     counted(count, "partition"),
                     node.node_id()
                 );
-                self.host
-                    .handle()
-                    .raise_alarm(AlarmKind::TimeAhead, &text, count);
+                let alarm = LocalFinding::alarm(AlarmKind::TimeAhead, text, count);
+                self.host.handle().report("timestamps", [alarm]);
             }
             let ordered = async {
                 while view.time_reset_at() == reset_at {

@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use clusterkit::hooks::Copying;
 use clusterkit::id::{Epoch, PartitionId, RaftId, StageId};
+use clusterkit::internal::LocalFinding;
 use clusterkit_core::notice::Notice;
 
 use crate::host::view::PartitionView;
@@ -100,7 +101,8 @@ impl Replication {
                 )
                 .with_error(&reason)
                 .with_next("it is retried until it succeeds");
-                self.host.handle().record_failure(notice, backoff);
+                let failure = LocalFinding::FailedAttempt { notice, backoff };
+                self.host.handle().report("copies", [failure]);
             }
             tokio::time::sleep(backoff).await;
         };

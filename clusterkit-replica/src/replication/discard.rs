@@ -9,6 +9,7 @@ use std::time::Duration;
 use clusterkit::alarm::AlarmKind;
 use clusterkit::error::describe;
 use clusterkit::id::PartitionId;
+use clusterkit::internal::LocalFinding;
 
 use crate::net::envelope::{Request, Response};
 use crate::partitions::Partitions;
@@ -163,9 +164,8 @@ impl Replication {
             "{} had writes that the cluster may have lost: {outcome}",
             node.node_id()
         );
-        self.host
-            .handle()
-            .raise_alarm(AlarmKind::DataLoss, &text, 0);
+        let alarm = LocalFinding::alarm(AlarmKind::DataLoss, text, 0);
+        self.host.handle().report("discarded writes", [alarm]);
         self.host
             .handle()
             .alarm_committed(AlarmKind::DataLoss)

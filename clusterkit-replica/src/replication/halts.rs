@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use clusterkit::alarm::AlarmKind;
 use clusterkit::id::{PartitionId, RaftId};
-use clusterkit::internal::Pool;
+use clusterkit::internal::{LocalFinding, Pool};
 use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::text::counted;
 use futures_util::future::join_all;
@@ -176,7 +176,8 @@ impl Replication {
             },
         )) = lasting.first()
         else {
-            return self.host.handle().clear_alarm(AlarmKind::ReplicaHalted);
+            self.host.handle().report("halts", []);
+            return;
         };
         let mut text = format!(
             "{} has halted {}, first partition {partition} at {position}: {reason}",
@@ -186,9 +187,8 @@ impl Replication {
         if matches!(cause, Cause::Error { .. }) {
             text = format!("{text}; {}", cure(*partition, *position));
         }
-        self.host
-            .handle()
-            .raise_alarm(AlarmKind::ReplicaHalted, &text, lasting.len());
+        let alarm = LocalFinding::alarm(AlarmKind::ReplicaHalted, text, lasting.len());
+        self.host.handle().report("halts", [alarm]);
     }
 
     /// Returns whether there is one.
@@ -201,9 +201,8 @@ impl Replication {
             "{} has replayed its WAL with other results than the first time, first partition {partition} up to {position}: `apply` has changed without a version",
             node.node_id()
         );
-        self.host
-            .handle()
-            .raise_alarm(AlarmKind::Divergence, &text, 1);
+        let alarm = LocalFinding::alarm(AlarmKind::Divergence, text, 1);
+        self.host.handle().report("replay", [alarm]);
         true
     }
 
@@ -300,7 +299,7 @@ impl Replication {
                 self.partitions
                     .set_aside(partition)
                     .await
-                    .inspect_err(|_| self.host.handle().warn_in_status(CANNOT_SET_ASIDE))?;
+                    .inspect_err(|_| self.host.warn(CANNOT_SET_ASIDE))?;
             }
             self.resume(partition, halt);
         }
@@ -369,7 +368,7 @@ impl Replication {
                 position, reason, ..
             } = halt;
             tracing::warn!(%partition, %position, reason, "dropping unknown fields");
-            self.host.handle().warn_in_status(HAS_DROPPED);
+            self.host.warn(HAS_DROPPED);
             halts.resume(partition, local.replica.last().seq);
         });
     }

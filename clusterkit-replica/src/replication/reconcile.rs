@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use clusterkit::alarm::AlarmKind;
 use clusterkit::id::{Epoch, PartitionId, RaftId};
+use clusterkit::internal::LocalFinding;
 use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::text::counted;
 use futures_util::future::join_all;
@@ -223,7 +224,7 @@ impl Replication {
             };
             if awaited.is_empty() {
                 alarm_at = None;
-                self.host.handle().clear_alarm(AlarmKind::AwaitsReplica);
+                self.host.handle().report("reconciliation", []);
             } else if now >= *alarm_at.get_or_insert(now + ALARM_DELAY) {
                 let names = Vec::from_iter(awaited.iter().map(|node| view.name_of(*node)));
                 let limits = alone_since
@@ -241,11 +242,9 @@ impl Replication {
                     counted(without_quorum.len(), "partition"),
                     names.join(" or ")
                 );
-                self.host.handle().raise_alarm(
-                    AlarmKind::AwaitsReplica,
-                    &text,
-                    without_quorum.len(),
-                );
+                let alarm =
+                    LocalFinding::alarm(AlarmKind::AwaitsReplica, text, without_quorum.len());
+                self.host.handle().report("reconciliation", [alarm]);
             }
             let overdue = alone_since.iter().filter(|((partition, _), since)| {
                 limit_of(*partition).is_some_and(|limit| now >= **since + limit)

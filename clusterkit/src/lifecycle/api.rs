@@ -11,8 +11,8 @@ use crate::discovery;
 use crate::driver::{hooks, watchdog};
 use crate::error::{NodeError, StartError};
 use crate::lifecycle::{directory, start};
+use crate::node::handle::NodeHandle;
 use crate::node::inner::Inner;
-use crate::node::replica_handle::ReplicaHandle;
 use crate::node::{ClusterKit, Life, Running, Stopping};
 use crate::rt::runtime::Runtimes;
 use crate::rt::tasks::{Task, panic_message};
@@ -169,7 +169,7 @@ async fn stop_after_failure(
     stop();
 }
 
-impl ReplicaHandle {
+impl NodeHandle {
     /// Returns `task`, whose panic stops the node with an error.
     pub fn supervise(
         &self,

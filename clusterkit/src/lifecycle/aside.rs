@@ -8,8 +8,8 @@ use clusterkit_raft::disk::Directory;
 use clusterkit_raft::storage::StorageError;
 use clusterkit_raft::{forget_previous_state, forked_state};
 
+use crate::node::handle::NodeHandle;
 use crate::node::inner::Inner;
-use crate::node::replica_handle::ReplicaHandle;
 
 /// How many such files a data directory may have.
 const FILES_MAX: u32 = 3;
@@ -32,7 +32,7 @@ pub(super) fn set_aside(inner: &Inner) -> Result<(), StorageError> {
         for name in (1..=FILES_MAX).map(|number| format!("aside-{number}.custom-data")) {
             if directory.read(&name)?.is_none_or(|found| found == content) {
                 directory.publish(&name, &content)?;
-                directory.publish(ReplicaHandle::DIVERGED_FILE, name.as_bytes())?;
+                directory.publish(NodeHandle::DIVERGED_FILE, name.as_bytes())?;
                 return directory.publish(UNREPORTED_FILE, name.as_bytes());
             }
         }

@@ -27,6 +27,7 @@ use crate::member::local::LocalNode;
 use crate::member::parts::SharedParts;
 use crate::member::peer_addresses::Routes;
 use crate::member::raft::RaftHandle;
+use crate::node::local_finding::Reported;
 use crate::ownership::contact::Contact;
 use crate::ownership::lease::OwnershipManager;
 use crate::peers::clocks::ClockCheck;
@@ -74,6 +75,7 @@ pub(crate) struct Inner {
     pub(crate) health: watch::Sender<OwnHealth>,
     pub(crate) alarms: Arc<OwnAlarms>,
     pub(crate) notices: Arc<Notices>,
+    pub(crate) reported: Reported,
     pub(crate) messenger: Arc<Messenger>,
     pub(crate) relays: Relays,
     pub(crate) slow_nodes: Arc<SlowNodes>,
@@ -198,6 +200,7 @@ impl Inner {
             copies: Arc::default(),
             health: watch::Sender::default(),
             requests: Requests::default(),
+            reported: Reported::default(),
             was_synced: AtomicBool::new(false),
             run_queue: Arc::default(),
             signals: SignalGate::default(),

@@ -4,13 +4,15 @@
 //! are in this folder, and in `admin/`, `service/` and `lifecycle/`.
 
 pub(crate) mod delegation;
+pub(crate) mod handle;
 pub(crate) mod inner;
 mod internal;
 mod jobs;
 pub(crate) mod load;
+pub(crate) mod local_finding;
 mod messaging;
 mod readiness;
-pub(crate) mod replica_handle;
+mod report;
 pub(crate) mod requests;
 mod versions;
 mod work;
@@ -21,11 +23,9 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use clusterkit_core::command::Command;
 use clusterkit_core::config::AckMode;
 use clusterkit_core::control::{ControlStats, View};
-use clusterkit_core::health::{Health, HealthReport};
 use clusterkit_core::id::{Epoch, Incarnation, LogIndex, NodeId, PartitionId, RaftId};
 use clusterkit_core::lease::{NoToken, OwnershipToken};
 use clusterkit_core::node::Node;
-use clusterkit_core::notice::Notice;
 use clusterkit_core::time::{Instant, UnixMillis};
 use clusterkit_core::topology::{LookupError, Topology};
 use clusterkit_http::metrics::Metric;
@@ -390,15 +390,6 @@ impl ClusterKit {
         });
     }
 
-    /// Reports that the application's storage refuses writes for lack of space. The cluster counts this node as
-    /// unhealthy, with `reason`, but it stays ready. `None` clears the report.
-    #[doc(hidden)]
-    pub fn set_storage_full(&self, reason: Option<&str>) {
-        let report = |reason| HealthReport::new(Health::Unhealthy, reason).ok();
-        let report = reason.and_then(report);
-        self.inner.health.send_modify(|it| it.storage_full = report);
-    }
-
     /// Returns this node's id.
     #[must_use]
     pub fn node_id(&self) -> &NodeId {
@@ -509,23 +500,6 @@ impl ClusterKit {
     #[must_use]
     pub fn wall(&self) -> UnixMillis {
         self.inner.clock.wall()
-    }
-
-    /// Shows `text` in the status, or removes it. Returns whether that changes the status.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
-    pub fn set_warning(&self, text: &'static str, is_shown: bool) -> bool {
-        let notice = is_shown.then(|| Notice::new("application", text));
-        self.set_notice(text, notice)
-    }
-
-    /// Replaces the notice of `source` in the status. Returns whether that changes the status.
-    ///
-    /// Unstable: only for the crates of ClusterKit.
-    #[doc(hidden)]
-    pub fn set_notice(&self, source: &'static str, notice: Option<Notice>) -> bool {
-        self.inner.notices.set(source, notice)
     }
 
     /// Waits until this node has applied the Raft log up to `index`.

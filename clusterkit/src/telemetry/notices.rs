@@ -41,15 +41,10 @@ impl Notices {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Replaces the notices of `source`. Returns whether they have changed.
-    pub(crate) fn set(
-        &self,
-        source: &'static str,
-        notices: impl IntoIterator<Item = Notice>,
-    ) -> bool {
-        let (notices, mut entries) = (Vec::from_iter(notices), self.entries());
-        let known = entries.standing.entry(source).or_default();
-        std::mem::replace(known, notices) != *known
+    /// Replaces the notices of `source`.
+    pub(crate) fn set(&self, source: &'static str, notices: impl IntoIterator<Item = Notice>) {
+        let notices = Vec::from_iter(notices);
+        self.entries().standing.insert(source, notices);
     }
 
     /// Shows `text`, which is about a setting, until the process ends.

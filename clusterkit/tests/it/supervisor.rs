@@ -2,7 +2,7 @@
 
 use std::io;
 
-use clusterkit::internal::ReplicaHandle;
+use clusterkit::internal::NodeHandle;
 use futures_util::future::join;
 use tracing::subscriber;
 
@@ -14,7 +14,7 @@ async fn a_leader_whose_task_dies_ends_with_an_error_and_another_node_leads() {
     let leads = |node: &&clusterkit::ClusterKit| node.log_view().leadership.is_leader;
     let leader = cluster.nodes.iter().find(leads).unwrap();
     let dying = Box::pin(async { panic!("seven") });
-    ReplicaHandle::new(leader.clone())
+    NodeHandle::new(leader.clone())
         .supervise("test", dying)
         .await;
     let ended = tokio::time::timeout(LIMIT, leader.run_until_signal()).await;

@@ -12,7 +12,7 @@ const LINES_MAX: usize = 800;
 
 /// Names that only these places in `clusterkit-replica/src` may use.
 const DOORS: &[(&str, &[&str])] = &[
-    ("ReplicaHandle", &["host/mod.rs"]),
+    ("NodeHandle", &["host/mod.rs"]),
     ("ClusterState", &["host/view.rs"]),
     ("log_view", &["host/view.rs"]),
     ("log_changed", &["host/view.rs"]),

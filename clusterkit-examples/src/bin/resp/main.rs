@@ -22,6 +22,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, bail, ensure};
 use clusterkit::input;
+use clusterkit::internal::{LocalFinding, NodeHandle};
 use clusterkit_replica::{InMemory, Options, Replica};
 use subtle::ConstantTimeEq as _;
 use tracing_subscriber::EnvFilter;
@@ -87,7 +88,8 @@ async fn run_node() -> anyhow::Result<()> {
     tracing::info!(address = %listener.local_addr()?, "serving RESP");
     if password.is_none() && !listener.local_addr()?.ip().to_canonical().is_loopback() {
         tracing::warn!("{EXPOSED}");
-        node.cluster().set_warning(EXPOSED, true);
+        let warning = LocalFinding::application(EXPOSED);
+        NodeHandle::new(node.cluster().clone()).report(EXPOSED, [warning]);
     }
     // During a graceful shutdown, clients are redirected to the new primaries.
     tokio::select! {

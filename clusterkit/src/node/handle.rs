@@ -1,28 +1,24 @@
-//! [`ReplicaHandle`]: the unstable interface between a node and `clusterkit-replica`, whose `host` is the other side.
-//! `member/alarms.rs` commits what it reports.
+//! [`NodeHandle`]: what the other crates of ClusterKit need from a node beyond its API. `report.rs`
+//! has the method that reports findings, and `host` in `clusterkit-replica` is the main caller.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use clusterkit_core::alarm::{Alarm, AlarmKind};
+use clusterkit_core::alarm::AlarmKind;
 use clusterkit_core::command::Command;
 use clusterkit_core::id::{Epoch, PartitionId, RaftId};
-use clusterkit_core::notice::Notice;
 use clusterkit_core::time::{Instant, UnixMillis};
 
 use crate::node::ClusterKit;
 use crate::node::requests::Attempt;
 use crate::peers::messenger::RpcError;
 
-/// What `clusterkit-replica` needs from its node beyond the released methods.
-///
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
+/// The internal methods of a running node.
 #[derive(Debug)]
-pub struct ReplicaHandle(ClusterKit);
+pub struct NodeHandle(ClusterKit);
 
-impl ReplicaHandle {
+impl NodeHandle {
     /// This file in the data directory says that the store is from a history which the cluster has lost.
     pub const DIVERGED_FILE: &str = "clusterkit.diverged";
 
@@ -38,39 +34,9 @@ impl ReplicaHandle {
         &self.0
     }
 
-    /// Raises an alarm about so many `partitions`, in place of an earlier one of its kind.
-    pub fn raise_alarm(&self, kind: AlarmKind, text: &str, partitions: usize) {
-        let alarm = Alarm::new(kind, text, partitions, self.0.wall());
-        self.0.inner.alarms.raise(alarm);
-    }
-
-    /// Ends the alarm of `kind`.
-    pub fn clear_alarm(&self, kind: AlarmKind) {
-        self.0.inner.alarms.clear(kind);
-    }
-
     /// Waits until the last alarm of `kind`, which needs an acknowledgement, would survive a crash.
     pub async fn alarm_committed(&self, kind: AlarmKind) {
         self.0.inner.alarms.committed(kind).await;
-    }
-
-    /// Shows `text` in the status until the process ends.
-    pub fn warn_in_status(&self, text: &'static str) {
-        self.0.inner.notices.warn(text);
-    }
-
-    /// Shows `notices` in the status, in place of the last ones of `source`.
-    pub fn set_notices(&self, source: &'static str, notices: Vec<Notice>) {
-        self.0.inner.notices.set(source, notices);
-    }
-
-    /// Records a failure that is retried after `backoff`. The status shows `notice` while such failures go on.
-    pub fn record_failure(&self, notice: Notice, backoff: Duration) {
-        let now = self.0.now();
-        self.0
-            .inner
-            .notices
-            .record_failure(notice, now..now, backoff);
     }
 
     /// Tracks a request that has arrived at `begun`.
