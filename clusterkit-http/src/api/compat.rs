@@ -68,9 +68,6 @@ pub struct DetailedHealthDocument {
     /// The unhealthy statuses that nodes reported about themselves; absent if there are none.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub unhealthy_nodes: Vec<UnhealthyDocument>,
-    /// Same as `unhealthy_nodes`; kept for older clients.
-    #[serde(skip_serializing_if = "Vec::is_empty", default)]
-    pub vetoes: Vec<UnhealthyDocument>,
     /// The reason why the node is not healthy; absent if it is healthy.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub message: Option<String>,

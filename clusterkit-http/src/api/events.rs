@@ -111,7 +111,7 @@ impl EventDocument {
     }
 }
 
-/// Parses the filter `type`, a list of kinds of events. `partition_changed` selects `partitions_changed`.
+/// Parses the filter `type`, a list of kinds of events.
 ///
 /// # Errors
 /// The list is empty, or has an unknown kind.
@@ -120,9 +120,8 @@ pub fn event_kinds(list: &str) -> Result<Vec<&'static str>, ConfigError> {
     let refuse = |typed| ConfigError::new("type", typed, known.join(", "));
     let words = input::words(list).map_err(|limit| ConfigError::new("type", list, limit))?;
     let kinds = words.into_iter().map(|typed| {
-        let alias = input::is_keyword(typed, "partition_changed").then_some("partitions_changed");
         let found = known.iter().find(|name| input::is_keyword(typed, name));
-        found.copied().or(alias).ok_or_else(|| refuse(typed))
+        found.copied().ok_or_else(|| refuse(typed))
     });
     let kinds: Vec<_> = kinds.collect::<Result<_, _>>()?;
     match kinds.is_empty() {

@@ -94,12 +94,6 @@ pub struct NodeDetailDocument {
     /// if it did not.
     #[serde(skip_serializing_if = "is_zero", default)]
     pub primary_halvings: u8,
-    /// Same as `unhealthy`; kept for older clients.
-    #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub veto: Option<UnhealthyDocument>,
-    /// Same as `primary_halvings`; kept for older clients.
-    #[serde(skip_serializing_if = "is_zero", default)]
-    pub leads_less: u8,
 }
 
 #[allow(

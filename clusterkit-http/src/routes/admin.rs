@@ -230,8 +230,6 @@ fn details(formed: &Formed, known: &Context) -> Vec<NodeDetailDocument> {
         unhealthy: UnhealthyDocument::of(state, node),
         intent: state.intent(node.raft_id).map(IntentDocument::from),
         primary_halvings: halvings(node),
-        veto: UnhealthyDocument::of(state, node),
-        leads_less: halvings(node),
     };
     let mut documents: BTreeMap<RaftId, _> = topology
         .nodes()

@@ -79,7 +79,6 @@ impl ClusterApi {
                 paused: view
                     .as_ref()
                     .map_or_default(|view| PausesDocument::from(&*view.state).paused),
-                vetoes: unhealthy.clone(),
                 unhealthy_nodes: unhealthy,
                 message,
                 cluster: view

@@ -154,7 +154,6 @@ async fn a_client_filters_events_by_kind() {
 
     let changes = ask("type=partitions_changed").await;
     assert!(!changes.0.is_empty(), "{all:?}");
-    assert_eq!(ask("type=partition_changed").await, changes);
 
     let wrong = HttpRequest::get("/v1/events?type=node_exploded");
     let answer = client.send(&served.address, wrong).await.unwrap();

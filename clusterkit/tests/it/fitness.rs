@@ -59,10 +59,9 @@ async fn an_unhealthy_node_has_no_primaries_and_no_data_is_copied() {
             .await
             .unwrap();
         let shown: NodeDetailDocument = answer.json("").unwrap();
-        assert_eq!(shown.veto, shown.unhealthy);
         let health = client.json(unfit.address(), HttpRequest::get("/health/detailed"));
         let health: serde_json::Value = health.await.unwrap();
-        assert_eq!(health["vetoes"][0]["reason"], "the disk is slow");
+        assert_eq!(health["unhealthy_nodes"][0]["reason"], "the disk is slow");
         assert_eq!(shown.unhealthy.unwrap().reason, "the disk is slow");
         assert_eq!((shown.primaries, shown.replicas), (0, 12));
 
