@@ -39,7 +39,7 @@ RESPONSE_HEADERS = [
     [("connection", "x-hop"), ("x-hop", "1"), ("keep-alive", "timeout=5")],
     [("x-clusterkit-instance", "the same")],
     [("x-clusterkit-unseen", "1"), ("x-clusterkit-no-effect", "1"), ("x-clusterkit-owner", "127.0.0.1:1")],
-    [("x-clusterkit-trailer-a", "b"), ("x-clusterkit-parked", "1")],
+    [("x-clusterkit-parked", "1")],
 ]
 HOP_BY_HOP = {"connection", "x-hop", "keep-alive", "proxy-connection", "upgrade", "http2-settings", "te"}
 ADDED = {"forwarded", "x-forwarded-for", "x-clusterkit-partition", "x-clusterkit-fencing-token"}

@@ -34,5 +34,3 @@ pub const UNSEEN: &str = "x-clusterkit-unseen";
 pub const NO_EFFECT: &str = "x-clusterkit-no-effect";
 /// The request id of a write that must be applied only once.
 pub const IDEMPOTENCY_KEY: &str = "idempotency-key";
-/// The prefix of headers that carry the trailers of a response from one node to another.
-pub(crate) const TRAILER_PREFIX: &str = "x-clusterkit-trailer-";

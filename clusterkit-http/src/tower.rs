@@ -1,5 +1,5 @@
 //! Connects `tower` services with the server, the endpoints and the client: [`TowerHandler`],
-//! [`StreamingHandler`], [`Endpoints`] and [`forward`].
+//! [`StreamingHandler`] and [`Endpoints`].
 //!
 //! The rest of this crate has its own request and response types. Only here do the types of the crate `http` appear in
 //! public signatures, because all `tower` services use them.
@@ -13,12 +13,10 @@ pub mod rules;
 mod upload;
 
 use std::fmt::Display;
-use std::future::{pending, poll_fn, ready};
+use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
-use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -29,38 +27,21 @@ use futures_util::future::BoxFuture;
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
 pub use hyper::body::Body;
-use hyper::header::{
-    CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, HOST, HeaderMap, HeaderName, HeaderValue,
-    RETRY_AFTER, TE, TRAILER, TRANSFER_ENCODING, UPGRADE,
-};
-use hyper::http::request::Parts;
+use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderValue, RETRY_AFTER};
 use hyper::http::{Request as HyperRequest, Response as HyperResponse, StatusCode, Uri};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
-use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tower_service::Service;
 use tracing::Span;
 
 use crate::Method;
 use crate::api::{Problem, ProblemCode};
-use crate::client::{HttpClient, HttpError, HttpRequest};
 use crate::headers::{EPOCH, FORWARDED, UNSEEN};
 use crate::net::{Caller, Proof};
 use crate::routes::ClusterApi;
 use crate::server::tunnel::{Tunnel, is_upgrade};
 use crate::server::{Closing, Content, Handler, Request, Response, finish, mark_refusal};
-use crate::{clock, trace};
-
-/// The headers that [`forward`] does not copy.
-const HOP_BY_HOP: &[HeaderName] = &[
-    CONNECTION,
-    CONTENT_LENGTH,
-    HOST,
-    TE,
-    TRAILER,
-    TRANSFER_ENCODING,
-    UPGRADE,
-];
+use crate::trace;
 
 /// The largest body that is buffered where the application has set no limit.
 const BUFFERED_BYTES: usize = 16 << 20;
@@ -118,7 +99,7 @@ where
 
     async fn handle(&self, request: Request) -> Response {
         let body = Full::new(request.body.clone());
-        call(self, self.service.clone(), request, body, self.body_bytes).await
+        call(self, self.service.clone(), request, body).await
     }
 }
 
@@ -156,18 +137,12 @@ where
 
     async fn handle(&self, request: Request) -> Response {
         let body = request.take_body();
-        call(self, self.service.clone(), request, body, BUFFERED_BYTES).await
+        call(self, self.service.clone(), request, body).await
     }
 }
 
-/// Passes `request` with `body` to `service`. `limit` applies to a response that must be buffered.
-async fn call<S, Q, B>(
-    handler: &dyn Handler,
-    mut service: S,
-    request: Request,
-    body: Q,
-    limit: usize,
-) -> Response
+/// Passes `request` with `body` to `service`.
+async fn call<S, Q, B>(handler: &dyn Handler, mut service: S, request: Request, body: Q) -> Response
 where
     S: Service<HyperRequest<Q>, Response = HyperResponse<B>>,
     S::Error: Display,
@@ -178,7 +153,6 @@ where
         return handler.refuse(400, "the path is not valid");
     };
     let is_forwarded_call = is_grpc(&request.headers) && request.headers.contains_key(FORWARDED);
-    let accepts_trailers = is_forwarded_call && fields::accepts_trailers(&request.headers);
     let upgrade = request.upgrade.filter(|_| is_upgrade(&request.headers));
     let (mut head, ()) = HyperRequest::new(()).into_parts();
     head.method = request.exact_method;
@@ -209,15 +183,8 @@ where
         .boxed_unsync();
     let content = match tunnel {
         Some(tunnel) if head.status == StatusCode::SWITCHING_PROTOCOLS => Content::Tunnel(tunnel),
-        _ if !is_forwarded_call => Content::Body(body),
-        _ if accepts_trailers => Content::Body(fields::pack_trailers(body, &mut head.headers)),
-        _ => match with_trailers_as_headers(body, &mut head.headers, limit).await {
-            Ok(body) => Content::Whole(body),
-            Err(error) => {
-                tracing::warn!(%error, "an application response ended early");
-                return handler.refuse(500, "the service's response ended early");
-            }
-        },
+        _ if is_forwarded_call => Content::Body(fields::pack_trailers(body, &mut head.headers)),
+        _ => Content::Body(body),
     };
     Response {
         status: head.status.as_u16(),
@@ -238,23 +205,6 @@ pub fn is_grpc(headers: &HeaderMap) -> bool {
     let kind = headers.get(CONTENT_TYPE);
     let suffix = kind.and_then(|kind| kind.as_bytes().strip_prefix(b"application/grpc"));
     matches!(suffix, Some([] | [b'+' | b';', ..]))
-}
-
-/// Collects `body`, and adds its trailers to `headers`. [`forward`] turns the headers into trailers again.
-async fn with_trailers_as_headers<B>(
-    body: B,
-    headers: &mut HeaderMap,
-    limit: usize,
-) -> Result<Bytes, BodyError>
-where
-    B: Body<Data = Bytes>,
-    B::Error: Into<BodyError>,
-{
-    let collected = Limited::new(body, limit).collect().await?;
-    if let Some(trailers) = collected.trailers() {
-        fields::trailers_into_headers(trailers, headers);
-    }
-    Ok(collected.to_bytes())
 }
 
 /// Responds with 503 while the application has set no service. With 404, a client would conclude that its data is lost.
@@ -373,80 +323,6 @@ where
     }
 }
 
-/// Forwards a request that this node has received to `address`, and returns the whole response.
-///
-/// # Errors
-/// The errors of [`HttpClient::send`].
-///
-/// # Cancel safety
-/// The same as [`HttpClient::send`].
-pub async fn forward(
-    client: &HttpClient,
-    address: &str,
-    (head, body): (&Parts, Bytes),
-    marks: &[(&'static str, String)],
-    limit: Duration,
-) -> Result<HyperResponse<WholeBody>, HttpError> {
-    forward_until(client, address, (head, body), marks, limit, pending()).await
-}
-
-/// Does the same as [`forward`], but gives up when `rerouted` completes, because another node is responsible now. A
-/// request that was sent gets one more second for its response, which is often on its way after a planned change.
-///
-/// # Errors
-/// The errors of [`HttpClient::send`]. After `rerouted`, [`HttpError::Unreachable`] if nothing was sent, and otherwise
-/// [`HttpError::Timeout`].
-///
-/// # Cancel safety
-/// The same as [`HttpClient::send`].
-pub async fn forward_until(
-    client: &HttpClient,
-    address: &str,
-    (head, body): (&Parts, Bytes),
-    marks: &[(&'static str, String)],
-    limit: Duration,
-    rerouted: impl Future<Output = ()>,
-) -> Result<HyperResponse<WholeBody>, HttpError> {
-    let target = head
-        .uri
-        .path_and_query()
-        .map_or("/", |target| target.as_str());
-    let mut request = HttpRequest::new(Method::from_hyper(&head.method), target)
-        .body(body)
-        .timeout(limit);
-    request.forwarded_headers = without_hop_by_hop(head.headers.clone());
-    for (name, value) in marks {
-        request = request.header(name, value);
-    }
-    let (begun, is_sent) = (clock::now(), AtomicBool::new(false));
-    let mut sending = pin!(client.send_tracked(address, request, &is_sent));
-    let response = tokio::select! {
-        biased;
-        () = rerouted => {
-            if !is_sent.load(Ordering::Relaxed) {
-                return Err(HttpError::unreachable(address, "the request was rerouted"));
-            }
-            timeout(REROUTED_GRACE, sending).await.map_err(|_| HttpError::Timeout {
-                address: address.to_owned(),
-                after: begun.elapsed(),
-            })?
-        }
-        response = &mut sending => response,
-    }?;
-    let status = StatusCode::from_u16(response.status())
-        .map_err(|error| HttpError::protocol(address, error))?;
-    let body = Full::new(response.body().clone());
-    let mut headers = without_hop_by_hop(response.headers);
-    mark_refusal(status.as_u16(), &mut headers, false);
-    let mut converted = HyperResponse::new(match fields::take_trailers(&mut headers) {
-        Some(trailers) => body.with_trailers(ready(Some(Ok(trailers)))).boxed_unsync(),
-        None => body.boxed_unsync(),
-    });
-    *converted.status_mut() = status;
-    *converted.headers_mut() = headers;
-    Ok(converted)
-}
-
 /// Returns the response for a rejected request: an error document, or a gRPC status.
 #[must_use]
 pub fn refusal(is_grpc: bool, problem: &Problem) -> HyperResponse<WholeBody> {
@@ -486,11 +362,4 @@ fn set_grpc_status(fields: &mut HeaderMap, status: &'static str, message: &str) 
     if let Ok(message) = HeaderValue::try_from(message) {
         fields.insert("grpc-message", message);
     }
-}
-
-fn without_hop_by_hop(mut headers: HeaderMap) -> HeaderMap {
-    for name in HOP_BY_HOP {
-        headers.remove(name);
-    }
-    headers
 }

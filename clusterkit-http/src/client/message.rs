@@ -31,8 +31,6 @@ pub struct HttpRequest {
     method: Method,
     target: String,
     headers: Vec<(&'static str, String)>,
-    /// Headers of a forwarded request.
-    pub(crate) forwarded_headers: HeaderMap,
     body: Bytes,
     deadline: Duration,
     response_limit: Option<usize>,
@@ -46,7 +44,6 @@ impl HttpRequest {
             method,
             target: target.into(),
             headers: Vec::new(),
-            forwarded_headers: HeaderMap::new(),
             body: Bytes::new(),
             deadline: DEADLINE_DEFAULT,
             response_limit: None,
@@ -161,8 +158,7 @@ impl HttpRequest {
                 limit: "GET, HEAD, POST, PUT or DELETE",
             });
         }
-        let mut headers = self.forwarded_headers;
-        headers.reserve(self.headers.len() + 2);
+        let mut headers = HeaderMap::with_capacity(self.headers.len() + 2);
         trace::inject(&mut headers);
         let host = if address.starts_with(':') {
             format!("localhost{address}")
@@ -292,8 +288,8 @@ impl HttpResponse {
         })
     }
 
-    /// Returns why the request had no effect, if the status is 429 or 503 and is known to be a node's. Earlier releases
-    /// show that only by their error document.
+    /// Returns why the request had no effect, if the status is 429 or 503 and is known to be a node's, by a header
+    /// or by its error document.
     pub(crate) fn refusal(&self) -> Option<Problem> {
         let code = match self.status {
             429 => ProblemCode::TooMany,

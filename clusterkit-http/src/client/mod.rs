@@ -20,7 +20,6 @@ mod streaming;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::mem::DropGuard;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -148,17 +147,6 @@ impl HttpClient {
         address: &str,
         request: HttpRequest,
     ) -> Result<HttpResponse, HttpError> {
-        self.send_tracked(address, request, &AtomicBool::new(false))
-            .await
-    }
-
-    /// Does the same as [`Self::send`]. `is_sent` is false as long as the server cannot have received the request.
-    pub(crate) async fn send_tracked(
-        &self,
-        address: &str,
-        request: HttpRequest,
-        is_sent: &AtomicBool,
-    ) -> Result<HttpResponse, HttpError> {
         let after = request.deadline();
         let deadline = clock::deadline(after);
         let expect = request.expect();
@@ -171,7 +159,6 @@ impl HttpClient {
         let mut message = request.build(address)?;
         if let Some(mut kept) = pool.connections.take() {
             let guard = flush_guard(&pool);
-            is_sent.store(true, Ordering::Relaxed);
             match self
                 .exchange(address, &mut kept, message, limit, deadline, after)
                 .await
@@ -186,9 +173,7 @@ impl HttpClient {
             }
         }
 
-        is_sent.store(false, Ordering::Relaxed);
         let mut fresh = self.connect(address, expect, deadline).await?;
-        is_sent.store(true, Ordering::Relaxed);
         match self
             .exchange(address, &mut fresh, message, limit, deadline, after)
             .await

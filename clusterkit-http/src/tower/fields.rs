@@ -2,8 +2,7 @@
 //! (RFC 7239), and the timeout and the trailers of gRPC.
 //!
 //! The connections between nodes are HTTP/1.1, which carries only trailers that the head has announced. So the owner
-//! packs all trailers of a gRPC response into one. An earlier release does not ask for that with `TE: trailers`, and
-//! sends and expects trailers as headers of a buffered response.
+//! packs all trailers of a gRPC response into one.
 
 use std::fmt::NumBuffer;
 use std::net::IpAddr;
@@ -19,7 +18,6 @@ use hyper::header::{
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode, percent_encode};
 
 use super::StreamedBody;
-use crate::headers::TRAILER_PREFIX;
 
 /// The trailer that carries all others, as `name=value&name=value`.
 pub(super) const PACKED: &str = "x-clusterkit-trailers";
@@ -185,14 +183,8 @@ pub(super) fn pack_trailers(body: StreamedBody, headers: &mut HeaderMap) -> Stre
     })
 }
 
-/// Reverses [`pack_trailers`] and [`trailers_into_headers`].
+/// Reverses [`pack_trailers`].
 pub(super) fn unpack_trailers(body: StreamedBody, headers: &mut HeaderMap) -> StreamedBody {
-    if let Some(trailers) = take_trailers(headers) {
-        headers.remove(CONTENT_LENGTH);
-        // Without a known length, as the owner's service has sent it.
-        let body = body.with_trailers(std::future::ready(Some(Ok(trailers))));
-        return body.map_frame(|frame| frame).boxed_unsync();
-    }
     if headers.get(TRAILER).is_none_or(|it| it != PACKED) {
         return body;
     }
@@ -217,30 +209,6 @@ fn map_trailers(body: StreamedBody, map: fn(&HeaderMap) -> HeaderMap) -> Streame
         None => frame,
     };
     body.map_frame(map).boxed_unsync()
-}
-
-/// Adds `trailers` to `headers`, for a node of an earlier release.
-pub(super) fn trailers_into_headers(trailers: &HeaderMap, headers: &mut HeaderMap) {
-    for (name, value) in trailers {
-        if let Ok(name) = HeaderName::try_from(format!("{TRAILER_PREFIX}{name}")) {
-            headers.append(name, value.clone());
-        }
-    }
-}
-
-/// Takes the trailers from headers that [`trailers_into_headers`] has written.
-pub(super) fn take_trailers(headers: &mut HeaderMap) -> Option<HeaderMap> {
-    let mut trailers = HeaderMap::new();
-    for (name, value) in &*headers {
-        let name = name.as_str().strip_prefix(TRAILER_PREFIX);
-        if let Some(Ok(name)) = name.map(HeaderName::try_from) {
-            trailers.append(name, value.clone());
-        }
-    }
-    for name in trailers.keys() {
-        headers.remove(format!("{TRAILER_PREFIX}{name}"));
-    }
-    Some(trailers).filter(|trailers| !trailers.is_empty())
 }
 
 #[cfg(test)]

@@ -268,11 +268,13 @@ impl Proxy {
         })
     }
 
-    /// Sends `request` to `address`. Gives up when `rerouted` completes, as [`forward_until`](super::forward_until)
-    /// does.
+    /// Sends `request` to `address`. Gives up when `rerouted` completes, because another node is
+    /// responsible now. A request that was sent gets one more second for its response, which is
+    /// often on its way after a planned change.
     ///
     /// # Errors
-    /// As `forward_until`.
+    /// The errors of [`HttpClient::send`]. After `rerouted`, [`HttpError::Unreachable`] if nothing
+    /// was sent, and otherwise [`HttpError::Timeout`].
     ///
     /// # Cancel safety
     /// Dropping the future closes the connection. The server may have acted on the request.
@@ -342,7 +344,7 @@ impl Proxy {
                 Outcome::Whole(response) => {
                     let (mut head, data) = response.into_parts();
                     fields::remove_hop_by_hop(&mut head.headers, false);
-                    let reply = Reply::Whole(whole(data, true, &mut head.headers));
+                    let reply = Reply::Whole(Full::new(data).boxed_unsync());
                     return Ok(Response::from_parts(head, reply));
                 }
                 Outcome::Parked(ticket) => parked = Some((ticket, call)),
@@ -470,7 +472,7 @@ impl Proxy {
         } else if body.size_hint().exact().is_some_and(|it| it <= SMALL_BYTES) {
             let data = (&mut body).collect().await.map_err(broken)?.to_bytes();
             let is_sized = head.headers.contains_key(CONTENT_LENGTH);
-            Reply::Whole(whole(data, is_sized, &mut head.headers))
+            Reply::Whole(whole(data, is_sized))
         } else {
             let body = self.stream(body, request.slot.take(), permit);
             Reply::Stream(fields::unpack_trailers(body, &mut head.headers))
@@ -503,15 +505,12 @@ impl Proxy {
     }
 }
 
-fn whole(data: Bytes, is_sized: bool, headers: &mut HeaderMap) -> WholeBody {
-    let frames = match fields::take_trailers(headers) {
-        Some(trailers) => vec![Frame::data(data), Frame::trailers(trailers)],
-        None if is_sized => return Full::new(data).boxed_unsync(),
-        // The response to `HEAD` for a stream. From an empty body, a server would derive the length 0.
-        None => Vec::new(),
-    };
-    headers.remove(CONTENT_LENGTH);
-    StreamBody::new(stream::iter(frames.into_iter().map(Ok::<_, !>))).boxed_unsync()
+fn whole(data: Bytes, is_sized: bool) -> WholeBody {
+    if is_sized {
+        return Full::new(data).boxed_unsync();
+    }
+    // The response to `HEAD` for a stream. From an empty body, a server would derive the length 0.
+    StreamBody::new(stream::empty::<Result<Frame<Bytes>, !>>()).boxed_unsync()
 }
 
 /// Marks a response of the application with status 429 or 503 as one that had no effect.

@@ -10,9 +10,7 @@ use hyper::{Response, StatusCode};
 
 pub use super::event_source::EventSource;
 use super::fields;
-use crate::headers::{
-    CLUSTER, EPOCH, FORWARDED, FROM, NO_EFFECT, OWNER, TO, TRAILER_PREFIX, UNSEEN, WIRE,
-};
+use crate::headers::{CLUSTER, EPOCH, FORWARDED, FROM, NO_EFFECT, OWNER, TO, UNSEEN, WIRE};
 use crate::server::mark_refusal;
 use crate::server::tunnel::is_upgrade;
 use crate::{input, link};
@@ -106,7 +104,6 @@ pub fn clean_response<B>(response: &mut Response<B>) {
     if response.extensions().get::<FromNode>().is_none() {
         remove_where(response.headers_mut(), |name| {
             [UNSEEN, link::TICKET, fields::PACKED].contains(&name)
-                || name.starts_with(TRAILER_PREFIX)
         });
     }
 }

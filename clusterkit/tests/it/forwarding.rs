@@ -5,16 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use axum::http::Request;
 use axum::routing::post;
-use bytes::Bytes;
 use clusterkit::Options;
 use clusterkit::options::Profile;
 use clusterkit::routing::OwnerLayer;
 use clusterkit::testing::{ReservedPort, TestCluster};
-use clusterkit_http::client::{ClientLimits, HttpClient, HttpRequest};
+use clusterkit_http::client::{HttpClient, HttpRequest};
 use clusterkit_http::server::{Server, ServerLimits};
-use clusterkit_http::tower::{TowerHandler, forward_until};
+use clusterkit_http::tower::TowerHandler;
 use tokio::sync::Semaphore;
 
 /// Less than the 30 s after which a forwarding node checks that the owner is reachable.
@@ -75,35 +73,4 @@ async fn after_a_failover_a_forwarded_request_gets_504_and_the_next_one_reaches_
     assert_eq!(status, 504);
     assert_eq!(response(HttpClient::default()).await, 200);
     cluster.shutdown().await;
-}
-
-#[tokio::test]
-async fn a_request_that_waits_for_a_connection_is_rerouted_as_unsent() {
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap().to_string();
-    let mut limits = ClientLimits::default();
-    limits.connections_per_address = 1;
-    let client = HttpClient::new(limits);
-    let (head, ()) = Request::new(()).into_parts();
-    let rerouted = Semaphore::new(0);
-    let forward = || {
-        let rerouted = async { drop(rerouted.acquire().await) };
-        forward_until(
-            &client,
-            &address,
-            (&head, Bytes::new()),
-            &[],
-            DEADLINE,
-            rerouted,
-        )
-    };
-    let failover = async {
-        let (stream, _) = listener.accept().await.unwrap();
-        stream.readable().await.unwrap();
-        rerouted.add_permits(2);
-        stream
-    };
-    let (sent, unsent, _stream) = tokio::join!(biased; forward(), forward(), failover);
-    assert!(sent.unwrap_err().is_outcome_unknown());
-    assert!(unsent.unwrap_err().is_retryable());
 }

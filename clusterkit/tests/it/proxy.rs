@@ -30,7 +30,7 @@ use clusterkit_http::client::{HttpClient, HttpRequest};
 use clusterkit_http::http2::Http2Connection;
 use clusterkit_http::net::Caller;
 use clusterkit_http::server::{Server, ServerLimits};
-use clusterkit_http::tower::{TowerHandler, forward};
+use clusterkit_http::tower::TowerHandler;
 use clusterkit_tls::TlsNetwork;
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
@@ -590,34 +590,15 @@ async fn the_handler_and_the_client_see_the_same_on_every_node() {
         }
     }
 
-    // A node of an earlier release forwards with this function.
-    let request =
-        Request::post(format!("/api/{}/call", pair.key)).header("content-type", "application/grpc");
-    let (head, ()) = request.body(()).unwrap().into_parts();
-    let (client, marks) = (
-        HttpClient::default(),
-        [("x-clusterkit-forwarded", String::from("old"))],
-    );
-    let response = forward(
-        &client,
-        pair.cluster_ports()[0],
-        (&head, Bytes::from("ping")),
-        &marks,
-        LIMIT,
-    )
-    .await;
-    let mut body = Body::new(response.unwrap().into_body());
-    assert_eq!(trailers(&mut body).await["grpc-status"], "0");
-
-    // As an owner, it refuses the first attempt, and then responds with trailers in the head.
+    // The owner refuses the first attempt of each request, which is then sent again.
     let attempts = Arc::new(AtomicUsize::new(0));
-    let old = move |body: Bytes| async move {
+    let refusing = move |body: Bytes| async move {
         match attempts.fetch_add(1, Ordering::SeqCst) % 2 {
             0 => [("x-clusterkit-unseen", "1")].into_response(),
-            _ => ([("x-clusterkit-trailer-grpc-status", "0")], body).into_response(),
+            _ => body.into_response(),
         }
     };
-    pair.cluster.nodes[0].serve(Router::new().fallback(old));
+    pair.cluster.nodes[0].serve(Router::new().fallback(refusing));
     for length in [4, 200_000] {
         let to = destination(pair.cluster_ports()[1]);
         let mut connection = Http2Connection::open(&*pair.network, &to).await.unwrap();
@@ -626,7 +607,6 @@ async fn the_handler_and_the_client_see_the_same_on_every_node() {
             Request::post(format!("/api/{}/call", pair.key)).body(Body::from(sent.clone()));
         let response = connection.call(request.unwrap()).await.unwrap();
         let collected = response.into_body().collect().await.unwrap();
-        assert_eq!(collected.trailers().unwrap()["grpc-status"], "0");
         assert_eq!(collected.to_bytes(), sent);
     }
     pair.cluster.stop().await;
