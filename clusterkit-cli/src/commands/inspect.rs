@@ -170,14 +170,6 @@ fn describe(status: &StatusDocument, is_wide: bool) -> String {
     for finding in findings.filter(|finding| is_wide || is_blocker(finding)) {
         line(&escaped(&finding.severity), finding_line(finding));
     }
-    // A node of an earlier release has no findings.
-    for warning in status
-        .warnings
-        .iter()
-        .filter(|_| status.findings.is_empty())
-    {
-        line("warning", warning.clone());
-    }
     text
 }
 

@@ -214,18 +214,8 @@ impl<'a> Agents<'a> {
         path: &str,
         build: impl Fn(HttpRequest) -> HttpRequest,
     ) -> Result<HttpResponse, Failure> {
-        match self
-            .0
-            .send(method, &[OPERATOR_PATH, path].concat(), build)
-            .await
-        {
-            Err(Failure::Missing(text)) if text.starts_with("not_found") => {
-                Err(Failure::Refused(String::from(
-                    "this agent is older than 0.1.5: upgrade it, or name another with --connect",
-                )))
-            }
-            result => result,
-        }
+        let path = [OPERATOR_PATH, path].concat();
+        self.0.send(method, &path, build).await
     }
 
     fn confirm(&self, text: &str) {

@@ -43,13 +43,7 @@ pub(crate) async fn prestop(cluster: &Cluster) -> Result<Answer, Failure> {
             "/v1/prestop{}",
             query.borrow().as_deref().unwrap_or_default()
         );
-        match step(cluster, &path).await {
-            // An older node refuses the parameters.
-            Err(Failure::Refused(_)) if query.take().is_some() => {
-                step(cluster, "/v1/prestop").await
-            }
-            result => result,
-        }
+        step(cluster, &path).await
     };
     // Unlike the later requests, the first one fails if the address is wrong.
     if next_step().await?.is_some() {
@@ -101,9 +95,6 @@ async fn step(cluster: &Cluster, path: &str) -> Result<Option<String>, Failure> 
         Ok(response) => Ok(response.read.waits_for),
         // The request may be repeated.
         Err(Failure::Unknown(text)) => Ok(Some(text)),
-        Err(Failure::Missing(_)) => Err(Failure::Refused(String::from(
-            "the node's build has no prestop: use `clusterkit may-stop`",
-        ))),
         Err(failure) => Err(failure),
     }
 }
