@@ -135,7 +135,6 @@ impl TopologySource for HttpSource {
     ) -> Result<Box<dyn TopologyFeed>, SourceError> {
         let target = format!("/v1/watch?after={}", base.epoch());
         let request = HttpRequest::get(target).timeout(self.limits.request);
-        // An older node ignores this header, and sends whole topologies.
         let request = request.header("prefer", "deltas");
         match self
             .http
@@ -147,7 +146,7 @@ impl TopologySource for HttpSource {
                 events,
                 base,
             })),
-            // The node responds, but not with a stream: it runs an older release, or a proxy is in between.
+            // The node responds, but not with a stream: a proxy may be in between.
             Err(error @ (HttpError::Protocol { .. } | HttpError::Status { .. }))
                 if is_refusal(&error) =>
             {

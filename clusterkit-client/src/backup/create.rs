@@ -40,7 +40,7 @@ pub(super) async fn create(
         tracker.add_partition();
     }
     files::seal(directory, &checksums).await?;
-    // The backup is complete without it, and an older cluster cannot record it. A failure shows as an overdue backup.
+    // The backup is complete without it. A failure shows as an overdue backup.
     drop(
         nodes
             .send(HttpRequest::post("/v1/backup/done"), |_, _| Ok(()))

@@ -23,7 +23,7 @@ use clusterkit_http::api::backup::{
     UploadDocument, decode_custom_data,
 };
 use clusterkit_http::api::objects::ALARMS_PAUSED_KEY;
-use clusterkit_http::client::{HttpError, HttpRequest, HttpResponse};
+use clusterkit_http::client::{HttpRequest, HttpResponse};
 use clusterkit_http::query::escape;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
@@ -254,8 +254,6 @@ impl Restore<'_> {
                     let reason = problem.message.clone();
                     Err(BackupError::Incompatible { reason })
                 }
-                // The node's build has no such check.
-                _ if matches!(error, HttpError::Status { status: 404, .. }) => Ok(()),
                 _ => Err(error.into()),
             },
             checked => checked,

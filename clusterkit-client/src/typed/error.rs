@@ -122,8 +122,9 @@ impl Failure {
         {
             failure.refusal.status = *status;
             if *status == 404 {
-                failure.refusal.reason =
-                    format!("the node at {address} has no typed calls: its build may be older");
+                failure.refusal.reason = format!(
+                    "the node at {address} has no typed calls: its application may have another build"
+                );
             }
         }
         failure

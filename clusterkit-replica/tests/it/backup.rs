@@ -13,7 +13,6 @@ use clusterkit::admin::{ConfigChange, Grant, Permission};
 use clusterkit::client::http::{HttpClient, HttpRequest};
 use clusterkit::client::{BackupClient, BackupError, BackupPhase, BackupProgress, secured_http};
 use clusterkit::error::describe;
-use clusterkit::load::BalanceMode;
 use clusterkit::options::{HashAlgorithm, Profile};
 use clusterkit::testing::ReservedPort;
 use clusterkit_http::Method;
