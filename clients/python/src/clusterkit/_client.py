@@ -1,7 +1,6 @@
 """`Client`: the public interface to the follower, the calls and the HTTP pool."""
 
 import itertools
-import json
 import os
 import random
 import secrets
@@ -14,7 +13,7 @@ import grpc
 from ._call import Call
 from ._content import Body, Headers, close_body, normalise_headers, read_body
 from ._data import DataRequest, DataValue, delete, get, list_keys, put, put_if
-from ._errors import CallError, ClosedError, ForkedError, NoTargetError, RefusedError, UnservedError
+from ._errors import ClosedError, ForkedError, NoTargetError, RefusedError
 from ._follower import Follower
 from ._http import HttpPool, NoTlsError, Response, with_query
 from ._limits import CircuitBreaker, RetryBudget
@@ -27,9 +26,6 @@ T = TypeVar("T")
 
 # The longest deadline of a deduplicated call. Nodes remember a request id for at least twice as long.
 DEDUPLICATED_MAX = 30
-
-# From this feature level on, nodes know request ids.
-REQUEST_ID_LEVEL = 7
 
 # An agent announces `--listen` as this service, and serves the same requests below this path of its cluster port.
 AGENT_SERVICE, AGENT_PREFIX = "app", "/app/"
@@ -86,7 +82,6 @@ class Client:
             self._authorization["authorization"] = f"Bearer {token}"
         self._tls = tls
         self._http, self._budget, self._breaker = HttpPool(tls), RetryBudget(), CircuitBreaker()
-        self._has_request_ids = False
         # The Raft ids of the nodes whose service `app` has no TLS.
         self._agents: set[int] = set()
         self._turns = itertools.count(random.getrandbits(32))
@@ -197,15 +192,14 @@ class Client:
         so in a secured cluster its requests go to the agent's own port.
 
         `deduplicated` declares that the route applies a request only once for each `Idempotency-Key`. The request then
-        gets a random id, unless `headers` have one, and is retried like an idempotent one, for at most 30 s. That has
-        no effect while the cluster has a node of a build without request ids.
+        gets a random id, unless `headers` have one, and is retried like an idempotent one, for at most 30 s.
         """
         given = normalise_headers(headers)
         call = self._start(key, idempotent, read_from, deadline, self._attempt_timeout)
         content = read_body(body, call.until)
         try:
             if deduplicated:
-                self._deduplicate(key, call, given)
+                self._deduplicate(call, given)
             return call.send(self._http_attempt(method, path, params, content, given, service))
         finally:
             close_body(content)
@@ -274,21 +268,10 @@ class Client:
         # Every node serves custom data.
         return self._start(request.path, request.method == "GET", ReadFrom.ANY_IN_SYNC, None, self._attempt_timeout)
 
-    def _deduplicate(self, key: str | bytes, call: Call, headers: dict[str, str | bytes]) -> None:
-        if self._check_request_ids(key, call.until - monotonic()):
-            headers.setdefault("idempotency-key", secrets.token_hex(16))
-            call.idempotent, call.until = True, min(call.until, monotonic() + DEDUPLICATED_MAX)
-
-    def _check_request_ids(self, key: str | bytes, deadline: float) -> bool:
-        """An older build would ignore the id, and apply every attempt. The level of a cluster never decreases."""
-        if not self._has_request_ids:
-            try:
-                response = self.request(key, "GET", "/v1/topology", idempotent=True, deadline=max(deadline, 0.001))
-            except CallError as error:
-                raise UnservedError(f"the call was not sent: {error}") from error
-            nodes = json.loads(response.body)["nodes"]
-            self._has_request_ids = all(it.get("feature_level", 0) >= REQUEST_ID_LEVEL for it in nodes)
-        return self._has_request_ids
+    @staticmethod
+    def _deduplicate(call: Call, headers: dict[str, str | bytes]) -> None:
+        headers.setdefault("idempotency-key", secrets.token_hex(16))
+        call.idempotent, call.until = True, min(call.until, monotonic() + DEDUPLICATED_MAX)
 
     def _http_attempt(
         self,

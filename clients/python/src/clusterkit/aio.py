@@ -89,10 +89,8 @@ class AsyncClient(AsyncData):
         call = client._start(key, idempotent, read_from, deadline, client._attempt_timeout)
         content = await read_body_async(body, call.until)
         try:
-            if deduplicated and client._has_request_ids:
-                client._deduplicate(key, call, given)
-            elif deduplicated:
-                await asyncio.get_running_loop().run_in_executor(self._threads, client._deduplicate, key, call, given)
+            if deduplicated:
+                client._deduplicate(call, given)
             attempt = self._http_attempt(method, with_query(path, params), content, given, service, call.until)
             return await call.send_async(attempt, self._threads)
         finally:

@@ -19,7 +19,7 @@ from .._outcome import NO_EFFECT_HEADER
 from ._quotes import quotes
 from ._values import VALUE_MAX_BYTES
 
-# The agent names the key under which a response is kept. An older one keeps none.
+# The agent names the key under which a response is kept.
 RESPONSE_KEY_HEADER = "x-clusterkit-key"
 
 # Marks a scope or an environ, because an application may be wrapped twice.

@@ -10,7 +10,7 @@ from time import monotonic
 from typing import TypeVar
 from urllib.parse import quote
 
-from .._errors import CallError, RefusedError, UnknownOutcomeError
+from .._errors import CallError, UnknownOutcomeError
 from .._http import Response
 from .._outcome import AttemptError, Outcome
 from ._api import Request, call_error
@@ -203,11 +203,7 @@ class Transaction(Turn):
         differences.pop((self.path, request_id), None)
         if self.object._knows_replay and not is_changed:
             return
-        try:
-            first = yield from retry(Request("GET", f"/v1/receipts/{self.path}", None, {ID_HEADER: request_id}))
-        except RefusedError:
-            # An older agent does not know.
-            return
+        first = yield from retry(Request("GET", f"/v1/receipts/{self.path}", None, {ID_HEADER: request_id}))
         if first.status != 404 and first.body != computed:
             log.warning("a repeated request id has another result for %r, which is not stored", self.object.key)
             # A first attempt without a change was probably another block with the same id.
@@ -279,7 +275,7 @@ def retry(request: Request) -> Steps[Response]:
     while True:
         result = yield request
         if isinstance(result, Response):
-            # An older agent lacks the route, which is a 404 with another code.
+            # Any other 404 is an error: after a wrong path or address, an object must not seem to be missing.
             if result.status < 300 or (result.status == 404 and b'"unknown_key"' in result.body):
                 # After an unknown outcome, a replay is that of this very write.
                 return Response(result.status, {}, b"") if is_unknown else result
