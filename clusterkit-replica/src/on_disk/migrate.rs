@@ -1,4 +1,4 @@
-//! Gives checksums to the records that a build without them has written: before an upgrade, or after a rollback.
+//! Gives checksums to the records that a build without them has written.
 //!
 //! Such a build changes the position of a partition, but not the position up to which its checksums are valid. The
 //! records themselves stay as they are, so a start that is interrupted here continues with the partitions that are left.

@@ -326,7 +326,7 @@ fn a_file_without_checksums_gets_them_whenever_its_migration_is_interrupted() {
 }
 
 #[test]
-fn what_an_older_build_writes_after_a_rollback_gets_checksums_too() {
+fn a_partition_of_several_batches_gets_its_checksums_beside_one_that_has_them() {
     let [_, file] = two_versions();
     let (disk, large) = (new_disk(Some(&file)), data(4_100, "?"));
     fill_without_checksums(&disk, PARTITIONS[1], 3, &large);
@@ -336,7 +336,7 @@ fn what_an_older_build_writes_after_a_rollback_gets_checksums_too() {
 }
 
 #[test]
-fn damage_in_a_file_without_checksums_is_refused_and_the_older_build_still_opens_it() {
+fn damage_in_a_file_without_checksums_is_refused_and_no_record_is_deleted() {
     let disk = new_disk(None);
     fill_without_checksums(&disk, PARTITIONS[0], 1, &data(30, ""));
     let mut file = content(&disk);

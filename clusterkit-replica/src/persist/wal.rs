@@ -33,9 +33,6 @@ pub(crate) const FILE: &str = "replica.log";
 /// The name of the compacted file while it is being written.
 const COMPACTED: &str = "replica.log.new";
 
-/// The file in which older builds kept the partitions. This build cannot read it.
-const LEGACY_FILE: &str = "replica.redb";
-
 /// The name of the ballast file.
 const BALLAST: &str = "replica.ballast";
 
@@ -96,12 +93,6 @@ impl Wal {
         }
         let mut missed_end = End::read(&**directory).map_err(failed)?;
         let current = match directory.open(FILE).map_err(failed)? {
-            None if directory.open(LEGACY_FILE).map_err(failed)?.is_some() => {
-                return Err(failed(io::Error::other(format!(
-                    "an earlier build kept the partitions in {LEGACY_FILE}, which this build cannot read: if other nodes \
-                     that run have all partitions, move {LEGACY_FILE} aside, and this node catches up from them"
-                ))));
-            }
             None => {
                 let new = Tail::create(&**directory, COMPACTED).map_err(failed)?;
                 publish(&new, &**directory).map_err(failed)?;
@@ -545,17 +536,6 @@ mod tests {
         }
         wal.finish_compaction()?;
         append(&wal, 4)
-    }
-
-    #[test]
-    fn the_data_of_an_earlier_build_is_not_taken_for_an_empty_disk() {
-        let directory = SimDisk::new("disk", Rng::new(1)).directory();
-        drop(directory.create(LEGACY_FILE).unwrap());
-        let refused = Wal::open(&directory, |_| Ok(())).unwrap_err();
-        let refused = clusterkit::error::describe(&refused);
-        assert!(refused.contains("move replica.redb aside"), "{refused}");
-        directory.remove(LEGACY_FILE).unwrap();
-        Wal::open(&directory, |_| Ok(())).unwrap();
     }
 
     #[test]
