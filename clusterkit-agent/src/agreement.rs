@@ -21,7 +21,7 @@ use crate::key::KeySource;
 /// The key of the record in the custom data.
 const RECORD: &str = "clusterkit:agent";
 
-/// Stands for `--state` among the keys. Older agents ignore a new field, but refuse other keys.
+/// Stands for `--state` among the keys.
 const STATE: &str = "--state";
 
 /// Marks a data directory that may have objects.

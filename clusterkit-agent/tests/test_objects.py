@@ -196,7 +196,7 @@ def test_an_agent_without_the_flag_holds_no_objects(cluster):
     stranger.environment["JOIN_ADDR"] = f"127.0.0.1:{node.port}"
     assert "--state is missing: this cluster" in refusal(stranger)
     assert len(node.admin("/v1/nodes")[1]["nodes"]) == 1
-    # Older agents compare only `keys` and `hooks`.
+    # The record has `--state` among its keys.
     assert node.api("/v1/data/clusterkit:agent")[1]["keys"] != ["segment:1"]
     node.stop()
     assert "--state is missing: the data directory" in refusal(node)

@@ -1,7 +1,7 @@
 //! RPCs on pooled [`Link`]s, one at a time on each.
 //!
-//! An RPC on an HTTP connection offers the upgrade along with its body, so a link costs no round trip. An older node
-//! ignores the offer. A proxy may reject it, or let it hang; offers then pause.
+//! An RPC on an HTTP connection offers the upgrade along with its body, so a link costs no round trip.
+//! A proxy may ignore the offer, reject it, or let it hang; offers then pause.
 
 use std::io;
 use std::mem::DropGuard;

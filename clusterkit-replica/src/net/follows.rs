@@ -18,8 +18,8 @@ const BATCH_PARTITIONS: usize = 512;
 const BATCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Peers {
-    /// Asks `primary` to replicate to this node. If the batch fails, the request is sent alone: a repeated
-    /// request does no harm.
+    /// Asks `primary` to replicate to this node. If the batch fails, the request is sent alone, with
+    /// its own `timeout`. A repeated request does no harm.
     pub(crate) async fn request_follow(
         self: &Arc<Self>,
         primary: RaftId,

@@ -226,7 +226,7 @@ impl Relays {
         };
         let peer = PeerAddress::member(to, node.peer_address());
         let ping = write_message(me, PROTOCOL, &encode(KIND, &RelayRequest::Ping));
-        // A refusal, too, has come over the link.
+        // A refusal shows that the link works too.
         let response = timeout(PROBE_TIMEOUT, self.transport.send(&peer, KIND, ping)).await;
         matches!(response, Ok(Ok(_) | Err(TransportError::Refused { .. })))
     }
