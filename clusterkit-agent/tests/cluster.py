@@ -155,6 +155,14 @@ class Cluster(ExitStack):
 
     def start(self, *commands, relayed=False):
         """Starts a node for each command, and waits until the cluster has settled. `relayed` allows `cut`."""
+        new = self.add(*commands, relayed=relayed)
+        for node in new:
+            node.start()
+        self.settle()
+        return new
+
+    def add(self, *commands, relayed=False):
+        """Configures a node for each command."""
         first = len(self.nodes) + 1
         new = [Node(self, number, command) for number, command in enumerate(commands, first)]
         self.nodes += new
@@ -166,8 +174,6 @@ class Cluster(ExitStack):
             else:
                 node.environment["JOIN_ADDR"] = ",".join(it.environment["HTTP_ADDR"] for it in self.nodes)
             node.environment |= {"EXPECT": str(len(self.nodes)), **self.variables}
-            node.start()
-        self.settle()
         return new
 
     def settle(self):

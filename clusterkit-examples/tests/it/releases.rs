@@ -1,5 +1,6 @@
 //! Data stored by a release opens, whole, in this build: `kv` starts on its samples in `tests/releases`, and returns all
-//! that the manifest of the sample lists. So does a new cluster after a restore of the sample's backup.
+//! that the manifest of the sample lists, also while one member is missing. So does a new cluster after a restore of
+//! the sample's backup.
 //! `cargo xtask release` adds the samples of a release.
 #![allow(
     clippy::print_stderr,
@@ -15,10 +16,12 @@ use std::time::Duration;
 
 use clusterkit::Options;
 use clusterkit::error::describe;
+use clusterkit::testing::ReservedPort;
 use clusterkit_client::{BackupClient, secured_http};
 use clusterkit_http::Method;
 use clusterkit_http::client::{HttpClient, HttpRequest, HttpResponse};
 use clusterkit_http::query::escape;
+use futures_util::{StreamExt as _, stream};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -29,8 +32,11 @@ use crate::child_process::ChildProcess;
 /// The release whose samples need `cargo xtask migrate`.
 const FORMAT_1: &str = "f3c2f78";
 
-/// The samples of the agent and of `resp`. Each of these programs has a `test_releases.py` among its tests.
-const OTHER_PROGRAMS: [&str; 2] = ["objects", "resp"];
+/// The samples of the agent, of `resp` and of `clusterkit-sqlite`, which have tests of their own.
+const OTHER_PROGRAMS: [&str; 3] = ["objects", "resp", "sqlite"];
+
+/// How many samples run at once with a member missing. They mostly wait until the cluster has failed it over.
+const SAMPLES_AT_ONCE: usize = 3;
 
 /// The variable that names a `kv` for another platform, which then opens the samples.
 const OTHER_KV: &str = "RELEASES_KV";
@@ -159,29 +165,41 @@ enum Discovery<'a> {
 
 /// The running nodes of a manifest.
 struct Cluster {
-    _nodes: Vec<Node>,
+    nodes: Vec<Node>,
     addresses: Vec<String>,
     http: HttpClient,
 }
 
 impl Cluster {
-    /// Starts the nodes in `folder`, one after another. `etcd` has the URLs of their etcd.
+    /// Starts the nodes in `folder`. `etcd` has the URLs of their etcd.
     async fn start(folder: &Path, manifest: &Manifest, etcd: Option<&str>) -> Self {
-        let (mut nodes, mut addresses) = (Vec::new(), Vec::new());
-        for command_line in manifest.command_lines() {
-            let discovery = etcd.map_or(Discovery::Seeds(&addresses), Discovery::Etcd);
-            let mut node = Node::spawn(folder, &command_line, discovery);
-            addresses.push(node.started().await.expect("the node does not start"));
-            nodes.push(node);
-        }
+        let mut cluster = Self::new(manifest);
+        cluster.add(folder, &manifest.command_lines(), etcd).await;
+        cluster
+    }
+
+    fn new(manifest: &Manifest) -> Self {
         let http = match &manifest.tokens {
             Some(tokens) => secured_http(&tokens.operate).unwrap(),
             None => HttpClient::default(),
         };
         Self {
-            _nodes: nodes,
-            addresses,
+            nodes: Vec::new(),
+            addresses: Vec::new(),
             http,
+        }
+    }
+
+    /// Starts nodes together: below the floor of the feature level, a start ends only when a quorum runs.
+    async fn add(&mut self, folder: &Path, command_lines: &[String], etcd: Option<&str>) {
+        for command_line in command_lines {
+            let discovery = etcd.map_or(Discovery::Seeds(&self.addresses), Discovery::Etcd);
+            let node = Node::spawn(folder, command_line, discovery);
+            self.addresses.push(node.port.address());
+            self.nodes.push(node);
+        }
+        for node in &mut self.nodes {
+            node.started().await.expect("the node does not start");
         }
     }
 
@@ -195,18 +213,20 @@ impl Cluster {
 struct Node {
     process: ChildProcess,
     log: tempfile::NamedTempFile,
+    port: ReservedPort,
 }
 
 impl Node {
     /// Runs a command line of a manifest in `folder`.
     fn spawn(folder: &Path, command_line: &str, discovery: Discovery<'_>) -> Self {
         let log = tempfile::NamedTempFile::new().unwrap();
+        let port = ReservedPort::any();
         let variables = command_line.strip_suffix(" kv").unwrap().split(' ');
         let variables = variables.map(|variable| variable.split_once('=').unwrap());
         let program = std::env::var_os(OTHER_KV);
         let mut kv = Command::new(program.unwrap_or_else(|| env!("CARGO_BIN_EXE_kv").into()));
         kv.envs(variables.filter(|(name, _)| !NOT_PASSED.contains(name)))
-            .envs([("HTTP_ADDR", "127.0.0.1:0"), ("KV_PORT", "0")])
+            .envs([("HTTP_ADDR", port.address().as_str()), ("KV_PORT", "0")])
             .envs([("NO_COLOR", "1"), ("RUST_LOG", "info,openraft=warn")])
             // No guard of the samples is alive.
             .env("CLUSTERKIT_LOCK_GRACE_MS", "0")
@@ -217,24 +237,24 @@ impl Node {
             Discovery::Etcd(urls) => kv.env(ETCD, urls),
         };
         let process = ChildProcess::spawn_logged(&mut kv, log.path());
-        Self { process, log }
+        Self { process, log, port }
     }
 
     fn log(&self) -> String {
         String::from_utf8_lossy_owned(fs::read(&self.log).unwrap())
     }
 
-    /// Waits for the start. Returns the address of the node, or the log if the process fails.
-    async fn started(&mut self) -> Result<String, String> {
+    /// Waits for the start. Returns the log if the process fails.
+    async fn started(&mut self) -> Result<(), String> {
         eventually(async || {
             if let Some(status) = self.process.try_wait().unwrap() {
                 assert!(!status.success());
                 return Ok(Err(self.log()));
             }
-            let log = self.log();
-            let rest = log.split_once(" started http=\"").ok_or("no start")?.1;
-            let address = rest.split_once('"').ok_or("no start")?.0;
-            Ok::<_, &str>(Ok(address.to_owned()))
+            if !self.log().contains(" started http=") {
+                return Err("no start");
+            }
+            Ok(Ok(()))
         })
         .await
     }
@@ -373,6 +393,37 @@ async fn check(folder: &Path, manifest: &Manifest, etcd: Option<&str>) -> Manife
         check_tokens(folder, &cluster.addresses, tokens).await;
     }
     manifest
+}
+
+/// Starts all nodes in `folder` but the first, and checks that they return all that `manifest` lists and accept writes.
+/// Then starts the first node, which must catch up.
+async fn check_with_member_missing(folder: &Path, manifest: &Manifest, etcd: Option<&str>) {
+    eprintln!("checking {} with a member missing", folder.display());
+    let mut manifest = manifest.clone();
+    let command_lines = manifest.command_lines();
+    let (missing, present) = command_lines.split_at(1);
+    let mut cluster = Cluster::new(&manifest);
+    cluster.add(folder, present, etcd).await;
+    let apis = cluster.apis();
+    for api in &apis {
+        check_custom_data(api, &manifest).await;
+    }
+    check_records(&apis, &manifest).await;
+    overwrite(&apis, &mut manifest).await;
+    // The first releases had no request ids, so the missing member must not hold back the feature level.
+    let increment = HttpRequest::post("/kv/incr?key=counted").header("idempotency-key", "once");
+    for api in &apis {
+        let response = api.send(increment.clone()).await;
+        assert_eq!(text(&response), r#"{"value":1}"#);
+    }
+    manifest.records.insert("counted".into(), "1".into());
+
+    cluster.add(folder, missing, etcd).await;
+    let apis = cluster.apis();
+    check_contents(&apis, &manifest).await;
+    let returned = apis.last().unwrap();
+    check_cluster(returned, &manifest).await;
+    returned.get("/v1/ready").await;
 }
 
 /// Restores the backup in `folder` into a new cluster, and checks that it returns the data that `manifest` lists.
@@ -554,6 +605,15 @@ async fn the_database_of_every_release_opens_whole_and_again_after_a_kill() {
 }
 
 #[tokio::test]
+async fn every_release_opens_with_one_member_missing() {
+    let check = async |(sample, manifest): (Sample, Manifest)| {
+        check_with_member_missing(&sample.folder, &manifest, None).await;
+    };
+    let samples = stream::iter(samples(false));
+    samples.for_each_concurrent(SAMPLES_AT_ONCE, check).await;
+}
+
+#[tokio::test]
 async fn the_backups_of_every_release_are_restored_whole() {
     for (sample, manifest) in backups(false) {
         check_backup(&sample.folder, &manifest, None).await;
@@ -562,18 +622,38 @@ async fn the_backups_of_every_release_are_restored_whole() {
 
 #[cfg(unix)]
 mod etcd {
-    use super::{backups, check, check_backup, samples};
+    use futures_util::{StreamExt as _, stream};
+
+    use super::{
+        Manifest, SAMPLES_AT_ONCE, Sample, backups, check, check_backup, check_with_member_missing,
+        samples,
+    };
     use crate::etcd_server::EtcdServer;
+
+    fn restored_etcd(sample: &Sample) -> EtcdServer {
+        let mut etcd = EtcdServer::start(1, &[]).unwrap();
+        // Nodes halt on an etcd with another id, and a recovery would not read the stored log.
+        let snapshot = sample.folder.join("etcd.snapshot");
+        etcd.restore_with_default_id(&snapshot).unwrap();
+        etcd
+    }
 
     #[tokio::test]
     async fn the_data_of_every_release_opens_whole() {
         for (sample, manifest) in samples(true) {
-            let mut etcd = EtcdServer::start(1, &[]).unwrap();
-            // Nodes halt on an etcd with another id, and a recovery would not read the stored log.
-            let snapshot = sample.folder.join("etcd.snapshot");
-            etcd.restore_with_default_id(&snapshot).unwrap();
+            let etcd = restored_etcd(&sample);
             check(&sample.folder, &manifest, Some(&etcd.endpoints())).await;
         }
+    }
+
+    #[tokio::test]
+    async fn every_release_opens_with_one_member_missing() {
+        let check = async |(sample, manifest): (Sample, Manifest)| {
+            let etcd = restored_etcd(&sample);
+            check_with_member_missing(&sample.folder, &manifest, Some(&etcd.endpoints())).await;
+        };
+        let samples = stream::iter(samples(true));
+        samples.for_each_concurrent(SAMPLES_AT_ONCE, check).await;
     }
 
     #[tokio::test]
@@ -592,6 +672,12 @@ async fn the_data_of_format_1_opens_whole_after_its_migration() {
         let mut sample = Sample::unpack(FORMAT_1, &name);
         sample.migrate();
         check(&sample.folder, &manifest, None).await;
+        // Two members have no quorum without each other.
+        if manifest.nodes.len() > 2 {
+            let mut sample = Sample::unpack(FORMAT_1, &name);
+            sample.migrate();
+            check_with_member_missing(&sample.folder, &manifest, None).await;
+        }
     }
 
     let mut sample = Sample::unpack(FORMAT_1, "embed");

@@ -76,11 +76,14 @@ class Servers:
         self.variables = {"JOIN_ADDR": seeds, "EXPECT": str(count), **variables}
         self.start(*range(count))
 
-    def start(self, *nodes):
+    def launch(self, *nodes):
         for node in nodes:
             own = {"NODE_ID": f"node-{node}", "HTTP_ADDR": f"{HOST}:{self.cluster_ports[node]}"}
             own |= {"DATA_DIR": f"node-{node}", "PORT": str(self.ports[node])}
             self.processes[node] = self.spawn([os.environ["RESP"]], env=self.variables | own)
+
+    def start(self, *nodes):
+        self.launch(*nodes)
         eventually(lambda: all(self.get(node, path) for path in ("/v1/ready", "/v1/settled") for node in nodes))
 
     def kill(self, *nodes):

@@ -4,6 +4,7 @@ import json
 import os
 import subprocess
 import time
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -15,11 +16,11 @@ SAMPLES = sorted(RELEASES.glob("*/resp.tar.xz"))
 assert SAMPLES
 NODES = (1, 2, 3)
 # When the records with an odd number expire: five years after the sample was written.
-EXPIRY_MONTHS = {"56d6c244": (2031, 12), "6dd951df": (2032, 1)}
+EXPIRY_MONTHS = {"56d6c244": (2031, 12), "6dd951df": (2032, 1), "485d4729": (2032, 1)}
 
 
-def start_sample(servers, archive, source, **overrides):
-    """Unpacks `source`, starts the nodes, and returns the expected records."""
+def unpack_sample(servers, archive, source, **overrides):
+    """Unpacks `source`, configures the nodes, and returns the expected records."""
     manifest = json.loads(archive.with_name("resp.json").read_text())
     assert manifest.pop("commit") == archive.parent.name
     records, variables = manifest.pop("records"), manifest.pop("variables")
@@ -29,14 +30,14 @@ def start_sample(servers, archive, source, **overrides):
     seeds = [f"{HOST}:{servers.cluster_ports[node]}" for node in NODES]
     variables |= {"JOIN_ADDR": ",".join(seeds), "EXPECT": len(NODES), **overrides}
     servers.variables = {name: str(value) for name, value in variables.items()}
-    servers.start(*NODES)
     return records
 
 
 @pytest.mark.parametrize("source", ["node-*", "backup"])
 @pytest.mark.parametrize("archive", SAMPLES, ids=lambda archive: archive.parent.name)
 def test_the_records_of_every_release_open_whole(servers, archive, source):
-    records, seed = start_sample(servers, archive, source), f"{HOST}:{servers.cluster_ports[NODES[0]]}"
+    records, seed = unpack_sample(servers, archive, source), f"{HOST}:{servers.cluster_ports[NODES[0]]}"
+    servers.start(*NODES)
 
     def cli(*words):
         return subprocess.check_output([os.environ["CLI"], "--connect", seed, *words], text=True, timeout=TIMEOUT)
@@ -55,8 +56,31 @@ def test_the_records_of_every_release_open_whole(servers, archive, source):
         assert client.set(key, "later", xx=True) and client.get(key) == "later"
 
 
+@pytest.mark.parametrize("archive", SAMPLES, ids=lambda archive: archive.parent.name)
+def test_the_records_of_every_release_open_with_one_member_missing(servers, archive):
+    # Only the first two were in sync. After their crash, either would wait for the other until the repair delay ends.
+    records, (*present, missing) = unpack_sample(servers, archive, "node-*"), NODES
+
+    def call(nodes, *command):
+        """Returns the first reply that is no error, which is that of the key's primary."""
+        replies = (Raw(servers.ports[node]).call(*command) for node in nodes)
+        return next((reply for reply in replies if not reply.startswith(b"-")), None)
+
+    def read(nodes):
+        replies = {key: eventually(partial(call, nodes, "GET", key)) for key in records}
+        return {key: reply.decode().split("\r\n")[1] for key, reply in replies.items()}
+
+    servers.launch(*present)
+    assert read(present) == records
+    for key in records:
+        assert eventually(partial(call, present, "SET", key, "later")) == b"+OK\r\n"
+    servers.start(missing)
+    assert read(NODES) == dict.fromkeys(records, "later")
+
+
 def test_commands_that_an_older_build_cannot_apply_wait_for_the_version(servers):
-    start_sample(servers, RELEASES / "56d6c244/resp.tar.xz", "node-*", CLUSTERKIT_HOLD_VERSION="true")
+    unpack_sample(servers, RELEASES / "56d6c244/resp.tar.xz", "node-*", CLUSTERKIT_HOLD_VERSION="true")
+    servers.start(*NODES)
 
     def primary():
         connections = (Raw(servers.ports[node]) for node in NODES)

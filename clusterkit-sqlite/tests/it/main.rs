@@ -7,6 +7,7 @@
 mod cluster;
 mod files;
 mod migrations;
+mod releases;
 mod rows;
 mod shelf;
 mod statements;
