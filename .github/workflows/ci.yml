@@ -19,7 +19,7 @@ jobs:
     steps:
       - uses: actions/checkout@v7
         with:
-          # The compatibility checks build earlier releases.
+          # The steps `compat` and `migrate` check out earlier releases.
           fetch-depth: 0
       - uses: mamba-org/setup-micromamba@v3
       - uses: Swatinem/rust-cache@v2

@@ -79,14 +79,6 @@ def test_carts_survive_a_join_a_drain_and_a_kill(cluster, language, command, por
         assert request(port + 54, "/carts/ann") == (200, ["fig", "pear"])
 
 
-def test_a_new_python_project_passes_its_test(tmp_path):
-    subprocess.run([CLI, "new", "--python", "rooms"], cwd=tmp_path, check=True)
-    path = os.pathsep.join([os.path.dirname(AGENT), os.path.dirname(CLI), os.environ["PATH"]])
-    subprocess.run(
-        [sys.executable, "-m", "pytest"], cwd=tmp_path / "rooms", env=os.environ | {"PATH": path}, check=True
-    )
-
-
 def test_replication_by_hooks_acknowledges_no_write_below_min_in_sync(cluster):
     cluster.is_sidecar, cluster.variables["CLUSTERKIT_MIN_IN_SYNC"] = True, "2"
     cluster.flags = ["--key", "segment:1", "--hooks", "/clusterkit", "--health-timeout", "2s"]

@@ -3,26 +3,40 @@
 //! that are marked `no_run`.
 //!
 //! The documentation tests run all other programs on the front pages.
+//!
+//! `cargo xtask compat` sets `RELEASED_MANUAL` to a folder with the pages of the previous release, and with its
+//! templates. Their programs then take the place of today's.
 
 use std::error::Error;
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
+/// How a file holds its programs.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Form {
+    Page,
+    /// The documentation at the top of a crate's `lib.rs`.
+    FrontPage,
+    /// The whole file is one program, with its tests.
+    Template,
+}
+
 fn main() -> Result<(), Box<dyn Error>> {
     let home = PathBuf::from(env::var("CARGO_MANIFEST_DIR")?);
-    let root = home
-        .ancestors()
-        .nth(2)
-        .ok_or("the crate is in a workspace")?;
+    let workspace = home.ancestors().nth(2);
+    let workspace = workspace.ok_or("the crate is in a workspace")?;
+    println!("cargo::rerun-if-env-changed=RELEASED_MANUAL");
+    let released = env::var_os("RELEASED_MANUAL").map(PathBuf::from);
+    let root = released.as_deref().unwrap_or(workspace);
     let out = PathBuf::from(env::var("OUT_DIR")?);
     let mut code = String::new();
     let mut table = String::new();
-    for (path, is_front_page) in pages(root)? {
+    for (path, form) in pages(root)? {
         println!("cargo::rerun-if-changed={}", path.display());
         let name = path.strip_prefix(root)?.display().to_string();
         let text = fs::read_to_string(&path)?;
-        for (line, program) in programs(&text, is_front_page) {
+        for (line, program) in programs(&text, form) {
             if name == "README.md" && table.is_empty() {
                 fs::write(out.join("readme.rs"), &program)?;
             }
@@ -47,9 +61,9 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(fs::write(out.join("printed.rs"), table + &code)?)
 }
 
-/// Returns every page of the documentation, and whether it is the front page of a crate.
-fn pages(root: &Path) -> Result<Vec<(PathBuf, bool)>, Box<dyn Error>> {
-    let mut pages = vec![(root.join("README.md"), false)];
+/// Returns every file of the documentation that may have programs.
+fn pages(root: &Path) -> Result<Vec<(PathBuf, Form)>, Box<dyn Error>> {
+    let mut pages = vec![(root.join("README.md"), Form::Page)];
     println!("cargo::rerun-if-changed={}", root.join("docs").display());
     let mut folders = vec![root.join("docs")];
     while let Some(folder) = folders.pop() {
@@ -58,12 +72,15 @@ fn pages(root: &Path) -> Result<Vec<(PathBuf, bool)>, Box<dyn Error>> {
             if path.is_dir() {
                 folders.push(path);
             } else if path.extension().is_some_and(|extension| extension == "md") {
-                pages.push((path, false));
+                pages.push((path, Form::Page));
             }
         }
     }
     for member in fs::read_dir(root)? {
-        pages.push((member?.path().join("src/lib.rs"), true));
+        pages.push((member?.path().join("src/lib.rs"), Form::FrontPage));
+    }
+    for template in fs::read_dir(root.join("templates")).into_iter().flatten() {
+        pages.push((template?.path(), Form::Template));
     }
     pages.retain(|(path, _)| path.is_file());
     pages.sort();
@@ -71,7 +88,11 @@ fn pages(root: &Path) -> Result<Vec<(PathBuf, bool)>, Box<dyn Error>> {
 }
 
 /// Returns the programs of a page, each with the line where it begins.
-fn programs(page: &str, is_front_page: bool) -> Vec<(usize, String)> {
+fn programs(page: &str, form: Form) -> Vec<(usize, String)> {
+    if form == Form::Template {
+        return vec![(1, page.to_owned())];
+    }
+    let is_front_page = form == Form::FrontPage;
     let mut found = Vec::new();
     let mut program: Option<(usize, String)> = None;
     for (at, line) in page.lines().enumerate() {

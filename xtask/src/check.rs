@@ -9,17 +9,17 @@ use std::process::Command;
 use anyhow::{Context, bail, ensure};
 use clap::{Args, ValueEnum};
 use console::style;
+use xtask_launcher::command;
 use xtask_launcher::suite::{self, MIGRATED, OUTSIDE, Tests};
-use xtask_launcher::{command, works};
 
 use crate::clippy_build::cargo_as_clippy;
 use crate::clock::{Stopwatch, human};
-use crate::harness::{ControlPlane, Etcd, ProgramArgs, RELEASES};
+use crate::harness::{ControlPlane, Etcd, ProgramArgs};
 use crate::migrate::converter_cargo;
 use crate::platforms::target::Target;
 use crate::platforms::{dist, emulated};
-use crate::skipped::Skipped;
-use crate::workspace::{self, run_command};
+use crate::skipped::{Skipped, needs};
+use crate::workspace::{self, PYTEST, run_command};
 use crate::{compat, dev, features, packages, tidy, weight};
 use summary::{Incomplete, Report, summarize};
 
@@ -29,7 +29,7 @@ pub(crate) struct TestArgs {
     /// Run only this step (repeatable).
     #[arg(long = "step", value_enum)]
     steps: Vec<Step>,
-    /// Run every step: also lints, the compatibility guards, clusters of real processes, external tools and long runs.
+    /// Run every step: also lints, the compatibility check, clusters of real processes, external tools and long runs.
     #[arg(long, conflicts_with = "steps")]
     full: bool,
     /// Stop at the first step that fails.
@@ -95,7 +95,7 @@ enum Step {
     ClippyClient,
     /// `cargo doc` with warnings denied.
     Docs,
-    /// `cargo xtask compat`
+    /// `cargo xtask compat`. Needs the git history, and what `agent` does.
     Compat,
     /// The converter for format 1, and `kv` on what it makes of the samples. Needs the git history.
     Migrate,
@@ -143,12 +143,8 @@ enum Step {
     Workflows,
     /// The fuzz targets compile.
     Fuzz,
-    /// The programs of the releases before the latest one compile. Needs the git history.
-    OldPrograms,
-    /// Rolling upgrades from older builds, which are compiled first.
+    /// Rolling upgrades from the previous release, which is compiled first.
     Upgrade,
-    /// The Python tests of the releases since 0.1.3 on the current package and binaries. Needs what `agent` and `go` do, and the git history.
-    OldPython,
     /// Six nodes balance a skewed load, also in the dashboard. Only a release build sustains that load on two cores.
     Balancing,
     /// The files of `deploy` as containers. Needs Docker.
@@ -172,7 +168,6 @@ const AGENT: &str = "clusterkit-agent";
 const SEEDED_PACKAGES: [&str; 2] = ["clusterkit-replica", "clusterkit-sim"];
 const MYPY: &str = "mypy --strict --cache-dir target/mypy";
 const PYTHON_PACKAGE: &str = "python3 -m pip show clusterkit-python";
-const PYTEST: &str = "python3 -B -m pytest -q -p no:cacheprovider";
 const BUCKET: &str = "--manifest-path clusterkit-examples/bucket/Cargo.toml";
 const HIQLITE: &str = "--manifest-path xtask/hiqlite/Cargo.toml";
 
@@ -292,20 +287,7 @@ impl Step {
             Self::Fuzz => {
                 cargo("build --locked --manifest-path fuzz/Cargo.toml --target-dir target")
             }
-            Self::Upgrade => scenarios(&[
-                "rolling-upgrade",
-                "rolling-upgrade-kv",
-                "rolling-upgrade-012",
-                "rolling-upgrade-012-db",
-                "rolling-upgrade-013",
-                "rolling-upgrade-013-db",
-                "rolling-upgrade-014",
-                "rolling-upgrade-014-db",
-                "rolling-upgrade-latest",
-                "rolling-upgrade-database",
-            ]),
-            Self::OldPrograms => compat::check_programs(&RELEASES[..RELEASES.len() - 1]),
-            Self::OldPython => old_python(),
+            Self::Upgrade => scenarios(&["rolling-upgrade", "rolling-upgrade-database"]),
             Self::Balancing => {
                 xtask("cluster-test --release --scenario balancing --scenario dashboard-load")
             }
@@ -383,15 +365,6 @@ pub(crate) fn run(args: &TestArgs, cli: &clap::Command) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Skips the step unless the command `probe` succeeds.
-fn needs(probe: &str) -> anyhow::Result<()> {
-    ensure!(
-        works(probe),
-        Skipped(format!("`{probe}` does not work here"))
-    );
-    Ok(())
-}
-
 fn needs_etcd() -> anyhow::Result<()> {
     Etcd::check_installed().map_err(|missing| Skipped(missing.to_string()).into())
 }
@@ -460,17 +433,6 @@ fn agent_tests(marks: &str) -> anyhow::Result<()> {
     let mut pytest = command(&format!("{PYTEST} {AGENT}/tests -m {marks}"));
     pytest.env("AGENT", build(AGENT)?);
     run_command(pytest.env("CLI", build("clusterkit")?))
-}
-
-fn old_python() -> anyhow::Result<()> {
-    needs(PYTHON_PACKAGE)?;
-    needs("python3 -m pip show gunicorn")?;
-    let run = compat::python_tests::run;
-    match needs_etcd().and_then(|()| needs("go version")) {
-        Ok(()) => run(PYTEST),
-        Err(skipped) => run(&format!("{PYTEST} -m not(go)and(not(etcd))"))
-            .and(Err(Incomplete::because(&skipped))),
-    }
 }
 
 fn resp() -> anyhow::Result<()> {

@@ -60,7 +60,7 @@ enum Task {
     Test(check::TestArgs),
     /// Check the repository's layers, public API, import circles and documentation links.
     Tidy,
-    /// Check that applications written against a release still compile, and that its public API is intact.
+    /// Check that what the previous release's manual shows works with this build, or has an upgrade step.
     Compat,
     /// Check the crates that our libraries pull in, and the size of the README's program, against their budgets.
     Weight(weight::WeightArgs),

@@ -2,6 +2,9 @@
 
 use std::fmt;
 
+use anyhow::ensure;
+use xtask_launcher::works;
+
 /// The error of a step that cannot run on this machine, with the reason. It is a failure only with `--deny-skips`.
 #[derive(Debug)]
 pub(crate) struct Skipped(pub(crate) String);
@@ -13,3 +16,12 @@ impl fmt::Display for Skipped {
 }
 
 impl std::error::Error for Skipped {}
+
+/// Skips the step unless the command `probe` succeeds.
+pub(crate) fn needs(probe: &str) -> anyhow::Result<()> {
+    ensure!(
+        works(probe),
+        Skipped(format!("`{probe}` does not work here"))
+    );
+    Ok(())
+}

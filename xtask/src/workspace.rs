@@ -7,6 +7,9 @@ use anyhow::{Context, ensure};
 use serde_json::Value;
 pub(crate) use xtask_launcher::{cargo, root};
 
+/// The command line of pytest, with which it leaves no files in the workspace.
+pub(crate) const PYTEST: &str = "python3 -B -m pytest -q -p no:cacheprovider";
+
 /// Runs `command` in the root of the workspace, with its output on the terminal.
 pub(crate) fn run_command(command: &mut Command) -> anyhow::Result<()> {
     Ok(xtask_launcher::run_command(command)?)

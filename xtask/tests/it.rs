@@ -11,7 +11,7 @@ fn a_scenario_without_its_tool_is_skipped_by_name() {
         ("containers", "docker"),
         ("systemd", "systemd-nspawn"),
         ("seeds-one-name", "`ip`"),
-        ("rolling-upgrade-latest", "git"),
+        ("rolling-upgrade", "git"),
     ];
     let no_tools = tempfile::tempdir().unwrap();
     let mut xtask = Command::new(env!("CARGO_BIN_EXE_xtask"));

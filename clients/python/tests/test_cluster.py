@@ -121,7 +121,9 @@ def cluster(tmp_path_factory):
 
 
 def test_the_example_of_the_readme_runs(cluster):
-    readme = (Path(__file__).parent.parent / "README.md").read_text(encoding="utf-8")
+    # `cargo xtask compat` names the manual of the previous release.
+    manual = Path(os.environ.get("RELEASED_MANUAL", Path(__file__).parents[3]))
+    readme = (manual / "clients/python/README.md").read_text(encoding="utf-8")
     (example,) = re.findall(r"^```python\n(.*?)^```", readme, re.MULTILINE | re.DOTALL)
     first, token = cluster.first, cluster.credentials["token"]
     environment = {**os.environ, "SEEDS": first.address, "TOKEN": token, "DATA_DIR": str(first.directory)}

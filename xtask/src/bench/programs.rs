@@ -7,9 +7,11 @@ use anyhow::ensure;
 
 use super::row::{Missing, Outcome};
 use crate::harness::{
-    FORMAT_1_RELEASE, OBJECTS_RELEASE, ProgramArgs, build_example, build_hiqlite,
-    build_released_kv, build_small,
+    FORMAT_1_RELEASE, ProgramArgs, build_example, build_hiqlite, build_released_kv, build_small,
 };
+
+/// The last release whose store `OnDisk` had no write buffer: 0.1.4.
+const UNBUFFERED_RELEASE: &str = "56d6c244";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Program {
@@ -52,7 +54,7 @@ impl Program {
     fn build(self) -> Outcome<PathBuf> {
         Ok(match self {
             Self::FirstKv => build_released_kv(FORMAT_1_RELEASE)?,
-            Self::UnbufferedKv => build_released_kv(OBJECTS_RELEASE)?,
+            Self::UnbufferedKv => build_released_kv(UNBUFFERED_RELEASE)?,
             Self::Embed => build_small(self.name())?,
             Self::Sqlite => build_example(self.name(), &["--release"])?,
             Self::MeasureHiqlite => build_hiqlite(self.name())?,

@@ -1,49 +1,47 @@
-//! `cargo xtask compat`: checks that applications written against a release still compile and run.
+//! `cargo xtask compat`: checks that what the manual of the previous release shows works with this build.
 //!
-//! `listing` compares today's public interface with the checked-in one; `rust`, `external`, `served` and `python`
-//! collect it. `programs` generates the programs of the releases for the package `compat`, which is compiled here.
-//! The programs of older releases, and `python_tests`, are separate steps of `cargo xtask test --full`.
+//! `names` finds the variables, flags, routes and metrics that are gone, and `programs` runs the programs and
+//! templates. A break passes only with its upgrade step in the changelog, which `steps` reads.
 
-mod external;
-mod listing;
+mod files;
+mod flags;
+mod names;
 mod programs;
-mod python;
-pub(crate) mod python_tests;
-mod rust;
-mod served;
-mod tokens;
-mod unstable;
+mod source;
+mod steps;
 
-use anyhow::Context;
+use std::fs;
 
-use crate::clippy_build::cargo_as_clippy;
-use crate::harness::{LATEST_RELEASE, RELEASES, check_out};
-use crate::workspace::{root, run_command};
+use anyhow::anyhow;
 
-/// The checked-in listing, relative to the root of the workspace.
-const LISTING: &str = "compat/interface.txt";
+use crate::harness::{PREVIOUS_RELEASE, check_out};
+use crate::workspace::root;
+use steps::UpgradeSteps;
 
-/// Compiles the frozen programs of `releases` against the current crates.
-pub(crate) fn check_programs(releases: &[&str]) -> anyhow::Result<()> {
-    let programs = programs::generate(&root()?, releases)?;
-    let mut check = cargo_as_clippy("check")?;
-    if releases.contains(&RELEASES[0]) {
-        check.arg("--features=compat/redb");
-    }
-    run_command(check.arg("--lib").env("FROZEN_PROGRAMS", programs))
-        .context("the programs of the releases do not compile against the current crates")
+/// The pages for those who change ClusterKit. They promise nothing to users.
+const INTERNAL_PAGES: [&str; 2] = ["docs/develop.md", "docs/source.md"];
+
+pub(crate) fn run() -> anyhow::Result<()> {
+    let root = root()?;
+    // A new error, because `Skipped` would let a clone without the history pass.
+    let release = check_out(&root, PREVIOUS_RELEASE)
+        .map_err(|error| anyhow!("the compatibility check needs the git history: {error:#}"))?;
+    let changelog = fs::read_to_string(root.join("CHANGELOG.md"))?;
+    let steps = UpgradeSteps::parse(&changelog, env!("CARGO_PKG_VERSION"));
+    let manual = files::read(&release, is_in_manual)?;
+
+    let mut promised = names::defined(&release)?;
+    promised.retain(|name| manual.values().any(|page| name.is_shown_in(page)));
+    names::check(&promised, &names::defined(&root)?, &steps)?;
+    println!(
+        "the {} variables, flags, routes and metrics of release {PREVIOUS_RELEASE} exist, or have an upgrade step",
+        promised.len()
+    );
+    programs::run(&root, &release, manual, &steps)
 }
 
-/// Compiles the programs of the latest release, and compares the interface with the listing. Additions are written
-/// to the listing.
-pub(crate) fn run() -> anyhow::Result<()> {
-    // First, because the listing may be skipped.
-    check_programs(&[LATEST_RELEASE])?;
-    let root = root()?;
-    let mut current = rust::items(&root)?;
-    current.extend(external::items(&root)?);
-    current.extend(served::items(&root)?);
-    current.extend(python::items(&root)?);
-    let released = listing::read(&check_out(&root, LATEST_RELEASE)?.join(LISTING))?;
-    listing::update(&root.join(LISTING), &released, &current)
+fn is_in_manual(path: &str) -> bool {
+    let is_page = path.starts_with("docs/") && path.ends_with(".md");
+    is_page && !INTERNAL_PAGES.contains(&path)
+        || ["README.md", "clients/python/README.md", "docs/openapi.json"].contains(&path)
 }

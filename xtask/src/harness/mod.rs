@@ -54,8 +54,7 @@ pub(crate) use node_args::{ControlPlane, NodeArgs, PeerTransport, Profile, Store
 pub(crate) use observe::NodeRow;
 pub(crate) use observe::{PartitionRow, View};
 pub(crate) use old_builds::{
-    Builds, FORMAT_1_RELEASE, FORMAT_2_RELEASE, FROZEN_FORMATS, LATEST_RELEASE, LOCKS_RELEASE,
-    OBJECTS_RELEASE, ON_DISK_RELEASE, RELEASES, build_released_kv, check_history, check_out,
+    Builds, FORMAT_1_RELEASE, PREVIOUS_RELEASE, build_released_kv, check_history, check_out,
 };
 use ports::Ports;
 pub(crate) use process::installed;
@@ -125,26 +124,12 @@ impl Member {
     /// Returns every partition for which the hook of this node was called. `kv` needs a log with
     /// [`HOOK_LOG_FILTER`].
     pub(crate) fn partitions_with_hooks(&self) -> anyhow::Result<BTreeSet<usize>> {
-        let called = self.hooks("partition")?;
-        Ok(called.iter().filter_map(|it| it.parse().ok()).collect())
-    }
-
-    /// Returns how often the hook of this node was called for a rejoin of `node`. Only the example `hooks` logs these
-    /// calls.
-    pub(crate) fn rejoin_hook_calls(&self, node: &str) -> anyhow::Result<usize> {
-        let called = self.hooks("rejoined")?;
-        Ok(called.iter().filter(|it| *it == node).count())
-    }
-
-    /// Returns the value of `field` in every line about a call of a hook that has this field.
-    fn hooks(&self, field: &str) -> anyhow::Result<Vec<String>> {
         let log = self.read_log()?;
-        let start = format!(" hook {field}=");
-        let values = log.lines().filter_map(|line| {
-            let (_, value) = line.split_once(&start)?;
-            value.split(' ').next().map(str::to_owned)
+        let partitions = log.lines().filter_map(|line| {
+            let (_, value) = line.split_once(" hook partition=")?;
+            value.split(' ').next()?.parse().ok()
         });
-        Ok(values.collect())
+        Ok(partitions.collect())
     }
 
     /// Returns the output of all its processes.

@@ -1,6 +1,6 @@
-//! [`Builds`]: one application, built with the current ClusterKit and with that of an older commit.
+//! The checkouts of releases, and [`Builds`]: `kv` of the previous release and of this build.
 //!
-//! The older commit is checked out below `target`, where its build is also kept.
+//! A release is checked out below `target`, where its build is also kept.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -12,66 +12,30 @@ use crate::skipped::Skipped;
 use crate::ui::headline;
 use crate::workspace::root;
 
-/// The first commit with the frozen formats: every later build reads its files and its messages.
-pub(crate) const FROZEN_FORMATS: &str = "617eb4bf582976f4d5ab2ef2bfe6b7698bb5c526";
+/// The commit of the previous release, 0.1.6. Its manual and its nodes must work with this build.
+pub(crate) const PREVIOUS_RELEASE: &str = "485d4729";
 /// The release with format 1. `xtask/migrate/core-f3c2f78/Cargo.toml` has the path of its checkout.
 pub(crate) const FORMAT_1_RELEASE: &str = "f3c2f78e7e0effaedb2336a9ece22b7c42fc5eca";
-/// The oldest release from which a cluster can be upgraded node by node.
-pub(crate) const FORMAT_2_RELEASE: &str = "65e241e";
-/// The first release with the store `OnDisk`: 0.1.2.
-pub(crate) const ON_DISK_RELEASE: &str = "92b8cec7";
-/// The first release with request ids, timers and locks: 0.1.3.
-pub(crate) const LOCKS_RELEASE: &str = "62fdec41";
-/// The first release with durable objects: 0.1.4.
-pub(crate) const OBJECTS_RELEASE: &str = "56d6c244";
-/// The first release with feature level 10: 0.1.5.
-const LEVEL_10_RELEASE: &str = "6dd951df";
-/// The commits of all releases, oldest first.
-pub(crate) const RELEASES: &[&str] = &[
-    "f3c2f78",
-    FORMAT_2_RELEASE,
-    ON_DISK_RELEASE,
-    LOCKS_RELEASE,
-    OBJECTS_RELEASE,
-    LEVEL_10_RELEASE,
-];
-/// The newest release.
-pub(crate) const LATEST_RELEASE: &str = RELEASES[RELEASES.len() - 1];
 
-/// The two builds.
+/// The two builds of `kv`.
 #[derive(Clone, Debug)]
 pub(crate) struct Builds {
-    /// The binary with the ClusterKit of the older commit.
+    /// The binary of the previous release.
     pub(crate) old: PathBuf,
-    /// The binary with the current ClusterKit.
+    /// The binary of this build.
     pub(crate) new: PathBuf,
 }
 
 impl Builds {
-    /// Builds `hooks`, which has no protocol of its own between nodes, as it is today and with the first commit with
-    /// the frozen formats. That commit lacks the example, so it gets the source of 0.1.5.
-    pub(crate) fn of_hooks() -> anyhow::Result<Self> {
-        const SOURCE: &str = "clusterkit-examples/src/bin/hooks.rs";
-        let root = root()?;
-        let checkout = check_out(&root, FROZEN_FORMATS)?;
-        let source = check_out(&root, LEVEL_10_RELEASE)?.join(SOURCE);
-        copy_changed(&source, &checkout.join(SOURCE))?;
-        Self::of("hooks", &checkout)
-    }
-
-    /// Builds `kv` as it is today, and as it was in the commit `release`.
-    pub(crate) fn of_kv(release: &str) -> anyhow::Result<Self> {
-        Self::of("kv", &check_out(&root()?, release)?)
-    }
-
-    /// Builds both, with the output of cargo on the terminal. The first build in `checkout` takes
+    /// Builds both, with the output of cargo on the terminal. The first build of the release takes
     /// some minutes, because it compiles all dependencies.
-    fn of(program: &str, checkout: &Path) -> anyhow::Result<Self> {
+    pub(crate) fn of_kv() -> anyhow::Result<Self> {
+        let checkout = check_out(&root()?, PREVIOUS_RELEASE)?;
         headline("build");
-        let new = build(&root()?, program, &[])?;
+        let new = build(&root()?, "kv", &[])?;
         headline(&format!("build in {}", checkout.display()));
-        let options = ["--package=clusterkit-examples", &target_option(checkout)];
-        let old = build_apart(checkout, program, &options)?;
+        let options = ["--package=clusterkit-examples", &target_option(&checkout)];
+        let old = build_apart(&checkout, "kv", &options)?;
         Ok(Self { old, new })
     }
 }
@@ -95,7 +59,7 @@ pub(crate) fn check_history(repository: &Path, commit: &str) -> anyhow::Result<(
     let found = find.stderr(Stdio::null()).status();
     if !found.context("cannot run git")?.success() {
         bail!(Skipped(format!(
-            "this clone lacks the commit {commit}, with which the old program is built: a shallow clone \
+            "this clone lacks the commit {commit} of a release: a shallow clone \
              has only the newest commits, and `git fetch --unshallow` gets the others"
         )));
     }
@@ -129,15 +93,6 @@ fn git(repository: &Path) -> Command {
     let mut git = Command::new("git");
     git.current_dir(repository);
     git
-}
-
-/// Copies a file if the contents differ, because cargo builds again after every copy.
-fn copy_changed(from: &Path, to: &Path) -> anyhow::Result<()> {
-    let content = std::fs::read(from).with_context(|| format!("cannot read {}", from.display()))?;
-    if std::fs::read(to).is_ok_and(|present| present == content) {
-        return Ok(());
-    }
-    std::fs::write(to, content).with_context(|| format!("cannot write {}", to.display()))
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! `cargo xtask release`: freezes the checked-out commit as a release, which every later build is tested against.
 //!
-//! `data` records its data directories. `compat` takes its programs from git.
+//! `data` records its data directories. `compat` takes its manual from git.
 
 mod data;
 
@@ -21,10 +21,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
     let commit = git(&root, &["rev-parse", "--short=8", "HEAD"])?;
     data::record(&root, &commit)?;
     println!("release {commit} is recorded: commit the new files, and never change them");
-    println!(
-        "add it to RELEASES in xtask/src/harness/old_builds.rs, and to docs/guides/operations/upgrade.md"
-    );
-    println!("record the samples `objects` and `resp` as docs/develop.md describes");
+    println!("follow the other steps of \"Recording a release\" in docs/develop.md");
     Ok(())
 }
 

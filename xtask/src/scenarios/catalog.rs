@@ -43,10 +43,7 @@ use super::register::Registers;
 use super::writer::Writer;
 use crate::clock::human;
 use crate::convergence;
-use crate::harness::{
-    Cluster, FORMAT_2_RELEASE, LATEST_RELEASE, LOCKS_RELEASE, Mark, Network, NetworkArg, NodeArgs,
-    OBJECTS_RELEASE, ON_DISK_RELEASE, Store,
-};
+use crate::harness::{Cluster, Mark, Network, NetworkArg, NodeArgs, Store};
 use crate::kv::Records;
 
 use bootstrap::Seeds;
@@ -220,42 +217,8 @@ impl Test {
             Scenario::ScaleIn => self.scale_in().await?,
             Scenario::Strangers => self.strangers().await?,
             Scenario::Systemd => return self.systemd(),
-            Scenario::RollingUpgrade => return self.rolling_upgrade().await,
-            Scenario::RollingUpgradeKv => {
-                return self.rolling_upgrade_kv(FORMAT_2_RELEASE, Store::Disk).await;
-            }
-            Scenario::RollingUpgrade012 => {
-                return self.rolling_upgrade_kv(ON_DISK_RELEASE, Store::Disk).await;
-            }
-            Scenario::RollingUpgrade012Database => {
-                return self
-                    .rolling_upgrade_kv(ON_DISK_RELEASE, Store::Database)
-                    .await;
-            }
-            Scenario::RollingUpgrade013 => {
-                return self.rolling_upgrade_kv(LOCKS_RELEASE, Store::Disk).await;
-            }
-            Scenario::RollingUpgrade013Database => {
-                return self
-                    .rolling_upgrade_kv(LOCKS_RELEASE, Store::Database)
-                    .await;
-            }
-            Scenario::RollingUpgrade014 => {
-                return self.rolling_upgrade_kv(OBJECTS_RELEASE, Store::Disk).await;
-            }
-            Scenario::RollingUpgrade014Database => {
-                return self
-                    .rolling_upgrade_kv(OBJECTS_RELEASE, Store::Database)
-                    .await;
-            }
-            Scenario::RollingUpgradeLatest => {
-                return self.rolling_upgrade_kv(LATEST_RELEASE, Store::Disk).await;
-            }
-            Scenario::RollingUpgradeDatabase => {
-                return self
-                    .rolling_upgrade_kv(LATEST_RELEASE, Store::Database)
-                    .await;
-            }
+            Scenario::RollingUpgrade => self.rolling_upgrade(Store::Disk).await?,
+            Scenario::RollingUpgradeDatabase => self.rolling_upgrade(Store::Database).await?,
             Scenario::MixedTransports => return self.mixed_transports().await,
             Scenario::KillOneOfTwo => return self.kill_one_of_two().await,
             Scenario::KillTwoOfThree => return self.kill_two_of_three().await,

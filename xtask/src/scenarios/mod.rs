@@ -1,13 +1,11 @@
 //! `cargo xtask cluster-test`: injects faults into clusters of real processes while clients write,
 //! and checks the result.
 //!
-//! `catalog` has the scenarios, `writer` and `register` write in the background, `embedded` has the load for nodes
-//! without `kv`, and `audit` checks the records at the end. The simulator runs deterministic clusters in one process
-//! instead.
+//! `catalog` has the scenarios, `writer` and `register` write in the background, and `audit` checks the records at the
+//! end. The simulator runs deterministic clusters in one process instead.
 
 mod audit;
 mod catalog;
-mod embedded;
 mod register;
 mod writer;
 
@@ -32,9 +30,6 @@ pub(crate) struct ClusterTestArgs {
     /// Run only this scenario (repeatable).
     #[arg(long = "scenario", value_enum, value_name = "NAME")]
     scenarios: Vec<Scenario>,
-    /// Also upgrade from the releases before the latest one. Each is compiled first.
-    #[arg(long, conflicts_with = "scenarios")]
-    older_releases: bool,
     /// Seed that determines the affected nodes and the written data (default: from the clock;
     /// always printed).
     #[arg(long)]
@@ -82,9 +77,7 @@ pub(crate) fn run(args: &ClusterTestArgs) -> anyhow::Result<()> {
     }
     let mut scenarios = if args.scenarios.is_empty() {
         let all = Scenario::value_variants().iter().copied();
-        all.filter(|scenario| scenario.is_default())
-            .filter(|scenario| args.older_releases || !scenario.builds_older_release())
-            .collect()
+        all.filter(|scenario| scenario.is_default()).collect()
     } else {
         args.scenarios.clone()
     };

@@ -17,38 +17,14 @@ const WORKERS: u64 = 4;
 /// Timeout for a write, after which its outcome counts as unknown. This is the default of the
 /// client.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The place where a [`Writer`] writes its records.
-pub(super) trait Destination: Send + Sync + 'static {
-    /// Pause between two writes of a worker.
-    const PACE: Duration;
-
-    /// Writes a record. `Ok` means that the write is acknowledged, an error that its outcome is
-    /// unknown.
-    fn put(
-        &self,
-        key: &str,
-        value: &[u8],
-        timeout: Duration,
-    ) -> impl Future<Output = anyhow::Result<()>> + Send;
-}
-
-impl Destination for Records {
-    /// Short enough to keep every partition busy, and long enough to leave the machine to the
-    /// cluster.
-    const PACE: Duration = Duration::from_millis(8);
-
-    async fn put(&self, key: &str, value: &[u8], timeout: Duration) -> anyhow::Result<()> {
-        Self::put(self, key, value, timeout).await
-    }
-}
+/// Pause between two writes of a worker: short enough to keep every partition busy, and long enough to leave the
+/// machine to the cluster.
+const PACE: Duration = Duration::from_millis(8);
 
 /// The results of all writes so far.
 #[derive(Debug, Default)]
 struct Ledger {
     acknowledged: Vec<(String, Vec<u8>)>,
-    /// Number of acknowledged records in earlier clusters.
-    earlier: usize,
     unknown: usize,
     slowest: Duration,
     last_error: Option<String>,
@@ -78,7 +54,7 @@ impl Writer {
     }
 
     /// Writes records to `records` until [`Self::finish`]. All keys begin with `prefix`.
-    pub(super) fn start<D: Destination>(&mut self, records: &Arc<D>, prefix: &str) {
+    pub(super) fn start(&mut self, records: &Arc<Records>, prefix: &str) {
         self.stop.store(false, Ordering::Relaxed);
         for _ in 0..WORKERS {
             let worker = self.started;
@@ -94,8 +70,8 @@ impl Writer {
                 let mut number = 0;
                 while !stop.load(Ordering::Relaxed) {
                     number += 1;
-                    write(&*records, &ledger, format!("{prefix}/{number}"), &mut rng).await;
-                    tokio::time::sleep(D::PACE).await;
+                    write(&records, &ledger, format!("{prefix}/{number}"), &mut rng).await;
+                    tokio::time::sleep(PACE).await;
                 }
             });
         }
@@ -141,31 +117,19 @@ impl Writer {
         Ok(())
     }
 
-    /// Forgets the acknowledged records, because the next cluster does not have them.
-    pub(super) fn forget(&self) {
-        let mut ledger = lock(&self.ledger);
-        ledger.earlier += ledger.acknowledged.len();
-        ledger.acknowledged.clear();
-    }
-
     /// Returns the number of writes and the slowest one.
     pub(super) fn summary(&self) -> String {
         let ledger = lock(&self.ledger);
         format!(
             "{} acknowledged, {} unknown, slowest {}",
-            ledger.earlier + ledger.acknowledged.len(),
+            ledger.acknowledged.len(),
             ledger.unknown,
             human(ledger.slowest)
         )
     }
 }
 
-async fn write(
-    records: &impl Destination,
-    ledger: &Mutex<Ledger>,
-    key: String,
-    rng: &mut fastrand::Rng,
-) {
+async fn write(records: &Records, ledger: &Mutex<Ledger>, key: String, rng: &mut fastrand::Rng) {
     let length = rng.u64(..6);
     let value: Vec<u8> = (0..length)
         .flat_map(|_| rng.u64(..).to_le_bytes())

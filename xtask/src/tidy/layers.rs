@@ -117,9 +117,8 @@ const LAYERS: &[(&str, &[&str])] = &[
 ];
 
 /// Unpublished packages above all layers, which may use every crate.
-const LEAVES: [&str; 6] = [
+const LEAVES: [&str; 5] = [
     "benches",
-    "compat",
     "manual",
     "sim-disk",
     "workspace-features",

@@ -54,8 +54,11 @@ fn the_documentation_runs_as_printed() {
     } else if env::var_os(ISOLATED).is_some() || !may_isolate() {
         run_programs(|kind| kind != Kind::Client);
         run_cluster();
-        run_first_program();
-        run_notes();
+        // These two pair today's pages with their programs.
+        if option_env!("RELEASED_MANUAL").is_none() {
+            run_first_program();
+            run_notes();
+        }
     } else {
         let isolated = isolate("exec \"$0\" \"$@\"")
             .arg(env::current_exe().unwrap())

@@ -71,20 +71,6 @@ pub(in crate::scenarios) enum Scenario {
     Rollout,
     ScaleIn,
     RollingUpgrade,
-    RollingUpgradeKv,
-    #[value(name = "rolling-upgrade-012")]
-    RollingUpgrade012,
-    #[value(name = "rolling-upgrade-012-db")]
-    RollingUpgrade012Database,
-    #[value(name = "rolling-upgrade-013")]
-    RollingUpgrade013,
-    #[value(name = "rolling-upgrade-013-db")]
-    RollingUpgrade013Database,
-    #[value(name = "rolling-upgrade-014")]
-    RollingUpgrade014,
-    #[value(name = "rolling-upgrade-014-db")]
-    RollingUpgrade014Database,
-    RollingUpgradeLatest,
     RollingUpgradeDatabase,
     Strangers,
     Systemd,
@@ -245,20 +231,10 @@ impl Scenario {
             Self::Strangers => {
                 "a secured cluster rejects unauthenticated callers; members rejoin although their certificates have expired"
             }
-            Self::RollingUpgradeKv => {
-                "a secured kv goes from 0.1.1 to the current build, back, and forward, during writes"
-            }
-            Self::RollingUpgrade012 => "as rolling-upgrade-kv, from 0.1.2",
-            Self::RollingUpgrade012Database => "as rolling-upgrade-012, with STORE=database",
-            Self::RollingUpgrade013 => "as rolling-upgrade-kv, from 0.1.3",
-            Self::RollingUpgrade013Database => "as rolling-upgrade-013, with STORE=database",
-            Self::RollingUpgrade014 => "as rolling-upgrade-kv, from 0.1.4",
-            Self::RollingUpgrade014Database => "as rolling-upgrade-014, with STORE=database",
-            Self::RollingUpgradeLatest => "as rolling-upgrade-kv, from the latest release",
-            Self::RollingUpgradeDatabase => "as rolling-upgrade-latest, with STORE=database",
             Self::RollingUpgrade => {
-                "three nodes go from an older build to the current one; then two of three, and back"
+                "a secured kv goes from the previous release to this build, back, and forward, during writes"
             }
+            Self::RollingUpgradeDatabase => "as rolling-upgrade, with STORE=database",
             Self::MixedTransports => {
                 "every other node sends over gRPC: kill -9 of one node of each kind, restart"
             }
@@ -322,9 +298,6 @@ impl Scenario {
                 | Self::SeedsInOrder
                 | Self::Strangers,
             ) => Some("on etcd, the nodes have no seeds"),
-            (ControlPlane::Etcd, Self::RollingUpgrade | Self::RollingUpgradeKv) => {
-                Some("the older builds run only on Raft")
-            }
             (ControlPlane::Etcd, Self::Containers | Self::Systemd) => {
                 Some("its files in `deploy` run on Raft")
             }
@@ -392,14 +365,6 @@ impl Scenario {
             | Self::Containers
             | Self::Rollout
             | Self::RollingUpgrade
-            | Self::RollingUpgradeKv
-            | Self::RollingUpgrade012
-            | Self::RollingUpgrade012Database
-            | Self::RollingUpgrade013
-            | Self::RollingUpgrade013Database
-            | Self::RollingUpgrade014
-            | Self::RollingUpgrade014Database
-            | Self::RollingUpgradeLatest
             | Self::RollingUpgradeDatabase
             | Self::Strangers
             | Self::Systemd
@@ -423,28 +388,12 @@ impl Scenario {
         )
     }
 
-    /// Returns true if the scenario compiles a release before the latest one.
-    pub(in crate::scenarios) const fn builds_older_release(self) -> bool {
-        matches!(
-            self,
-            Self::RollingUpgrade
-                | Self::RollingUpgradeKv
-                | Self::RollingUpgrade012
-                | Self::RollingUpgrade012Database
-                | Self::RollingUpgrade013
-                | Self::RollingUpgrade013Database
-                | Self::RollingUpgrade014
-                | Self::RollingUpgrade014Database
-        )
-    }
-
     /// Returns true if the nodes run `kv`. Otherwise the scenario builds its own programs.
     pub(in crate::scenarios) const fn needs_kv(self) -> bool {
-        !self.builds_older_release()
-            && !matches!(
-                self,
-                Self::RollingUpgradeLatest | Self::RollingUpgradeDatabase | Self::Containers
-            )
+        !matches!(
+            self,
+            Self::RollingUpgrade | Self::RollingUpgradeDatabase | Self::Containers
+        )
     }
 
     /// Returns true if every node needs its own host, because all nodes listen on the same ports.

@@ -5,10 +5,7 @@ use std::process::Command;
 use anyhow::{Context, ensure};
 
 use super::Scenario;
-use crate::harness::{
-    FORMAT_2_RELEASE, FROZEN_FORMATS, LATEST_RELEASE, LOCKS_RELEASE, Network, NetworkArg,
-    ON_DISK_RELEASE, check_history, installed,
-};
+use crate::harness::{Network, NetworkArg, PREVIOUS_RELEASE, check_history, installed};
 use crate::skipped::Skipped;
 use crate::workspace::root;
 
@@ -34,16 +31,8 @@ impl Scenario {
                 ensure!(user.stdout == b"0\n", "needs root, to mount file systems");
                 Ok(())
             }
-            Self::RollingUpgrade => check_history(&root()?, FROZEN_FORMATS),
-            Self::RollingUpgradeKv => check_history(&root()?, FORMAT_2_RELEASE),
-            Self::RollingUpgrade012 | Self::RollingUpgrade012Database => {
-                check_history(&root()?, ON_DISK_RELEASE)
-            }
-            Self::RollingUpgrade013 | Self::RollingUpgrade013Database => {
-                check_history(&root()?, LOCKS_RELEASE)
-            }
-            Self::RollingUpgradeLatest | Self::RollingUpgradeDatabase => {
-                check_history(&root()?, LATEST_RELEASE)
+            Self::RollingUpgrade | Self::RollingUpgradeDatabase => {
+                check_history(&root()?, PREVIOUS_RELEASE)
             }
             _ if self.needs_hosts() => Network::new(NetworkArg::Namespaces)
                 .map(drop)
