@@ -12,7 +12,7 @@ use console::style;
 use xtask_launcher::command;
 use xtask_launcher::suite::{self, MIGRATED, OUTSIDE, Tests};
 
-use crate::clippy_build::cargo_as_clippy;
+use crate::clippy_build::{cargo_as_clippy, deny_warnings};
 use crate::clock::{Stopwatch, human};
 use crate::harness::{ControlPlane, Etcd, ProgramArgs};
 use crate::migrate::converter_cargo;
@@ -185,20 +185,15 @@ impl Step {
                 cargo(&format!("fmt {HIQLITE} --check"))
             }
             Self::Tidy => tidy::run(cli),
-            Self::Clippy => cargo("clippy --workspace --all-targets --locked -- -D warnings"),
+            Self::Clippy => clippy("--workspace --all-targets --locked"),
             Self::ClippyClient => {
-                cargo("clippy -p clusterkit-client --locked -- -D warnings")?;
-                cargo("clippy -p clusterkit-etcd --no-default-features --locked -- -D warnings")?;
-                cargo("clippy -p clusterkit-replica --locked -- -D warnings")
+                clippy("-p clusterkit-client --locked")?;
+                clippy("-p clusterkit-etcd --no-default-features --locked")?;
+                clippy("-p clusterkit-replica --locked")
             }
             Self::Migrate => {
                 cargo("fmt --manifest-path xtask/migrate/Cargo.toml --check")?;
-                run_command(converter_cargo("clippy")?.args([
-                    "--all-targets",
-                    "--",
-                    "-D",
-                    "warnings",
-                ]))?;
+                deny_warnings(converter_cargo("clippy")?.arg("--all-targets"))?;
                 run_command(&mut converter_cargo("test")?)?;
                 cargo(&format!("test --workspace --tests --locked {MIGRATED}"))
             }
@@ -207,11 +202,7 @@ impl Step {
             Self::Integration => tests(Tests::Integration),
             Self::Weight => weight::check(),
             Self::Doctests => cargo("test --workspace --exclude sim-disk --doc --locked"),
-            Self::Docs => run_command(
-                cargo_as_clippy("doc")?
-                    .arg("--no-deps")
-                    .env("RUSTDOCFLAGS", "-D warnings"),
-            ),
+            Self::Docs => deny_warnings(cargo_as_clippy("doc")?.arg("--no-deps")),
             Self::Compat => compat::run(),
             Self::Scenarios => scenarios(&[
                 "form-3",
@@ -296,12 +287,10 @@ impl Step {
             Self::Bucket => {
                 // In the target directory of the workspace, what both need is compiled once.
                 let shared = format!("{BUCKET} --target-dir target");
-                cargo(&format!("clippy {shared} --all-targets -- -D warnings"))?;
+                clippy(&format!("{shared} --all-targets"))?;
                 cargo(&format!("test {shared}"))
             }
-            Self::Hiqlite => cargo(&format!(
-                "clippy {HIQLITE} --locked --target-dir target/hiqlite -- -D warnings"
-            )),
+            Self::Hiqlite => clippy(&format!("{HIQLITE} --locked --target-dir target/hiqlite")),
             Self::AllSeeds => SEEDED_PACKAGES.iter().try_for_each(|package| {
                 run_command(
                     command(&format!("cargo xtask test -p {package}")).env("ALL_SEEDS", "1"),
@@ -478,6 +467,10 @@ fn ruff(paths: &str) -> anyhow::Result<()> {
 
 fn cargo(line: &str) -> anyhow::Result<()> {
     run_command(&mut command(&format!("cargo {line}")))
+}
+
+fn clippy(line: &str) -> anyhow::Result<()> {
+    deny_warnings(&mut command(&format!("cargo clippy {line}")))
 }
 
 fn xtask(line: &str) -> anyhow::Result<()> {

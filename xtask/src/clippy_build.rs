@@ -1,14 +1,16 @@
-//! Runs cargo on the libraries that the step `clippy` has checked, without checking them again.
+//! Runs the lints so that a warning fails them, and lets rustdoc reuse the libraries that clippy has checked.
 
 use std::path::Path;
 use std::process::Command;
 
 use anyhow::Context;
 
-use crate::workspace::cargo;
+use crate::workspace::{cargo, run_command};
 
-/// `-D warnings`, as `cargo clippy` passes it to its driver. With another value, cargo checks every member again.
-const CLIPPY_ARGS: &str = "-D__CLIPPY_HACKERY__warnings__CLIPPY_HACKERY__";
+/// Runs a command of cargo, which fails if it prints a warning about the workspace.
+pub(crate) fn deny_warnings(command: &mut Command) -> anyhow::Result<()> {
+    run_command(command.env("CARGO_BUILD_WARNINGS", "deny"))
+}
 
 /// Returns `cargo check` or `cargo doc` for the workspace, with the variables that `cargo clippy` sets: cargo keeps
 /// separate results for each wrapper of rustc.
@@ -21,7 +23,7 @@ pub(crate) fn cargo_as_clippy(subcommand: &str) -> anyhow::Result<Command> {
     if driver.exists() {
         command
             .env("RUSTC_WORKSPACE_WRAPPER", driver)
-            .env("CLIPPY_ARGS", CLIPPY_ARGS);
+            .env("CLIPPY_ARGS", "");
     }
     Ok(command)
 }

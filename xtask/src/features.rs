@@ -5,7 +5,8 @@
 use anyhow::ensure;
 use serde_json::Value;
 
-use crate::workspace::{cargo, metadata, run_command};
+use crate::clippy_build::deny_warnings;
+use crate::workspace::{cargo, metadata};
 
 pub(crate) fn check() -> anyhow::Result<()> {
     let mut failed = Vec::new();
@@ -13,7 +14,7 @@ pub(crate) fn check() -> anyhow::Result<()> {
         let mut clippy = cargo();
         clippy.args(["clippy", "--locked", "--no-default-features"]);
         clippy.args(selection.split(' '));
-        if run_command(clippy.args(["--", "-D", "warnings"])).is_err() {
+        if deny_warnings(&mut clippy).is_err() {
             failed.push(selection);
         }
     }

@@ -9,6 +9,7 @@ use std::process::Command;
 use anyhow::{Context, ensure};
 use xtask_launcher::{command, works};
 
+use crate::clippy_build::deny_warnings;
 use crate::skipped::Skipped;
 use crate::workspace::{cargo, root, run_command};
 
@@ -53,7 +54,7 @@ impl Target {
                 self.0
             ));
         }
-        run_command(clippy.args(["--workspace", "--all-targets", "--", "-D", "warnings"]))
+        deny_warnings(clippy.args(["--workspace", "--all-targets"]))
     }
 
     /// Builds `binaries`, each with its package, and returns their paths.
