@@ -278,7 +278,11 @@ impl Step {
             Self::Fuzz => {
                 cargo("build --locked --manifest-path fuzz/Cargo.toml --target-dir target")
             }
-            Self::Upgrade => scenarios(&["rolling-upgrade", "rolling-upgrade-database"]),
+            Self::Upgrade => scenarios(&[
+                "rolling-upgrade",
+                "rolling-upgrade-database",
+                "upgrade-from-below-floor",
+            ]),
             Self::Balancing => {
                 xtask("cluster-test --release --scenario balancing --scenario dashboard-load")
             }

@@ -217,6 +217,7 @@ impl Test {
             Scenario::ScaleIn => self.scale_in().await?,
             Scenario::Strangers => self.strangers().await?,
             Scenario::Systemd => return self.systemd(),
+            Scenario::UpgradeFromBelowFloor => self.upgrade_from_below_floor().await?,
             Scenario::RollingUpgrade => self.rolling_upgrade(Store::Disk).await?,
             Scenario::RollingUpgradeDatabase => self.rolling_upgrade(Store::Database).await?,
             Scenario::MixedTransports => return self.mixed_transports().await,

@@ -72,6 +72,7 @@ pub(in crate::scenarios) enum Scenario {
     ScaleIn,
     RollingUpgrade,
     RollingUpgradeDatabase,
+    UpgradeFromBelowFloor,
     Strangers,
     Systemd,
     MixedTransports,
@@ -235,6 +236,9 @@ impl Scenario {
                 "a secured kv goes from the previous release to this build, back, and forward, during writes"
             }
             Self::RollingUpgradeDatabase => "as rolling-upgrade, with STORE=database",
+            Self::UpgradeFromBelowFloor => {
+                "this build refuses a running cluster below the floor, and opens it after a stop while a member stays away"
+            }
             Self::MixedTransports => {
                 "every other node sends over gRPC: kill -9 of one node of each kind, restart"
             }
@@ -366,6 +370,7 @@ impl Scenario {
             | Self::Rollout
             | Self::RollingUpgrade
             | Self::RollingUpgradeDatabase
+            | Self::UpgradeFromBelowFloor
             | Self::Strangers
             | Self::Systemd
             | Self::MixedTransports
@@ -392,7 +397,10 @@ impl Scenario {
     pub(in crate::scenarios) const fn needs_kv(self) -> bool {
         !matches!(
             self,
-            Self::RollingUpgrade | Self::RollingUpgradeDatabase | Self::Containers
+            Self::RollingUpgrade
+                | Self::RollingUpgradeDatabase
+                | Self::UpgradeFromBelowFloor
+                | Self::Containers
         )
     }
 

@@ -31,7 +31,7 @@ impl Scenario {
                 ensure!(user.stdout == b"0\n", "needs root, to mount file systems");
                 Ok(())
             }
-            Self::RollingUpgrade | Self::RollingUpgradeDatabase => {
+            Self::RollingUpgrade | Self::RollingUpgradeDatabase | Self::UpgradeFromBelowFloor => {
                 check_history(&root()?, PREVIOUS_RELEASE)
             }
             _ if self.needs_hosts() => Network::new(NetworkArg::Namespaces)

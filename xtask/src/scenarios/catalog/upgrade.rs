@@ -1,10 +1,11 @@
-//! A rolling upgrade of a secured `kv` from the previous release, and its rollback, under load.
+//! A rolling upgrade of a secured `kv` from the previous release, and its rollback, under load. And the upgrade of a
+//! cluster below the floor, which must stop.
 
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use clusterkit_core::level::FEATURE_LEVEL;
+use clusterkit_core::level::{FEATURE_LEVEL, FLOOR};
 
 use super::Test;
 use crate::harness::{Builds, Store};
@@ -12,18 +13,14 @@ use crate::harness::{Builds, Store};
 /// Timeout for a node to exit after SIGTERM. It is longer than the node's own shutdown timeout, 2 s.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Timeout for a node to refuse a cluster below the floor.
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(20);
+
 impl Test {
     /// Takes a secured `kv` from the previous release to this build with the feature level held, back to the
     /// release, and forward for good. The last round raises the level if this build has a higher one.
     pub(super) async fn rolling_upgrade(&mut self, store: Store) -> anyhow::Result<()> {
-        let progress = self.progress.clone();
-        let builds = tokio::task::spawn_blocking(move || progress.suspend(Builds::of_kv)).await??;
-        for id in &self.ids {
-            self.cluster.set_option(id, "STORE", store.name())?;
-        }
-        self.cluster.run_program(&builds.old);
-        let first = self.ids.first().context("no node")?.clone();
-        self.form_secured(&first).await?;
+        let builds = self.form_with_previous_release(store).await?;
         let view = self.cluster.newest_view().await?;
         let released = view.nodes.values().map(|node| node.feature_level).min();
         let released = released.context("no node")?;
@@ -41,6 +38,69 @@ impl Test {
             self.all_run(program, level).await?;
         }
         Ok(())
+    }
+
+    /// Holds the previous release at a lower level, so that it behaves like an older one. One node alone cannot be upgraded
+    /// then, but all nodes together can, while one of them stays away.
+    pub(super) async fn upgrade_from_below_floor(&mut self) -> anyhow::Result<()> {
+        let older = FLOOR - 1;
+        let all = self.shuffled_ids();
+        self.announce_level(&all, older)?;
+        let builds = self.form_with_previous_release(Store::Disk).await?;
+        let (absent, others) = all.split_first().context("no node")?;
+
+        self.note(&format!("only {absent} gets this build"));
+        self.cluster.stop(absent, SHUTDOWN_TIMEOUT).await?;
+        self.announce_level(&all[..1], FEATURE_LEVEL)?;
+        self.cluster.run_program(&builds.new);
+        self.cluster.restart(absent)?;
+        let log = self.cluster.refused(absent, REFUSAL_TIMEOUT).await?;
+        ensure!(
+            log.contains("stop all nodes"),
+            "{absent} gave no advice: {log}"
+        );
+        self.more_writes().await?;
+        self.announce_level(&all[..1], older)?;
+        self.cluster.run_program(&builds.old);
+        self.start_until_ready(absent).await?;
+        self.healed("the cluster to recover from the refusal")
+            .await?;
+
+        self.note(&format!("all nodes stop, and {absent} stays away"));
+        self.cluster.stop(absent, SHUTDOWN_TIMEOUT).await?;
+        self.more_writes().await?;
+        self.cluster.stop_together(others, SHUTDOWN_TIMEOUT).await?;
+        self.announce_level(&all, FEATURE_LEVEL)?;
+        self.cluster.run_program(&builds.new);
+        for id in others {
+            self.cluster.restart(id)?;
+        }
+        self.more_writes().await?;
+        self.start_until_ready(absent).await?;
+        self.healed("the cluster to recover from the upgrade")
+            .await?;
+        self.all_run(&builds.new, FEATURE_LEVEL).await
+    }
+
+    /// Builds both releases, and forms a secured cluster of the previous one.
+    async fn form_with_previous_release(&mut self, store: Store) -> anyhow::Result<Builds> {
+        let progress = self.progress.clone();
+        let builds = tokio::task::spawn_blocking(move || progress.suspend(Builds::of_kv)).await??;
+        for id in &self.ids {
+            self.cluster.set_option(id, "STORE", store.name())?;
+        }
+        self.cluster.run_program(&builds.old);
+        let first = self.ids.first().context("no node")?.clone();
+        self.form_secured(&first).await?;
+        Ok(builds)
+    }
+
+    /// Makes the next processes of `ids` announce `level`.
+    fn announce_level(&mut self, ids: &[String], level: u32) -> anyhow::Result<()> {
+        ids.iter().try_for_each(|id| {
+            self.cluster
+                .set_option(id, "CLUSTERKIT_FEATURE_LEVEL", level.to_string())
+        })
     }
 
     /// Stops `id`, starts it with `program`, and waits until the cluster has recovered.
