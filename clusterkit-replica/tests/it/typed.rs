@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clusterkit::admin::{Grant, Permission, Token};
-use clusterkit::client::Client;
 use clusterkit::client::http::{HttpClient, HttpRequest};
+use clusterkit::client::{Client, ExponentialBackoff};
 use clusterkit_replica::typed::{CallRegistry, TypedCallError, TypedCommand, TypedQuery};
 use clusterkit_replica::{Fresh, InMemory, OnDisk, Options, PartitionId, Replica, State, Write};
 use futures_util::future::join_all;
@@ -588,13 +588,20 @@ async fn a_command_that_another_build_cannot_read_stays_out_of_the_log() {
         }
     };
     let cluster = cluster(2, start).await;
-    let client = connect(&cluster).await;
+    // The retries end by their number: the outcome of an attempt that a deadline interrupts is unknown.
+    let retry = ExponentialBackoff {
+        attempts_max: 8,
+        ..ExponentialBackoff::default()
+    };
+    let client = Client::builder([cluster.node(1).address()]).retry(retry);
+    let client = client
+        .call_deadline(Duration::from_secs(30))
+        .connect()
+        .await
+        .unwrap();
     let mut reasons = BTreeSet::new();
     for partition in client.topology().partitions() {
-        let call = client
-            .typed()
-            .partition(partition)
-            .deadline(Duration::from_secs(2));
+        let call = client.typed().partition(partition);
         let error = call.write(&Add(1)).await.unwrap_err();
         assert!(error.is_without_effect(), "{error}");
         let known = ["`node-2` cannot read the operation", "has no typed calls"];
