@@ -7,7 +7,7 @@ use clusterkit_core::command::{Command, Rejected};
 use clusterkit_core::config::ConfigChange;
 use clusterkit_core::event::{EventKind, LeaderChanged, LeaveReason};
 use clusterkit_core::health::{Health, HealthReport};
-use clusterkit_core::id::{Incarnation, RaftId};
+use clusterkit_core::id::{Incarnation, PartitionId, RaftId};
 use clusterkit_core::level::{FEATURE_LEVEL, FLOOR, LEVELS};
 use clusterkit_core::member::floor::{Step, next_step};
 use clusterkit_core::member::joining::{Greeting, Peer, SearchState};
@@ -321,6 +321,20 @@ fn a_member_that_stays_away_holds_the_cluster_at_the_floor_and_returns_only_with
     let newer = start_as(&world, 3, FEATURE_LEVEL);
     world.ok(newer);
     assert_eq!(world.state.feature_level(), FEATURE_LEVEL);
+}
+
+#[test]
+fn a_recovery_below_the_floor_records_its_losses() {
+    let mut world = old_cluster();
+    world.ok(activate(2));
+    world.plan(&[(0, &[1, 2])]);
+    // Only an application that stores data gets the alarm.
+    world.ok(Command::EnforceMinInSync { at: AT });
+    let state = &mut world.state;
+    state.begin_generation(&[RaftId(2), RaftId(3)], state.applied(), AT);
+    assert_eq!(state.feature_level(), FLOOR);
+    assert!(state.last_loss(PartitionId(0)).is_some());
+    assert!(!state.alarms().is_empty());
 }
 
 #[test]

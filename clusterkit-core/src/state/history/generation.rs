@@ -8,6 +8,7 @@ use alloc::vec::Vec;
 use crate::command::Command;
 use crate::event::LeaveReason;
 use crate::id::{Epoch, EventSeq, LogIndex, PartitionId, RaftId};
+use crate::level::FLOOR;
 use crate::node::Node;
 use crate::state::change::Change;
 use crate::state::records::Segment;
@@ -73,6 +74,10 @@ impl ClusterState {
         last: LogIndex,
         at: UnixMillis,
     ) -> LogIndex {
+        if self.feature_level < FLOOR {
+            // The rules of lower levels record no losses. Nobody replays a recovery: its result is a snapshot.
+            let _ = self.apply(self.applied, &Command::RaiseLevel { level: FLOOR, at });
+        }
         self.begin_segment(Segment::Skipped);
         self.generation = last.0 + LEAP;
         self.epoch = Epoch(self.epoch.0 + LEAP);
