@@ -65,7 +65,7 @@ impl AlarmKind {
                 "check the data or restore a backup, and then run `clusterkit acknowledge`"
             }
             Self::Divergence => {
-                "find the replicas with `clusterkit verify`, and run `clusterkit acknowledge` after their repair"
+                "fix the cause, check the replicas with `clusterkit verify`, and then run `clusterkit acknowledge`"
             }
             Self::ReplicaHalted => {
                 "if the application has two builds, finish the rollout or roll it back; an unavailable partition needs a node with the build that wrote the entry: see docs/guides/replica/versions.md"

@@ -59,12 +59,15 @@ pub const LEVELS: &[(u32, &str)] = &[
     ),
     (
         13,
-        "the level can be raised to the floor while a member with an older release stays away",
+        "the level can be raised to the floor while a member with an older release stays away; a failed operation is rolled back; followers check their primary; a request id has a hash of its input",
     ),
 ];
 
 /// The feature level of this build: the newest of [`LEVELS`].
 pub const FEATURE_LEVEL: u32 = LEVELS[LEVELS.len() - 1].0;
+
+/// The level from which the entries of replicated partitions are atomic and checked.
+pub const ATOMIC_ENTRIES: u32 = 13;
 
 /// The lowest feature level at which this build serves: the level of the previous release.
 pub const FLOOR: u32 = 12;

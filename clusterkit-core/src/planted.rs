@@ -175,6 +175,12 @@ bugs! {
         LeaverCannotReturn = "leaver-cannot-return",
         /// An old build applies an entry in which it takes a new variant for its fallback.
         MisreadValue = "misread-value",
+        /// A follower that differs from its primary is taken for equal.
+        VerdictIsAlwaysEqual = "verdict-is-always-equal",
+        /// A differing answer is taken for a differing state.
+        TriggerIsVerdict = "trigger-is-verdict",
+        /// An operation that panics or rejects keeps its changes.
+        FailureKeepsChanges = "failure-keeps-changes",
         /// A partition whose replicas have all halted gives its data to no new node.
         HaltedKeepsData = "halted-keeps-data",
         /// Ephemeral nodes that are all deleted do not wait for their successors.

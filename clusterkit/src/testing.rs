@@ -12,12 +12,13 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::pin::Pin;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use clusterkit_core::alarm::AlarmKind;
 use clusterkit_http::net::{BoxStream, Destination, Listener, Network, Proof, TcpNetwork};
 use futures_util::future::{BoxFuture, join_all};
 use tempfile::TempDir;
@@ -49,7 +50,8 @@ type Starting = BoxFuture<'static, Result<Box<dyn Application>, StartError>>;
 /// ([`Profile::Fast`]). So they also lose their leases for a moment when the machine stands still for that long. On a
 /// shared machine, set [`Profile::Lan`] in [`start_with`](Self::start_with), or repeat requests that get 503.
 ///
-/// [`start_application`](Self::start_application) runs an application that starts its node itself, such as a `Replica`.
+/// [`start_application`](Self::start_application) runs an application that starts its node itself, such as a `Replica`. If its
+/// replicas diverge, [`shutdown`](Self::shutdown) or dropping the cluster panics with the call that has caused it.
 ///
 /// # Examples
 /// ```
@@ -75,6 +77,16 @@ pub struct TestCluster {
     directory: TempDir,
     /// The number of nodes with which the cluster was formed.
     expected: usize,
+    /// Whether the test has seen the alarm `divergence`, or has asked for it.
+    knows_divergence: AtomicBool,
+}
+
+impl Drop for TestCluster {
+    fn drop(&mut self) {
+        if !std::thread::panicking() {
+            self.assert_no_divergence();
+        }
+    }
 }
 
 /// A loopback port that the system gives to no other socket while this value lives, for a server that starts later or
@@ -170,6 +182,7 @@ impl TestCluster {
             start,
             directory,
             expected: count,
+            knows_divergence: AtomicBool::new(false),
         };
         cluster.add().await?;
         let others = (2..=count).map(|number| cluster.start_node(number));
@@ -212,6 +225,7 @@ impl TestCluster {
             .profile(Profile::Fast)
             .expect(self.expected)
             .stop_limit(STOP_LIMIT)
+            .check_every_write(true)
             .environment(environment);
         seeds.iter().fold(options, |it, seed| it.join(seed))
     }
@@ -338,8 +352,45 @@ impl TestCluster {
     }
 
     /// Shuts all nodes down gracefully. Dropping the cluster aborts them.
+    ///
+    /// # Panics
+    /// When replicas have diverged, unless the test has called [`Self::divergence`].
     pub async fn shutdown(&self) {
+        self.finish_checks().await;
         join_all(self.instances().map(Application::shutdown)).await;
+        self.assert_no_divergence();
+    }
+
+    /// Waits until the replicas have checked the writes so far, and returns the text of the alarm `divergence`, if it is raised.
+    /// After this call, the cluster does not panic because of that alarm.
+    pub async fn divergence(&self) -> Option<String> {
+        self.finish_checks().await;
+        self.knows_divergence.store(true, Ordering::Relaxed);
+        self.divergence_alarm()
+    }
+
+    async fn finish_checks(&self) {
+        // In the first round, a follower may not have the hashes of its primary yet.
+        for _ in 0..2 {
+            join_all(self.instances().map(Application::finish_checks)).await;
+        }
+    }
+
+    fn divergence_alarm(&self) -> Option<String> {
+        self.running().find_map(|node| {
+            let own = node.inner.alarms.raised(AlarmKind::Divergence);
+            let mut alarms = own.into_iter().chain(node.log_view().state.alarms());
+            let alarm = alarms.find(|alarm| alarm.kind == AlarmKind::Divergence)?;
+            Some(alarm.text.to_string())
+        })
+    }
+
+    fn assert_no_divergence(&self) {
+        if let Some(text) = self.divergence_alarm()
+            && !self.knows_divergence.swap(true, Ordering::Relaxed)
+        {
+            panic!("replicas have diverged: {text}");
+        }
     }
 
     /// Waits until all running nodes know the same topology, each partition has a primary among them, and their replicas are in sync.

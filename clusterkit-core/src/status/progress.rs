@@ -147,7 +147,7 @@ pub(super) fn last_applier(facts: &Facts<'_>) -> Vec<Finding> {
         );
         Finding::new("stop", Severity::Warning, cause)
             .about(&[leaver])
-            .advise("new fields are dropped after the repair delay. For other new data, overwrite it, or roll out a build that reads it")
+            .advise("roll out a build that reads the data, overwrite the data, or give new fields up with CLUSTERKIT_REMOVED_FIELDS")
             .listed_as("stop")
     }))
 }

@@ -1,4 +1,4 @@
-//! Reads the files that options name, such as tokens and certificates.
+//! Reads the files that options name, such as tokens and certificates, and the stamp of the executable.
 
 use std::fs::File;
 use std::io::{ErrorKind, Read as _};
@@ -17,6 +17,12 @@ pub(crate) fn read_file(file: &Path) -> Result<Vec<u8>, String> {
         Err(error) if error.kind() == ErrorKind::NotFound => Err(String::from("an existing file")),
         Err(error) => Err(format!("a file that can be opened: {error}")),
     }
+}
+
+/// Returns the size of this process's executable and the time of its last change, which a new build alters.
+pub(crate) fn executable_stamp() -> Option<(u64, std::time::SystemTime)> {
+    let file = std::env::current_exe().ok()?.metadata().ok()?;
+    Some((file.len(), file.modified().ok()?))
 }
 
 #[cfg(all(test, unix))]

@@ -140,6 +140,8 @@ pub struct Options {
     store_memory: Option<usize>,
     application: ApplicationReport,
     skipped_entries: Vec<(PartitionId, Epoch, u64)>,
+    removed_fields: Vec<String>,
+    checks_every_write: bool,
     lock_grace: Duration,
     request_id_window: Duration,
     load: settings::LoadOptions,

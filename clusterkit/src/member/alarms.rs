@@ -28,6 +28,8 @@ pub(crate) struct OwnAlarms {
     raised: watch::Sender<BTreeMap<AlarmKind, Alarm>>,
     /// The replicas that have halted. They go into the log with the versions of the application.
     pub(crate) halted: watch::Sender<BTreeSet<PartitionId>>,
+    /// Why the node is not ready although it works: its build cannot read the stored data.
+    pub(crate) unreadable: watch::Sender<Option<String>>,
     /// Until when the request of this process to stop is valid. It takes the same way.
     pub(crate) stop_request: watch::Sender<Option<UnixMillis>>,
     /// The notices that `driver/notices.rs` has released for the log.
@@ -51,6 +53,12 @@ impl OwnAlarms {
             raised.insert(alarm.kind, alarm);
             true
         });
+    }
+
+    /// Returns the alarm of `kind`, until it is committed or cleared.
+    #[cfg(feature = "testing")]
+    pub(crate) fn raised(&self, kind: AlarmKind) -> Option<Alarm> {
+        self.raised.borrow().get(&kind).cloned()
     }
 
     pub(crate) fn clear(&self, kind: AlarmKind) {

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clusterkit_core::alarm::AlarmKind;
-use clusterkit_core::command::Command;
-use clusterkit_core::id::{Epoch, PartitionId, RaftId};
+use clusterkit_core::command::{Command, Expected};
+use clusterkit_core::control::ProposeError;
+use clusterkit_core::id::{Epoch, LogIndex, PartitionId, RaftId};
 use clusterkit_core::time::{Instant, UnixMillis};
 
 use crate::node::ClusterKit;
@@ -132,6 +133,34 @@ impl NodeHandle {
     /// Tells the cluster which replicas on this node must not be primaries.
     pub fn report_halted(&self, partitions: BTreeSet<PartitionId>) {
         self.0.inner.alarms.halted.send_replace(partitions);
+    }
+
+    /// Sets or deletes the custom data under `key`, if that still has the `expected` version. Returns false if the outcome is
+    /// unknown.
+    pub async fn replace_data(
+        &self,
+        key: &str,
+        expected: Option<LogIndex>,
+        value: Option<Vec<u8>>,
+    ) -> bool {
+        let expected = expected.map_or(Expected::Absent, Expected::Version);
+        let writing =
+            self.0
+                .inner
+                .raft
+                .write_data(key.into(), value.map(Into::into), expected, None);
+        matches!(writing.await, Ok(_) | Err(ProposeError::Rejected(_)))
+    }
+
+    /// Keeps this node from being ready while its build cannot read its data, for this `reason`.
+    pub fn report_unreadable(&self, reason: Option<String>) {
+        self.0.inner.alarms.unreadable.send_replace(reason);
+    }
+
+    /// Returns a text that changes when the executable of this process is replaced.
+    #[must_use]
+    pub fn executable_stamp() -> String {
+        format!("{:?}", crate::config::files::executable_stamp())
     }
 
     /// Returns the time of the cluster, once this node has compared its clock.

@@ -100,7 +100,9 @@ impl Inner {
     /// Returns why this node cannot serve what it holds, or `None` when it can.
     pub(crate) fn unready(&self) -> Option<String> {
         let needs_lease = || self.view().state.config().strict_lease;
-        let unfit = self.unfit();
+        let unfit = self
+            .unfit()
+            .or_else(|| self.alarms.unreadable.borrow().clone());
         unfit.or_else(|| needs_lease().then(|| self.without_lease()).flatten())
     }
 

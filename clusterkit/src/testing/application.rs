@@ -28,6 +28,12 @@ pub trait Application: Any + Send + Sync {
     async fn shutdown(&self) {
         self.node().shutdown().await;
     }
+
+    /// Waits a moment until the replicas on this node have checked the writes so far. The default does nothing.
+    ///
+    /// # Cancel safety
+    /// Dropping the future changes nothing.
+    async fn finish_checks(&self) {}
 }
 
 impl Application for ClusterKit {

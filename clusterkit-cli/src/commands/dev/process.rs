@@ -29,6 +29,9 @@ const FIXED: [&str; 10] = [
     "RAFT_ADDR",
 ];
 
+/// Makes replicas that diverge fail at the first call. The user may turn it off, for example for a benchmark.
+const CHECK_EVERY_WRITE: &str = "CLUSTERKIT_CHECK_EVERY_WRITE";
+
 /// The settings of a node, which stay the same across restarts.
 #[derive(Debug)]
 pub(super) struct NodeConfig {
@@ -210,6 +213,9 @@ fn spawn(config: &NodeConfig, program: &[String]) -> Result<ProcessGroup, Failur
         .stdin(Stdio::null())
         .stdout(output)
         .stderr(errors);
+    if std::env::var_os(CHECK_EVERY_WRITE).is_none() {
+        command.env(CHECK_EVERY_WRITE, "true");
+    }
     if let Some(zone) = &config.zone {
         command.env("ZONE", zone);
     }

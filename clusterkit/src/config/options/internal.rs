@@ -73,4 +73,16 @@ impl Options {
     pub fn skipped_entries(&self) -> &[(PartitionId, Epoch, u64)] {
         &self.skipped_entries
     }
+
+    /// Returns the fields that [`Self::removed_field`] has named.
+    #[must_use]
+    pub fn removed_fields(&self) -> &[String] {
+        &self.removed_fields
+    }
+
+    /// Returns what [`Self::check_every_write`] has set.
+    #[must_use]
+    pub const fn checks_every_write(&self) -> bool {
+        self.checks_every_write
+    }
 }

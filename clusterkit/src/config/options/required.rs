@@ -67,6 +67,8 @@ impl Options {
             store_memory: None,
             application: ApplicationReport::default(),
             skipped_entries: Vec::new(),
+            removed_fields: Vec::new(),
+            checks_every_write: false,
             lock_grace: Duration::from_secs(60),
             request_id_window: Duration::ZERO,
             load: LoadOptions::default(),

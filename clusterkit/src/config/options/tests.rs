@@ -112,8 +112,12 @@ fn outcome(variables: &[(&str, &str)]) -> String {
     let validated = from_variables(variables).and_then(|mut options| {
         // These variables are valid only together.
         let etcd = std::mem::take(&mut options.etcd);
-        let skipped = options.skipped_entries.clone();
-        Ok((options.validate()?, (etcd, skipped)))
+        let of_replica = (
+            options.skipped_entries.clone(),
+            options.removed_fields.clone(),
+            options.checks_every_write,
+        );
+        Ok((options.validate()?, (etcd, of_replica)))
     });
     let (it, etcd) = match validated {
         Ok(validated) => validated,

@@ -270,6 +270,10 @@ variables! {
         |options, value| options.hold_version(value.is_true()?);
     "CLUSTERKIT_SKIP_ENTRIES" "PARTITION:POSITION,.." "Entries of replicated partitions to skip, because no build can apply them",
         |options, value| options.skip_entries(value.text).ok_or_else(|| value.refuse("a list such as 3:12.7,4:12.9"))?;
+    "CLUSTERKIT_REMOVED_FIELDS" "NAME,.." "Fields that the application has removed, and whose stored values may be deleted",
+        |options, value| value.parse(input::list)?.into_iter().fold(options, Options::removed_field);
+    "CLUSTERKIT_CHECK_EVERY_WRITE" "true|false" "Whether replicas compare small states after every write, as under `clusterkit dev`",
+        |options, value| options.check_every_write(value.is_true()?);
     "CLUSTERKIT_HOOKS_AT_ONCE" "NUMBER" "Hooks that run at once", |it, value| it.hooks_at_once(value.number()?);
     "CLUSTERKIT_LEGACY_ADDRESSES" "true|false" "Whether responses to clients of the Go library show addresses as `:port`",
         |it, value| it.legacy_addresses(value.is_true()?);

@@ -20,6 +20,21 @@ impl Options {
         self
     }
 
+    /// Declares that the application has removed the field `name` from a state or an operation. `clusterkit-replica` then
+    /// deletes its stored values. Without this, a build that does not know a stored field refuses the data.
+    pub fn removed_field(mut self, name: impl Into<String>) -> Self {
+        self.removed_fields.push(name.into());
+        self
+    }
+
+    /// Sets whether `clusterkit-replica` compares a small state in memory after every write, and refuses a call as soon as it
+    /// has made replicas differ once. That is slow, and meant for development. Default false, but true under `clusterkit dev`,
+    /// in a `TestCluster` and in the simulator.
+    pub const fn check_every_write(mut self, checks: bool) -> Self {
+        self.checks_every_write = checks;
+        self
+    }
+
     /// Makes `clusterkit-replica` skip the entry of `partition` at the position `epoch.seq`, which no build can apply. Its
     /// write is lost. Set it on all nodes.
     pub fn skip_entry(mut self, partition: PartitionId, epoch: Epoch, seq: u64) -> Self {
