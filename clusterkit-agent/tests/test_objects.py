@@ -66,9 +66,9 @@ def test_the_local_api_serves_every_object_from_every_node(cluster):
         assert state(node, "/a%2Fb", "PUT", "1", if_none_match="*")[0] == 412
         assert state(node, "/a%2Fb", "DELETE", if_match='"1.999"')[0] == 412
 
-    attempts = [
-        state(node, "/a%2Fb", "PUT", node.id, if_match=f'"1.999", {tag}', idempotency_key="x") for node in nodes
-    ]
+    repeated = {"if_match": f'"1.999", {tag}', "idempotency_key": "x"}
+    attempts = [state(node, "/a%2Fb", "PUT", node.id, x_clusterkit_computed="1", **repeated) for node in nodes]
+    assert [state(third, "/a%2Fb", "PUT", body, **repeated)[0] for body in ("node-1", "other")] == [204, 422]
     assert [(status, headers["x-clusterkit-replay"]) for status, _, headers in attempts] == [
         (204, None),
         (204, "1"),

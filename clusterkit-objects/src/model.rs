@@ -135,14 +135,6 @@ pub struct ObjectChange {
     pub request_id: Option<String>,
 }
 
-impl ObjectChange {
-    /// Returns whether a condition names the version that the caller has read, or that it has found no object.
-    pub(crate) const fn names_what_it_read(&self) -> bool {
-        matches!(self.if_match, Some(VersionSet::Listed(_)))
-            || matches!(self.if_none_match, Some(VersionSet::Any))
-    }
-}
-
 /// The versions in a condition.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum VersionSet {

@@ -107,7 +107,8 @@ impl Objects {
         }
     }
 
-    /// Applies `change`, and releases the `lock`. Returns `None` if a condition does not hold.
+    /// Applies `change`, and releases the `lock`. Returns `None` if a condition does not hold. A repetition must have the same
+    /// value, unless the caller says that it `is_computed` anew by each attempt.
     ///
     /// # Errors
     /// Only after [`ObjectError::Unknown`] may the change have been written.
@@ -115,8 +116,8 @@ impl Objects {
         &self,
         change: ObjectChange,
         lock: Option<String>,
+        is_computed: bool,
     ) -> Result<Option<ObjectWritten>, ObjectError> {
-        let is_computed = lock.is_some() || change.names_what_it_read();
         let request = Request::Write {
             change: change.clone(),
             lock,

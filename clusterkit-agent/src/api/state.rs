@@ -26,6 +26,7 @@ use crate::problem::Problem;
 
 const ALARM: HeaderName = HeaderName::from_static("x-clusterkit-alarm");
 pub(super) const LOCK: HeaderName = HeaderName::from_static("x-clusterkit-lock");
+const COMPUTED: HeaderName = HeaderName::from_static("x-clusterkit-computed");
 const REPLAY: HeaderName = HeaderName::from_static("x-clusterkit-replay");
 pub(crate) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
@@ -133,7 +134,8 @@ async fn write(
         alarm,
         request_id: id(head, &IDEMPOTENCY_KEY)?,
     };
-    let Some(written) = objects.write(change, id(head, &LOCK)?).await? else {
+    let is_computed = head.headers.get(COMPUTED).is_some_and(|value| value == "1");
+    let Some(written) = objects.write(change, id(head, &LOCK)?, is_computed).await? else {
         return Err(mismatch());
     };
     let etag = exists.then(|| [(ETAG, entity_tag(written.version))]);

@@ -32,6 +32,7 @@ T = TypeVar("T")
 ALARM_HEADER = "x-clusterkit-alarm"
 LOCK_HEADER = "x-clusterkit-lock"
 REPLAY_HEADER = "x-clusterkit-replay"
+COMPUTED_HEADER = "x-clusterkit-computed"
 ID_HEADER = "idempotency-key"
 
 # For how long a request is repeated after its first failure, and at which interval.
@@ -179,6 +180,8 @@ class Transaction(Turn):
             headers[ALARM_HEADER] = changed._new_alarm
         if not changed._is_replay:
             method = "DELETE" if value is None else "PUT"
+            # `_compare` deals with a concurrent attempt that has stored another value.
+            headers[COMPUTED_HEADER] = "1"
             try:
                 response = yield from retry(Request(method, f"/v1/state/{self.path}", value, headers))
             except CallError as error:
