@@ -47,10 +47,6 @@ impl State for Tally {
         Some((self.alarm?, Op::Ring))
     }
 
-    fn canonical(&self) -> Option<impl Serialize> {
-        Some(self)
-    }
-
     fn retain_keys(&mut self, _belongs: &dyn Fn(&[u8]) -> bool) -> bool {
         true
     }

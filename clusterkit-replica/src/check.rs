@@ -8,7 +8,7 @@ use bytes::Bytes;
 use clusterkit::cluster::UnixMillis;
 use clusterkit::error::describe;
 use clusterkit::id::{Epoch, PartitionId};
-use clusterkit_raft::codec;
+use clusterkit_base::codec::value;
 
 use crate::position::{Position, Write};
 use crate::store::internals;
@@ -91,7 +91,7 @@ where
 {
     let encoded = operations
         .iter()
-        .map(|op| codec::encode("operation", op).map(Some));
+        .map(|op| value::encode("operation", op).map(Some));
     let upgrade = (S::VERSION > 0).then_some(Ok(None));
     let encoded: Result<_, _> = upgrade.into_iter().chain(encoded).collect();
     let mut check = Check {
@@ -138,7 +138,7 @@ impl<S: Store<Answer: PartialEq + Debug>, V: PartialEq + Debug> Check<'_, S, V> 
         let Some(record) = &self.operations[count] else {
             return Ok(None);
         };
-        let op = codec::decode("operation", record);
+        let op = value::decode("operation", record);
         let op = op.map_err(|error| defect("operations", describe(&error)))?;
         Ok(Some(Write {
             version: S::VERSION,

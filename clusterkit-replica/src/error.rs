@@ -115,6 +115,12 @@ pub enum Error {
         /// The position of the earlier write.
         position: Position,
     },
+    /// The cluster refuses operations of this kind, because they have made replicas differ. Nothing was written.
+    #[error("{reason}")]
+    Diverging {
+        /// The operation, where it has made replicas differ, the likely causes, and what ends the refusal.
+        reason: String,
+    },
     /// The memory for request ids is full. Nothing was written; a retry can help when older ids have expired.
     #[error("the request ids on this node take their limit of {limit} bytes: retry later")]
     TooManyRequestIds {
@@ -175,6 +181,7 @@ impl Error {
         match self {
             Self::NotPrimary { .. } | Self::NoCopy { .. } => 421,
             Self::Invalid(_) => 400,
+            Self::Diverging { .. } => 409,
             Self::CursorExpired { .. } => 410,
             Self::TooLarge { .. } => 413,
             Self::RequestIdReused { .. } => 422,

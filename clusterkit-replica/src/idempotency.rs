@@ -7,6 +7,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use crate::error::Error;
 use crate::machine::ids::IdHash;
+use crate::machine::operation::InputHash;
 
 const ID_MAX_BYTES: usize = 255;
 
@@ -17,7 +18,11 @@ const ID_MAX_BYTES: usize = 255;
 /// `IdempotencyKey` if the header is required. An invalid one gets status 400.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[doc(alias = "Idempotency-Key")]
-pub struct IdempotencyKey(pub(crate) IdHash);
+pub struct IdempotencyKey {
+    pub(crate) id: IdHash,
+    /// The hash of the bytes of [`Self::with_input`].
+    pub(crate) sent: Option<u32>,
+}
 
 impl IdempotencyKey {
     pub(crate) fn parse(field: &str, text: &[u8]) -> Result<Self, Error> {
@@ -37,20 +42,27 @@ impl IdempotencyKey {
     #[must_use]
     pub fn scoped(self, client: impl AsRef<[u8]>) -> Self {
         // No id without a scope has a zero byte.
-        Self::of_bytes(
-            &[
-                &[0],
-                self.0.map(u64::to_be_bytes).as_flattened(),
-                client.as_ref(),
-            ]
-            .concat(),
-        )
+        let words = self.id.map(u64::to_be_bytes);
+        let scoped = Self::of_bytes(&[&[0], words.as_flattened(), client.as_ref()].concat());
+        Self {
+            id: scoped.id,
+            ..self
+        }
+    }
+
+    /// Adds what the client has sent, such as the body of its request. A retry with the same `input` is then recognised even if
+    /// the handler makes another operation of it, for example in a new build or with the current time.
+    #[must_use]
+    pub fn with_input(self, input: impl AsRef<[u8]>) -> Self {
+        let sent = Some(InputHash::of_bytes("", input.as_ref()));
+        Self { sent, ..self }
     }
 
     fn of_bytes(bytes: &[u8]) -> Self {
         let hash = xxh3_128(bytes);
         #[allow(clippy::cast_possible_truncation, reason = "it is split in halves")]
-        Self([(hash >> 64) as u64, hash as u64])
+        let id = [(hash >> 64) as u64, hash as u64];
+        Self { id, sent: None }
     }
 }
 

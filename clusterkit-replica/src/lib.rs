@@ -112,7 +112,7 @@ pub mod typed;
 pub mod internal {
     #[cfg(feature = "redb")]
     pub use crate::on_disk::with_timers_that_forget_ids;
-    pub use crate::store::internals::{Migrator, StoreInternals};
+    pub use crate::store::internals::{Migrator, Rollback, Step, StoreInternals};
 }
 
 pub use ack::Ack;
@@ -131,4 +131,5 @@ pub use on_disk::{DiskState, DiskView, OnDisk, Transaction};
 pub use position::{Position, Write, Written};
 pub use replica::Replica;
 pub use replica::jobs::OwnedPartition;
-pub use store::{InMemory, Snapshot, State, Store, StoreError, buffer};
+pub use store::in_memory::InMemory;
+pub use store::{Snapshot, State, Store, StoreError, buffer};

@@ -53,6 +53,8 @@ pub struct Write<Op> {
     pub version: u32,
     /// The operation.
     pub op: Op,
+    /// False for the entries of release 0.1.6 and earlier, whose changes stay if they panic or reject.
+    pub(crate) is_atomic: bool,
 }
 
 /// The result of an acknowledged write.
@@ -79,6 +81,18 @@ impl<Op> Write<Op> {
             time,
             version: 0,
             op,
+            is_atomic: true,
+        }
+    }
+
+    /// Returns this write with another form of its operation.
+    pub(crate) const fn with_op<Other>(&self, op: Other) -> Write<Other> {
+        Write {
+            position: self.position,
+            time: self.time,
+            version: self.version,
+            op,
+            is_atomic: self.is_atomic,
         }
     }
 }

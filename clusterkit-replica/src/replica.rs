@@ -11,7 +11,7 @@ use std::time::Duration;
 use clusterkit::ClusterKit;
 use clusterkit::cluster::StopCause;
 use clusterkit::id::PartitionId;
-use clusterkit_raft::codec;
+use clusterkit_base::codec::value;
 use serde::de::DeserializeOwned;
 
 use crate::ack::Ack;
@@ -23,8 +23,7 @@ use crate::host::Host;
 use crate::idempotency::IdempotencyKey;
 use crate::machine::AnyAnswer;
 use crate::machine::adapter::{Adapter, AnyStore as _};
-use crate::machine::ids::IdHash;
-use crate::machine::operation::Encoded;
+use crate::machine::operation::{Dedup, Encoded, InputHash};
 use crate::partitions::Partitions;
 use crate::position::{Position, Written};
 use crate::store::Store;
@@ -142,7 +141,7 @@ impl<S: Store> Replica<S> {
     /// to retry after [`Error::Unknown`], within the [window](crate::states::ReplicaBuilder::request_ids). Without an id, this is
     /// [`Self::write`].
     ///
-    /// A repetition must have the same bytes: `op` must not contain the time, a random number or a `HashMap`.
+    /// A repetition must have an equal `op`, or the same [input](IdempotencyKey::with_input).
     ///
     /// # Errors
     /// As [`Self::write`]. [`Error::RequestIdReused`] and [`Error::TooManyRequestIds`].
@@ -164,7 +163,7 @@ impl<S: Store> Replica<S> {
             let needs = String::from("`write_once` needs a node from `Replica::builder`");
             return Err(Error::NotConfigured { needs });
         }
-        let op = self.encode(&op, id.into().map(|it| it.0))?;
+        let op = self.encode(&op, id.into())?;
         let written = self
             .0
             .engine
@@ -174,7 +173,7 @@ impl<S: Store> Replica<S> {
         let Some(FirstAnswer(first)) = written.answer.downcast_ref() else {
             return Ok(typed(written));
         };
-        let answer = codec::decode("answer", first).map_err(|_| Error::Unknown {
+        let answer = value::decode("answer", first).map_err(|_| Error::Unknown {
             partition,
             position,
         });
@@ -207,15 +206,19 @@ impl<S: Store> Replica<S> {
         Ok(Written::new(position, answer))
     }
 
-    fn encode(&self, op: &S::Op, id: Option<IdHash>) -> Result<Encoded, Error> {
+    fn encode(&self, op: &S::Op, id: Option<IdempotencyKey>) -> Result<Encoded, Error> {
         let record = self
             .0
             .engine
             .require_version(self.0.state, S::needs_version(op))
             .and_then(|()| Adapter::<S>::encode(op).map_err(Error::Encode));
         let (machine, state) = (self.0.engine.machine(), self.0.state);
-        let encoded =
-            record.and_then(|record| machine.encode(state, (id, None), &record, S::is_delete(op)));
+        let dedup = id.map_or(Dedup::None, |key| {
+            Dedup::RequestId(key.id, InputHash::new(key.sent, op))
+        });
+        let is_atomic = self.host().has_atomic_entries();
+        let encoded = record
+            .and_then(|record| machine.encode(state, dedup, &record, S::is_delete(op), is_atomic));
         encoded.or_else(|error| self.0.engine.record_write(self.host().now(), Err(error)))
     }
 

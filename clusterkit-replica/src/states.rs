@@ -8,8 +8,8 @@ use std::time::Duration;
 use clusterkit::Options;
 use clusterkit::error::{ConfigError, StartError};
 use clusterkit::internal::Pool;
+use clusterkit_base::codec::value;
 use clusterkit_core::health::RETIRED;
-use clusterkit_raft::codec;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -47,7 +47,7 @@ impl<S: Store> fmt::Debug for ReplicaBuilder<S> {
 }
 
 fn encode_answer<A: Serialize>() -> Option<EncodeAnswer<A>> {
-    Some(|answer| codec::encode("answer", answer))
+    Some(|answer| value::encode("answer", answer))
 }
 
 impl<S: Store> ReplicaBuilder<S> {
@@ -204,6 +204,8 @@ impl<S: Store> ReplicaBuilder<S> {
         });
         let mut machine = Machine::new(self.states, ids, self.calls);
         machine.memory = memory;
+        machine.removed_fields = options.removed_fields().to_vec();
+        machine.divergence.checks_every_write = options.checks_every_write();
         machine.skipped = options.skipped_entries().to_vec();
         let attach = move |engine| {
             service.inspect(|service| service.attach(&engine));
@@ -235,7 +237,8 @@ impl<S: Store> Replica<S> {
     }
 
     /// Starts a node as [`Self::start`] does, but without a WAL. A write is acknowledged sooner, and survives as long
-    /// as one of the processes that have it does. `store` is emptied, even if it is durable.
+    /// as one of the processes that have it does. `store` is emptied, even if it is durable. An [`InMemory`](crate::InMemory)
+    /// store keeps a second copy of each partition, with which it undoes an operation that panics.
     ///
     /// # Errors
     /// [`Error::Start`] when the node does not start. [`Error::Store`] when `store` cannot be emptied.

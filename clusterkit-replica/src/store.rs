@@ -1,12 +1,14 @@
 //! What the application implements: a [`State`] for one partition in memory, or a [`Store`] for all partitions.
 
+pub(crate) mod answer;
 pub mod buffer;
 mod error;
+pub(crate) mod in_memory;
 pub(crate) mod internals;
+mod savepoint;
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, Once, PoisonError, RwLock};
 
@@ -14,8 +16,8 @@ use bytes::Bytes;
 use clusterkit::cluster::UnixMillis;
 use clusterkit::error::describe;
 use clusterkit::id::PartitionId;
+use clusterkit_base::codec::{self, value};
 use clusterkit_core::planted;
-use clusterkit_raft::codec;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -30,9 +32,9 @@ pub(crate) const PAGE_BYTES: usize = 1 << 20;
 /// A replicated state machine: the data of one partition, in memory.
 ///
 /// [`Self::apply`] must be deterministic, because every replica runs it: it may use only the current data and the
-/// operation. It must not read a clock (use [`Write::time`]), draw random numbers or look at other data. If it panics,
-/// the changes that it had made by then stay, on every replica, and the writer gets
-/// [`Error::Unknown`](crate::Error::Unknown).
+/// operation. It must not read a clock (use [`Write::time`]), draw random numbers or look at other data. The replicas check
+/// that, and raise the alarm `divergence`. If it panics, the partition returns to its state before the operation, and the
+/// writer gets [`Error::Unknown`](crate::Error::Unknown).
 #[doc(alias = "StateMachine")]
 pub trait State: Clone + Default + Serialize + DeserializeOwned + Send + 'static {
     /// An operation that changes the data. Use `bytes::Bytes` for binary data: see
@@ -45,7 +47,17 @@ pub trait State: Clone + Default + Serialize + DeserializeOwned + Send + 'static
     /// keep the old rule for a lower [`Write::version`]. The default is 0.
     const VERSION: u32 = 0;
 
-    /// Applies the next operation.
+    /// Decides whether the next operation is applied. The default accepts every operation.
+    ///
+    /// # Errors
+    /// The answer that the writer gets in place of that of [`Self::apply`], usually a [`Rejection`](crate::typed::Rejection).
+    #[doc(alias("reject", "validate"))]
+    fn check(&self, _write: &Write<Self::Op>) -> Result<(), Self::Answer> {
+        Ok(())
+    }
+
+    /// Applies the next operation. A [`Rejection`](crate::typed::Rejection) undoes its changes, which costs a copy of the
+    /// partition, so reject in [`Self::check`] instead.
     fn apply(&mut self, write: Write<Self::Op>) -> Self::Answer;
 
     /// Returns the version that `op` needs. Until the cluster uses it, the write gets
@@ -82,12 +94,11 @@ pub trait State: Clone + Default + Serialize + DeserializeOwned + Send + 'static
         Vec::new()
     }
 
-    /// Returns the data in a form that is serialized to the same bytes wherever the data is the same, so that
-    /// `clusterkit verify` can compare replicas. That is `Some(self)`, unless it has a `HashMap` or a `HashSet`: sort
-    /// those. The default is `None`.
+    /// Returns what replicas compare, without regard to the order of its maps and sets. The default is the whole state. Leave
+    /// out what may differ between replicas, such as a cache, or return `None` to compare nothing.
     #[doc(alias = "verify")]
     fn canonical(&self) -> Option<impl Serialize> {
-        None::<()>
+        Some(self)
     }
 
     /// Deletes the data of every routing key for which `belongs` is false, and returns true. That lets a backup be
@@ -98,7 +109,7 @@ pub trait State: Clone + Default + Serialize + DeserializeOwned + Send + 'static
     }
 }
 
-/// The data of all partitions on one node, for applications with their own storage engine. [`InMemory`] makes a store
+/// The data of all partitions on one node, for applications with their own storage engine. [`InMemory`](crate::InMemory) makes a store
 /// from a [`State`], and `OnDisk` (feature `redb`) is a store on disk.
 ///
 /// The store need not be durable: each start then empties it with [`Self::clear`], and refills it from the WAL
@@ -131,7 +142,8 @@ pub trait Store: Send + Sync + 'static {
 
     // Required.
 
-    /// Applies the next operation of `partition`. Must be deterministic: see [`State`].
+    /// Applies the next operation of `partition`. Must be deterministic: see [`State`]. An operation that panics or answers with a
+    /// [`Rejection`](crate::typed::Rejection) must leave no change.
     ///
     /// A store whose database can fail implements [`Self::apply_batch`], or reports a
     /// [failure](Self::failure). A panic that other replicas do not have halts this one until a restart.
@@ -340,7 +352,7 @@ pub trait Store: Send + Sync + 'static {
     // Backups.
 
     /// Returns the pages that take the place of this page of a backup, and changes nothing. That lets a restore convert
-    /// the data of another kind of store: see [`InMemory::decode`]. The default returns the page itself.
+    /// the data of another kind of store: see [`InMemory::decode`](crate::InMemory::decode). The default returns the page itself.
     ///
     /// # Errors
     /// The store cannot convert the page. The restore is refused.
@@ -413,22 +425,24 @@ impl<S: Snapshot> Snapshot for Result<S, StoreError> {
     }
 }
 
-/// Returns a field of `record` that `T` ignores. `again` is the decoded value, encoded again. Fails if `T` changes a value.
+/// Returns a field of `record` that `T` ignores, and that is not `removed`. `again` is the decoded value, encoded again. Fails if
+/// `T` changes a value.
 pub(crate) fn ignored_field<T: Serialize + DeserializeOwned>(
     record: &[u8],
     again: &[u8],
+    removed: &[String],
 ) -> Result<Option<String>, String> {
-    let decodes = |bytes: &[u8]| codec::decode::<T>("record", bytes).is_ok();
+    let decodes = |bytes: &[u8]| value::decode::<T>("record", bytes).is_ok();
     let changed = codec::changed_value(record, again, recode::<T>);
     planted!(MisreadValue => let changed = None);
     changed.map_or_else(
-        || Ok(codec::ignored_field(record, again, decodes).map(String::from)),
+        || Ok(codec::ignored_field(record, again, removed, decodes).map(String::from)),
         Err,
     )
 }
 
 fn recode<T: Serialize + DeserializeOwned>(record: &[u8]) -> Option<Vec<u8>> {
-    codec::encode("record", &codec::decode::<T>("record", record).ok()?).ok()
+    value::encode("record", &value::decode::<T>("record", record).ok()?).ok()
 }
 
 thread_local! {
@@ -463,165 +477,6 @@ pub(crate) fn catch_apply<A>(
     let answer = catch_unwind(AssertUnwindSafe(apply)).ok();
     APPLYING.set(None);
     answer
-}
-
-/// A [`Store`] that keeps one [`State`] for each partition in memory.
-///
-/// [`Replica::start`](crate::Replica::start) also writes every operation to the WAL, and restores this store from it
-/// after a restart.
-pub struct InMemory<T>(PerPartition<T>);
-
-impl<T> Default for InMemory<T> {
-    fn default() -> Self {
-        Self(PerPartition::default())
-    }
-}
-
-impl<T> fmt::Debug for InMemory<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("InMemory").finish_non_exhaustive()
-    }
-}
-
-impl<T: State> InMemory<T> {
-    /// Returns the state of one partition from its `page` in a backup, for [`Store::import`].
-    ///
-    /// # Errors
-    /// The page is from another store, or `T` would drop a field of it or change a value.
-    pub fn decode(page: &[u8]) -> Result<T, StoreError> {
-        if let Some(field) = Self::default().ignored_field(page)? {
-            return Err(
-                format!("the state has the unknown field `{}`", field.escape_debug()).into(),
-            );
-        }
-        Ok(codec::decode("state", page)?)
-    }
-}
-
-impl<T: State> Store for InMemory<T> {
-    type Op = T::Op;
-    type Answer = T::Answer;
-    type View = T;
-
-    const VERSION: u32 = T::VERSION;
-
-    fn needs_version(op: &T::Op) -> u32 {
-        T::needs_version(op)
-    }
-
-    fn upgrade(
-        &self,
-        partition: PartitionId,
-        _: Position,
-        from: u32,
-        to: u32,
-    ) -> Result<(), StoreError> {
-        self.0.with(partition, |state| state.upgrade(from, to));
-        Ok(())
-    }
-
-    fn apply(&self, partition: PartitionId, write: Write<T::Op>) -> T::Answer {
-        self.0.with(partition, |state| state.apply(write))
-    }
-
-    fn is_blocking(&self) -> bool {
-        false
-    }
-
-    fn is_delete(op: &T::Op) -> bool {
-        T::is_delete(op)
-    }
-
-    fn next_timer(&self, partition: PartitionId) -> Option<(UnixMillis, T::Op)> {
-        let next = self.0.with_existing(partition, |state| state.next_timer());
-        next.unwrap_or_else(|| T::default().next_timer())
-    }
-
-    fn due_timers(&self, partition: PartitionId, now: UnixMillis, limit: usize) -> Vec<T::Op> {
-        self.view(partition, |state| state.due_timers(now, limit))
-    }
-
-    fn may_keep(&self) -> bool {
-        false
-    }
-
-    fn view<R>(&self, partition: PartitionId, read: impl FnOnce(&T) -> R) -> R {
-        self.0.with(partition, |state| read(state))
-    }
-
-    fn snapshot(&self, partition: PartitionId) -> Box<dyn Snapshot> {
-        let state = self.0.with(partition, |state| state.clone());
-        Box::new(SinglePage(Some(move || codec::encode("state", &state))))
-    }
-
-    fn canonical_snapshot(&self, partition: PartitionId) -> Option<Box<dyn Snapshot>> {
-        T::default().canonical()?;
-        let state = self.0.with(partition, |state| state.clone());
-        let encode = move || codec::encode("state", &state.canonical());
-        Some(Box::new(SinglePage(Some(encode))))
-    }
-
-    fn check_page(&self, page: Bytes) -> Result<bool, StoreError> {
-        let decoded = codec::decode::<T>("state", &page).map(|_| true);
-        Ok(decoded.map_err(|error| {
-            format!(
-                "the snapshot is not from an InMemory store with this State: {}",
-                describe(&error)
-            )
-        })?)
-    }
-
-    fn retain_keys(
-        &self,
-        page: Bytes,
-        belongs: &dyn Fn(&[u8]) -> bool,
-    ) -> Result<Bytes, StoreError> {
-        let mut state: T = codec::decode("state", &page)?;
-        match state.retain_keys(belongs) {
-            true => Ok(codec::encode("state", &state)?.into()),
-            false => Err("the application does not implement `State::retain_keys`".into()),
-        }
-    }
-
-    fn is_partition_empty(&self, partition: PartitionId) -> Result<bool, StoreError> {
-        let encoded = self
-            .0
-            .with(partition, |state| codec::encode("state", state))?;
-        Ok(encoded == codec::encode("state", &T::default())?)
-    }
-
-    fn restore(&self, partition: PartitionId, page: Bytes) -> Result<(), StoreError> {
-        let restored = codec::decode("state", &page)?;
-        self.0.with(partition, |state| *state = restored);
-        Ok(())
-    }
-
-    fn clear(&self, partition: PartitionId) -> Result<(), StoreError> {
-        self.0.remove(partition);
-        Ok(())
-    }
-
-    fn internals(&self) -> &dyn StoreInternals {
-        self
-    }
-}
-
-impl<T: State> StoreInternals for InMemory<T> {
-    fn ignored_field(&self, page: &[u8]) -> Result<Option<String>, StoreError> {
-        recode::<T>(page).map_or(Ok(None), |again| Ok(ignored_field::<T>(page, &again)?))
-    }
-
-    fn is_from_other_build(&self, page: &[u8]) -> bool {
-        let Ok(state) = codec::decode::<T>("state", page) else {
-            return true;
-        };
-        codec::encode("state", &state).is_ok_and(|again| {
-            // Otherwise a `HashMap` may have changed the order.
-            let is_canonical =
-                || codec::encode("state", &state.canonical()).is_ok_and(|bytes| bytes == again);
-            again != page && (codec::has_other_fields(page, &again) || is_canonical())
-        })
-    }
 }
 
 /// A value for each partition, with a lock of its own.
@@ -667,15 +522,5 @@ impl<T: Default> PerPartition<T> {
     pub(crate) fn remove(&self, partition: PartitionId) {
         let mut all = self.0.write().unwrap_or_else(PoisonError::into_inner);
         all.remove(&partition);
-    }
-}
-
-/// The snapshot of a state in memory: one page, which this function encodes.
-struct SinglePage<F>(Option<F>);
-
-impl<F: FnOnce() -> Result<Vec<u8>, E> + Send, E: Into<StoreError>> Snapshot for SinglePage<F> {
-    fn next_page(&mut self, _max_bytes: usize) -> Result<Option<Bytes>, StoreError> {
-        let encode = |encode: F| encode().map(Bytes::from).map_err(Into::into);
-        self.0.take().map(encode).transpose()
     }
 }

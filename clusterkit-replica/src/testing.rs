@@ -3,13 +3,20 @@
 
 mod upgrade;
 
+use std::time::Duration;
+
 use async_trait::async_trait;
 use clusterkit::ClusterKit;
 pub use clusterkit::testing::{Application, ApplicationCluster, TestCluster};
+use futures_util::future::join_all;
 
 pub use self::upgrade::check_upgrade;
+use crate::protocol::condition::Flaw;
 use crate::replica::Replica;
 use crate::store::Store;
+
+/// A follower may be cut off, or be halted.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[async_trait]
 impl<S: Store> Application for Replica<S> {
@@ -19,5 +26,17 @@ impl<S: Store> Application for Replica<S> {
 
     async fn shutdown(&self) {
         Self::shutdown(self).await;
+    }
+
+    async fn finish_checks(&self) {
+        let partitions = self.0.engine.partitions();
+        let finishing = partitions.ids().map(|partition| {
+            partitions.wait_for(partition, CHECK_TIMEOUT, |local| {
+                let is_applying = local.awaits_apply || local.can_apply();
+                let is_done = local.replica.is_idle() && !is_applying;
+                (is_done && !local.condition().has(Flaw::Suspect)).then_some(())
+            })
+        });
+        join_all(finishing).await;
     }
 }

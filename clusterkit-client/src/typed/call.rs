@@ -4,9 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit_base::codec::{CodecError, value};
 use clusterkit_core::config::ConfigError;
 use clusterkit_core::id::PartitionId;
 use clusterkit_core::node::Node;
+use clusterkit_core::text::describe;
 use clusterkit_http::calls::{
     CALLS_MAX, CallHead, CallMode, CallRefusal, INPUT_MAX_BYTES, put_call,
 };
@@ -20,7 +22,7 @@ use tokio::time::{Instant, timeout_at};
 use tracing::Instrument as _;
 
 use super::send::{Kind, Replied, Request, receive};
-use super::{TypedCallError, TypedCommand, TypedQuery, record};
+use super::{TypedCallError, TypedCommand, TypedQuery};
 use crate::request_id::DEDUPLICATED_MAX;
 use crate::{Client, clock};
 
@@ -38,6 +40,7 @@ pub struct TypedCall<'a> {
     deadline: Duration,
     partition: Option<PartitionId>,
     request_id: Option<&'a str>,
+    input_hash: Option<u32>,
     max_age: Option<Duration>,
 }
 
@@ -49,6 +52,7 @@ impl Client {
             deadline: self.defaults().deadline,
             partition: None,
             request_id: None,
+            input_hash: None,
             max_age: None,
         }
     }
@@ -108,6 +112,13 @@ impl<'a> TypedCall<'a> {
     #[doc(alias = "idempotency_key")]
     pub const fn request_id(mut self, id: &'a str) -> Self {
         self.request_id = Some(id);
+        self
+    }
+
+    /// Adds to the request id a hash of the bytes from which a node has parsed the command. It needs feature level 13.
+    #[doc(hidden)]
+    pub const fn input_hash(mut self, hash: u32) -> Self {
+        self.input_hash = Some(hash);
         self
     }
 
@@ -197,7 +208,7 @@ impl<'a> TypedCall<'a> {
                 400,
                 "a query with a key reads only the partition of that key",
             )),
-            None => encode_call(record::encode(query), None),
+            None => encode_call(value::encode("the input", query), None, None),
         };
         let replies = self.scatter(Q::NAME, calls.map(Arc::from));
         replies.map(|(partition, replied)| (partition, first_answer(Q::NAME, false, replied)))
@@ -211,7 +222,7 @@ impl<'a> TypedCall<'a> {
     ) -> Prepared {
         let routed = self.route(key.map(AsRef::as_ref));
         let partition = routed.map_err(|refusal| (None, refusal))?;
-        let call = encode_call(record::encode(input), id);
+        let call = encode_call(value::encode("the input", input), id, self.input_hash);
         Ok((
             partition,
             call.map_err(|refusal| (Some(partition), refusal))?,
@@ -447,8 +458,12 @@ impl<'a> TypedCall<'a> {
 type Scattered = (PartitionId, Result<Replied, TypedCallError>);
 
 /// Returns the bytes of one call in a request.
-fn encode_call(input: Result<Vec<u8>, String>, id: Option<&str>) -> Result<Vec<u8>, CallRefusal> {
-    let input = input.map_err(|reason| CallRefusal::new(400, reason))?;
+fn encode_call(
+    input: Result<Vec<u8>, CodecError>,
+    id: Option<&str>,
+    input_hash: Option<u32>,
+) -> Result<Vec<u8>, CallRefusal> {
+    let input = input.map_err(|error| CallRefusal::new(400, describe(&error)))?;
     if input.len() > INPUT_MAX_BYTES {
         let reason = format_args!(
             "the input has {} bytes, must be at most {INPUT_MAX_BYTES}",
@@ -463,7 +478,9 @@ fn encode_call(input: Result<Vec<u8>, String>, id: Option<&str>) -> Result<Vec<u
             ConfigError::new("request id", id, limit),
         ));
     }
-    let id = id.unwrap_or_default().trim();
+    let hashed = id.zip(input_hash);
+    let hashed = hashed.map(|(id, hash)| format!("{}\0{hash}", id.trim()));
+    let id = hashed.as_deref().or(id).unwrap_or_default().trim();
     let mut call = Vec::with_capacity(8 + id.len() + input.len());
     put_call(&mut call, id, &input);
     Ok(call)
@@ -477,7 +494,8 @@ fn answers<'a, A: DeserializeOwned>(
 ) -> impl Iterator<Item = Result<A, TypedCallError>> + use<'a, A> {
     replied.reply.results().map(move |result| {
         let decoded = result.and_then(|answer| {
-            record::decode(answer).map_err(|reason| CallRefusal::new(500, reason))
+            value::decode("the answer", answer)
+                .map_err(|error| CallRefusal::new(500, describe(&error)))
         });
         decoded.map_err(|refusal| {
             let may_be_applied = (replied.has_lost_attempt

@@ -37,7 +37,6 @@ mod call;
 mod connection;
 mod error;
 mod lanes;
-mod record;
 mod send;
 mod sender;
 

@@ -48,11 +48,6 @@ impl State for Rooms {
             lines.pop_front();
         }
     }
-
-    /// Lets the scrub and `clusterkit verify` compare the replicas. The data must not have a `HashMap` or a `HashSet`.
-    fn canonical(&self) -> Option<impl Serialize> {
-        Some(self)
-    }
 }
 
 #[derive(Clone)]

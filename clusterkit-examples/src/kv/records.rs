@@ -96,11 +96,6 @@ impl State for Records {
         is_delete(op)
     }
 
-    // A `BTreeMap` is always serialized in the same order, so `clusterkit verify` can compare replicas.
-    fn canonical(&self) -> Option<impl Serialize> {
-        Some(self)
-    }
-
     // Lets `clusterkit restore` fill a cluster that has more partitions than the backup.
     fn retain_keys(&mut self, belongs: &dyn Fn(&[u8]) -> bool) -> bool {
         self.values.retain(|key, _| belongs(key.as_bytes()));

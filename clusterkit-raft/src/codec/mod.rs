@@ -1,32 +1,17 @@
 //! Encodes and decodes all binary values: a version byte, followed by one of two encodings.
 //!
-//! *Records* can get new fields: they are MessagePack with field names ([`encode`], [`decode`]). A new field
-//! needs `#[serde(default)]`: older builds then skip it, and this build uses the default when it reads
-//! older bytes. *Frames* never change: they are bincode, which has no field names. Only this crate uses
-//! frames, for the Raft log and Raft RPCs. The manual's page "Storage and wire formats" has the rules for both. The JSON
-//! documents are in `clusterkit-http`.
+//! *Records* can get new fields, and are defined in `clusterkit-base`. *Frames* never change: they are bincode, which has
+//! no field names. Only this crate uses frames, for the Raft log and Raft RPCs. The manual's page "Storage and wire
+//! formats" has the rules for both. The JSON documents are in `clusterkit-http`.
 
-mod changed;
-mod ignored;
-mod reader;
-
-use std::error::Error;
-
+pub use clusterkit_base::codec::{CodecError, RECORD, decode, decode_own, encode};
+use clusterkit_base::codec::{body, whole};
 use clusterkit_core::state::ClusterState;
-use serde::de::{DeserializeOwned, IgnoredAny};
-use serde::{Deserialize, Serialize};
-
-pub use changed::changed_value;
-pub use ignored::{has_other_fields, ignored_field};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 /// The version byte in front of every frame.
 const FRAME: u8 = 1;
-
-/// The version byte in front of every record.
-pub const RECORD: u8 = 2;
-
-/// The initial capacity of a record's buffer, in bytes. Most records need no more.
-const RECORD_BYTES: usize = 256;
 
 /// The largest size that a decoded frame may have, in bytes (1 GiB). Without this limit, a damaged length
 /// could make the process allocate too much memory.
@@ -34,103 +19,6 @@ const DECODE_MAX_BYTES: usize = 1 << 30;
 
 /// The limit for input that is itself about that large (4 GiB): snapshots stored by older releases can be.
 const DECODE_LARGE_MAX_BYTES: usize = DECODE_MAX_BYTES.saturating_mul(4);
-
-/// Why a value could not be decoded or encoded.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum CodecError {
-    /// The input is empty.
-    #[error("{what} is empty, expected a version byte")]
-    Empty {
-        /// The kind of value, for messages.
-        what: &'static str,
-    },
-    /// The version byte is not the one that this build reads.
-    #[error("{what} has format version {found}, this build reads version {known}")]
-    Version {
-        /// The kind of value, for messages.
-        what: &'static str,
-        /// The version byte in the input.
-        found: u8,
-        /// The expected version byte.
-        known: u8,
-    },
-    /// The bytes are not a value of the expected type.
-    #[error("{what} is malformed ({length} bytes)")]
-    Malformed {
-        /// The kind of value, for messages.
-        what: &'static str,
-        /// The length of the input.
-        length: usize,
-        /// The error of the decoder.
-        source: Box<dyn Error + Send + Sync>,
-    },
-    /// The input has more bytes than the value needs.
-    #[error("{what} is followed by {extra} unexpected bytes")]
-    Trailing {
-        /// The kind of value, for messages.
-        what: &'static str,
-        /// The number of unexpected bytes.
-        extra: usize,
-    },
-    /// The value cannot be encoded.
-    #[error("{what} cannot be encoded")]
-    Encode {
-        /// The kind of value, for messages.
-        what: &'static str,
-        /// The error of the encoder.
-        source: Box<dyn Error + Send + Sync>,
-    },
-}
-
-/// Encodes `value` as a record. `what` names the kind of value in errors.
-///
-/// # Errors
-/// [`CodecError::Encode`] if the value cannot be serialized.
-pub fn encode<T: Serialize + ?Sized>(what: &'static str, value: &T) -> Result<Vec<u8>, CodecError> {
-    let mut bytes = Vec::with_capacity(RECORD_BYTES);
-    bytes.push(RECORD);
-    let written = rmp_serde::encode::write_named(&mut bytes, value);
-    written.map_err(|error| CodecError::Encode {
-        what,
-        source: Box::new(error),
-    })?;
-    Ok(bytes)
-}
-
-/// Decodes a record that [`encode`] wrote, in this build or in another one. The record must fill all of `bytes`.
-///
-/// # Errors
-/// [`CodecError`] if `bytes` is not a valid record. Never panics, for any input.
-pub fn decode<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T, CodecError> {
-    let mut rest = body(what, bytes, RECORD)?;
-    let malformed = |error: rmp_serde::decode::Error| CodecError::Malformed {
-        what,
-        length: bytes.len(),
-        source: Box::new(error),
-    };
-    // This decoder copies no field names, but it cannot tell how many bytes are left.
-    let mut decoder = rmp_serde::Deserializer::from_read_ref(rest);
-    let value = T::deserialize(&mut decoder).map_err(malformed)?;
-    if let Err(rmp_serde::decode::Error::InvalidMarkerRead(_)) = bool::deserialize(&mut decoder) {
-        return Ok(value);
-    }
-    // This one counts them. With `T` in place of `IgnoredAny`, binaries would have the code to decode each type twice.
-    let IgnoredAny = rmp_serde::from_read(&mut rest).map_err(malformed)?;
-    whole(what, rest.len(), value)
-}
-
-/// [`decode`] for the types of this library, with a fraction of the code for each. It is stricter: a value must have
-/// the kind that its type writes.
-pub fn decode_own<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T, CodecError> {
-    let mut reader = reader::Reader::new(body(what, bytes, RECORD)?);
-    let value = T::deserialize(&mut reader).map_err(|error| CodecError::Malformed {
-        what,
-        length: bytes.len(),
-        source: Box::new(error),
-    })?;
-    whole(what, reader.rest.len(), value)
-}
 
 /// [`encode`] for the cluster state. Each crate that calls the generic function gets a copy of its code, which is large.
 #[inline(never)]
@@ -180,25 +68,10 @@ pub(crate) fn decode_frame<T: DeserializeOwned>(
     whole(what, rest.len() - used, value)
 }
 
-/// Returns the bytes after the version byte, which must be `known`.
-fn body<'a>(what: &'static str, bytes: &'a [u8], known: u8) -> Result<&'a [u8], CodecError> {
-    match bytes.split_first() {
-        None => Err(CodecError::Empty { what }),
-        Some((&found, rest)) if found == known => Ok(rest),
-        Some((&found, _)) => Err(CodecError::Version { what, found, known }),
-    }
-}
-
-fn whole<T>(what: &'static str, extra: usize, value: T) -> Result<T, CodecError> {
-    match extra {
-        0 => Ok(value),
-        extra => Err(CodecError::Trailing { what, extra }),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use serde::de::IgnoredAny;
 
     use super::*;
 

@@ -17,7 +17,7 @@ use clusterkit_http::backend::Snapshots as _;
 use super::{BackupHandler, Backups, Request, Response, try_again, unexpected};
 use crate::host::WAIT_TIMEOUT;
 use crate::machine::adapter::AnyStore;
-use crate::machine::pages::Fields;
+use crate::replication::discard::Reason;
 use crate::store::StoreError;
 
 /// The time between two rounds.
@@ -187,7 +187,7 @@ impl Backups {
             });
             following.await.ok_or("this replica stays the primary")?;
             self.replication
-                .skip_to_snapshot(partition, source, Fields::All)
+                .skip_to_snapshot(partition, source, Reason::Skip)
                 .await
         };
         let overflowing = async {

@@ -19,6 +19,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::transfers::Digest;
 use super::{Backups, Request, Response, try_again, unexpected};
+use crate::partitions::local::LocalPartition;
 use crate::position::Position;
 use crate::store::{PAGE_BYTES, Snapshot, StoreError};
 
@@ -33,28 +34,46 @@ impl Backups {
         transfer: u64,
     ) -> Result<Option<Comparison>, Problem> {
         let (comparisons, backups) = (&self.comparisons, Arc::clone(self));
-        let comparing = async move { backups.compare_replicas(partition, transfer).await };
+        let comparing = async move { backups.compare_replicas(partition, transfer, None).await };
         self.poll_job(comparisons, (partition, transfer), comparing)
             .await
     }
 
+    /// Compares this primary with its in-sync followers, or `only` with one. The code `Rejected` means that the application's
+    /// data can never be compared.
     pub(super) async fn compare_replicas(
         &self,
         partition: PartitionId,
         transfer: u64,
+        only: Option<RaftId>,
     ) -> Result<Comparison, Problem> {
-        self.refuse_during_restore()?;
+        self.refuse_during_restore()
+            .map_err(|problem| try_again(partition, problem.message))?;
         let (_, applied) = self.catch_up_as_owner(partition).await?;
         let (me, view) = (self.host.node().node_id(), self.host.view());
         let record = view.partition(partition);
         let record = record.ok_or_else(|| try_again(partition, "it is not placed"))?;
-        let others = record.members().filter_map(|it| view.node(it));
+        let others = only.map_or_else(|| record.members().collect(), |node| vec![node]);
         let (followers, skipped): (Vec<_>, Vec<_>) = others
-            .filter(|it| it.id != *me)
-            .partition(|it| it.status.is_live() && record.is_applied_on(it.raft_id));
+            .into_iter()
+            .filter_map(|node| view.node(node))
+            .filter(|node| node.id != *me)
+            .partition(|node| {
+                only.is_some() || (node.status.is_live() && record.is_applied_on(node.raft_id))
+            });
         // A replica may get or lose its mark during the comparison.
         let nodes = Vec::from_iter(followers.iter().map(|follower| follower.raft_id));
         let mut marked = self.survey(partition, &nodes).await?.marked;
+        if only.is_some() && !marked.is_empty() {
+            // `align` decides about them after the rollout.
+            let skipped = followers.iter().map(|node| node.id.clone()).collect();
+            return Ok(Comparison::new(
+                partition,
+                applied.to_string(),
+                Vec::new(),
+                skipped,
+            ));
+        }
         let holding = followers
             .iter()
             .map(|it| self.request_hold(it.raft_id, partition, transfer));
@@ -117,24 +136,24 @@ impl Backups {
         ))
     }
 
-    /// Returns whether `follower` encodes a state in memory in another way than this build, so that its digest means nothing.
+    pub(super) fn has_state_in_memory(&self) -> bool {
+        let mut used = self.machine.used();
+        used.any(|(_, state)| state.store.internals().rollback().is_some())
+    }
+
+    /// Returns whether `follower` hashes a state in memory in another way than this build, so that its digest means nothing.
     async fn has_other_build(
         &self,
         partition: PartitionId,
         follower: &Node,
     ) -> Result<bool, StoreError> {
-        if self
-            .machine
-            .states
-            .iter()
-            .all(|state| !state.is_used() || state.store.may_keep())
-        {
+        if !self.has_state_in_memory() {
             return Ok(false);
         }
         let _slot = self.replication.fetch_slot().await?;
         let pages = self
             .replication
-            .fetch_snapshot(follower.raft_id, partition, None)
+            .fetch_pages(follower.raft_id, partition, None, true)
             .await?
             .pages;
         if self
@@ -146,9 +165,7 @@ impl Backups {
             return Err("a replica has restarted".into());
         }
         self.machine
-            .call_store(move |machine| {
-                Ok(pages.iter().any(|page| machine.is_from_other_build(page)))
-            })
+            .call_store(move |machine| Ok(!machine.hashes_alike(&pages)))
             .await
     }
 
@@ -175,11 +192,21 @@ impl Backups {
         position: Position,
     ) -> Result<Digest, Problem> {
         loop {
-            let request = Request::Digest { transfer, position };
-            match self
-                .send_backup_request(follower, partition, request)
-                .await?
-            {
+            let request = Request::Digest {
+                transfer,
+                position,
+                ignores_order: true,
+            };
+            let response = self.send_backup_request(follower, partition, request).await;
+            // Only the build of this node decides that its data cannot be compared.
+            let is_rejected = |problem: &Problem| problem.code == ProblemCode::Rejected;
+            match response.map_err(|problem| {
+                if is_rejected(&problem) {
+                    try_again(partition, problem.message)
+                } else {
+                    problem
+                }
+            })? {
                 Response::Done(false) => {}
                 Response::Digest(digest) => return Ok(digest),
                 other => return Err(unexpected(&other)),
@@ -245,7 +272,12 @@ impl Backups {
         partition: PartitionId,
         oldest: Position,
     ) -> Result<(Position, Box<dyn Snapshot>), Problem> {
-        let shared = self.partitions.share_data(partition, oldest).await;
+        let is_ready = |local: &LocalPartition| {
+            local.condition().may_be_compared()
+                && local.replica.is_assigned()
+                && local.replica.applied() >= oldest
+        };
+        let shared = self.partitions.share_data_if(partition, &is_ready).await;
         let shared = shared.map_err(|error| try_again(partition, error))?;
         let taking = self
             .partitions
@@ -256,7 +288,7 @@ impl Backups {
             .await
             .map_err(|it| try_again(partition, describe(&*it)))?;
         taken.flatten().ok_or_else(|| {
-            let message = "the application's data cannot be compared: implement `State::canonical` or `Store::canonical_snapshot`";
+            let message = "the application's data cannot be compared: `Store::canonical_snapshot` or `State::canonical` returns `None`";
             Problem::new(ProblemCode::Rejected, message)
         })
     }

@@ -4,7 +4,8 @@
 //! receives them, both in the encoding of `format`. `split` divides one among more partitions, and `replace` installs
 //! one on the ISR. `transfers` keeps the state
 //! between two requests, and `fence` stops the application's requests meanwhile. `compare` verifies replicas, and
-//! `align` makes them equal after an upgrade of the application.
+//! `align` makes them equal after an upgrade of the application. `verdict` compares a follower whose results differ from its
+//! primary's, and `refusals` stops the calls that keep causing that.
 //!
 //! [`Backups`] owns the transfers and jobs in progress, and has messages of its own. It reads and replaces replicas
 //! through `Partitions`, and uses `Replication` only to fetch a snapshot.
@@ -13,11 +14,13 @@ mod align;
 mod compare;
 mod download;
 mod fence;
+mod refusals;
 mod replace;
 mod scrub;
 mod split;
 mod transfers;
 mod upload;
+mod verdict;
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -34,9 +37,10 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, oneshot};
 
 use self::replace::Replacement;
-use self::transfers::{Digest, Download, Job, Transfers, Upload, stopped};
+use self::transfers::{Digest, Download, Job, Transfers, Upload, Verdict, stopped};
 use crate::host::Host;
 use crate::machine::Machine;
+use crate::machine::divergence::OpName;
 use crate::machine::format::{PageDecoder, Split};
 use crate::partitions::Partitions;
 use crate::position::Position;
@@ -80,7 +84,17 @@ enum Request {
     Digest {
         transfer: u64,
         position: Position,
+        /// False from release 0.1.6, which hashes the states in memory in another way.
+        #[serde(default)]
+        ignores_order: bool,
     },
+    /// A follower asks its primary to compare their states, and repeats that until it is done. It suspects `operation`.
+    Verdict {
+        transfer: u64,
+        operation: Option<OpName>,
+    },
+    /// The primary tells a follower that the scrub has found it to differ.
+    Suspect,
     /// Asks for the mark of a replica, and whether its build writes the entry `sample`.
     Drift {
         sample: Option<Bytes>,
@@ -93,6 +107,7 @@ enum Response {
     Chunk(Bytes),
     Done(bool),
     Compared(Option<Comparison>),
+    Verdict(Option<Verdict>),
     Held(Position),
     Digest(Digest),
     Drift {
@@ -126,6 +141,9 @@ pub(crate) struct Backups {
     /// The comparisons that this node makes as a primary, and its parts in them as a follower.
     comparisons: Transfers<u64, Job<Comparison>>,
     digests: Transfers<u64, Job<Digest>>,
+    verdicts: Transfers<u64, Job<Verdict>>,
+    /// Changes with the build of the application.
+    build: String,
     /// Notifies running jobs of an unfinished restore.
     restore_seen: Notify,
 }
@@ -148,6 +166,8 @@ impl Backups {
             checks: Transfers::default(),
             comparisons: Transfers::default(),
             digests: Transfers::default(),
+            verdicts: Transfers::default(),
+            build: machine.build_id(Host::executable_stamp()),
             restore_seen: Notify::default(),
         })
     }
@@ -189,6 +209,7 @@ impl Backups {
         drop(self.checks.take_idle(now));
         drop(self.comparisons.take_idle(now));
         drop(self.digests.take_idle(now));
+        drop(self.verdicts.take_idle(now));
     }
 
     /// Sends `request` about `partition` to the member `to`.
@@ -256,7 +277,29 @@ impl Backups {
                     writes_sample: sample.is_some_and(|entry| backups.machine.could_write(&entry)),
                 }),
                 Request::Hold { transfer } => backups.hold(partition, transfer).map(Response::Held),
-                Request::Digest { transfer, position } => {
+                Request::Verdict {
+                    transfer,
+                    operation,
+                } => {
+                    let verdict = backups.verdict(from, partition, transfer, operation);
+                    verdict.await.map(Response::Verdict)
+                }
+                Request::Suspect => {
+                    backups
+                        .partitions
+                        .update(partition, |local| local.replica.suspect_after_scrub());
+                    Ok(Response::Done(true))
+                }
+                Request::Digest {
+                    ignores_order: false,
+                    ..
+                } if backups.has_state_in_memory() => {
+                    let message = "this node and release 0.1.6 hash a `State` in different ways: finish the upgrade";
+                    Err(Problem::new(ProblemCode::Rejected, message))
+                }
+                Request::Digest {
+                    transfer, position, ..
+                } => {
                     let digest = backups.digest(partition, transfer, position).await?;
                     Ok(digest.map_or(Response::Done(false), Response::Digest))
                 }

@@ -1,8 +1,8 @@
 //! The background scrub: reads all data of this node slowly, so that damage is found while other replicas are intact.
 //!
 //! A primary compares the replicas of its partitions, which makes each store verify its checksums; `monitor::repair`
-//! replaces a damaged one. Replicas that differ only raise an alarm, because no node can tell which one is right. A damaged
-//! WAL is written again from the stores.
+//! replaces a damaged one. Replicas that differ raise an alarm. Followers then take the primary's state, unless a majority
+//! differs from that. A damaged WAL is written again from the stores.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use clusterkit::internal::LocalFinding;
 use clusterkit_http::api::{Problem, ProblemCode};
 use tokio::time::sleep;
 
-use super::Backups;
+use super::{Backups, Request};
 use crate::host::view::ClusterView;
 use crate::machine::adapter::AnyStore;
 use crate::monitor::Monitor;
@@ -30,7 +30,7 @@ const REST_FACTOR: u32 = 300;
 const REST_MAX: Duration = Duration::from_hours(1);
 
 const IS_OFF: &str = "the scrub is off, so damaged or diverged replicas can go unnoticed: set CLUSTERKIT_SCRUB_INTERVAL_MS above 0";
-const CANNOT_COMPARE: &str = "the scrub cannot compare replicas, so a divergence goes unnoticed: implement `State::canonical` or `Store::canonical_snapshot`";
+const CANNOT_COMPARE: &str = "the scrub cannot compare replicas, so a divergence goes unnoticed: `Store::canonical_snapshot` or `State::canonical` returns `None`";
 
 impl Backups {
     pub(crate) async fn scrub(self: Arc<Self>, monitor: Arc<Monitor>, disk: Option<Arc<Disk>>) {
@@ -102,7 +102,7 @@ impl Backups {
     }
 
     async fn scrub_replicas(&self, partition: PartitionId, transfer: u64) -> Result<(), Problem> {
-        let comparison = self.compare_replicas(partition, transfer).await?;
+        let comparison = self.compare_replicas(partition, transfer, None).await?;
         let differing = comparison
             .differing()
             .into_iter()
@@ -115,6 +115,28 @@ impl Backups {
             );
             let alarm = LocalFinding::alarm(AlarmKind::Divergence, text, 1);
             self.host.handle().report("scrub", [alarm]);
+        }
+        let (own, odd) = (self.host.node().node_id(), comparison.differing());
+        let Some(primary) = comparison
+            .replicas
+            .iter()
+            .find(|replica| replica.node == *own)
+        else {
+            return Ok(());
+        };
+        // Without any majority, all replicas count as differing.
+        if odd.len() < comparison.replicas.len() && odd.iter().any(|replica| replica.node == *own) {
+            return Ok(());
+        }
+        let view = self.host.view();
+        for replica in odd {
+            if let Some(follower) = view.node_named(replica.node.as_str())
+                && replica.digest.is_some()
+                && replica.digest != primary.digest
+            {
+                self.send_backup_request(follower, partition, Request::Suspect)
+                    .await?;
+            }
         }
         Ok(())
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use clusterkit::id::PartitionId;
 use clusterkit_core::time::Instant;
 use clusterkit_http::api::{Problem, ProblemCode};
+use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
 use crate::machine::chunks::Chunks;
@@ -21,6 +22,15 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The hash of a replica, or `None` if it is damaged.
 pub(super) type Digest = Option<String>;
+
+/// What a primary has found in a comparison with a follower: see `verdict`.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Verdict {
+    pub(super) differs: bool,
+    /// The typed call that has the suspected operation, if the primary has served one.
+    pub(super) call: Option<String>,
+    pub(super) build: String,
+}
 
 pub(super) struct Download {
     /// The number of bytes that were sent.

@@ -16,7 +16,7 @@ use crate::host::DIVERGED_FILE;
 use crate::machine::chunks::Chunks;
 use crate::machine::pages::Purpose;
 use crate::partitions::fetched::FetchedSnapshot;
-use crate::persist::aside::{ADVICE, set_aside};
+use crate::persist::aside::{ADVICE, Aside, set_aside};
 use crate::persist::restore::{apply_tail, expect_empty};
 use crate::persist::writer::Disk;
 use crate::position::Position;
@@ -28,7 +28,7 @@ impl Engine {
     /// Sets `replicas` aside if the WAL is from another cluster. After an error, the node must not run.
     pub(super) async fn set_other_cluster_aside(
         &self,
-        disk: &Disk,
+        disk: &Arc<Disk>,
         replicas: &mut BTreeMap<PartitionId, ReplicaState>,
     ) -> Result<(), StoreError> {
         let node = self.host.node();
@@ -43,17 +43,18 @@ impl Engine {
             if replica.last_logged_write().is_none() {
                 continue;
             }
-            let directory = Arc::clone(disk.directory());
+            let disk = Arc::clone(disk);
             let writing = self.machine.call_store(move |machine| {
                 // After a crash, the last acknowledged writes are in the tail.
-                apply_tail(machine, partition, &mut replica)?;
-                let chunks = Chunks::new(machine.snapshot(partition, Purpose::Backup, count, &[]))?;
+                apply_tail(machine, &disk, partition, &mut replica)?;
+                let chunks = Chunks::new(machine.snapshot(partition, Purpose::Aside, count, &[]))?;
                 set_aside(
-                    &*directory,
+                    &**disk.directory(),
                     partition,
                     replica.applied(),
                     replica.time(),
                     chunks,
+                    Aside::Unique,
                 )
             });
             writing.await.map_err(|error| {

@@ -35,6 +35,7 @@ impl Engine {
         let partitions = (0..settings.partitions()).map(PartitionId);
         // Before the node starts, which may bootstrap a cluster or replace a member.
         let opened = execution.run(move || {
+            machine.rely_on_wal();
             let check = |op: &[u8]| machine.check_operation(op).map_err(|it| it.to_string());
             let (disk, indexed) = Disk::open(&directory, execution, &check)?;
             let unclean = disk.unclean_replicas();
@@ -57,6 +58,7 @@ impl Engine {
         let options = options.store(disk.label()).lasting_file(FILE.into());
         let engine = Arc::new(Self::new(machine, Some(Arc::clone(&disk)), execution));
         engine.start_node(options).await?;
+        engine.replication.report_unreadable();
         if let Err(error) = engine.set_other_cluster_aside(&disk, &mut replicas).await {
             engine.host.handle().stop_without_leaving().await;
             disk.close();
@@ -195,6 +197,16 @@ impl Engine {
             .spawn("report_sizes", Arc::clone(&self.monitor).report_sizes());
         self.host
             .spawn("align_replicas", Arc::clone(&self.backups).align_replicas());
+        self.host
+            .spawn("rebuild_torn", Arc::clone(&self.partitions).rebuild_torn());
+        self.host.spawn(
+            "decide_suspects",
+            Arc::clone(&self.backups).decide_suspects(),
+        );
+        self.host
+            .spawn("decide_doubts", Arc::clone(&self.backups).decide_doubts());
+        self.host
+            .spawn("watch_refusals", Arc::clone(&self.backups).watch_refusals());
         self.host.spawn(
             "refill_histories",
             Arc::clone(&self.feeds).refill_histories(),

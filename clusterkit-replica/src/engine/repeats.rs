@@ -17,7 +17,7 @@ use crate::error::Error;
 use crate::host::WAIT_TIMEOUT;
 use crate::machine::fingerprint;
 use crate::machine::ids::IdHash;
-use crate::machine::operation::{Encoded, Operation};
+use crate::machine::operation::{Encoded, InputHash, Operation};
 use crate::net::queries::{Query, QueryReply};
 use crate::partitions::local::LocalPartition;
 use crate::position::Position;
@@ -34,6 +34,14 @@ pub(super) struct ClientLog {
     floor: u64,
     /// No entry that is not applied yet has a higher number.
     highest: u64,
+}
+
+/// What is known of the first write with a request id.
+#[derive(Clone, Copy)]
+enum First {
+    Input(InputHash),
+    /// The hash of an entry from below feature level 13.
+    Entry(u64),
 }
 
 impl Engine {
@@ -93,25 +101,29 @@ impl Engine {
             may_be_in_flight.then_some(())?;
             let mut entries = local.replica.unapplied();
             let (position, bytes) = entries.find(|it| Operation::decode(it.1).id == Some(id))?;
-            Some((position, fingerprint(bytes)))
+            let input = Operation::decode(bytes).input;
+            Some((
+                position,
+                input.map_or_else(|| First::Entry(fingerprint(bytes)), First::Input),
+            ))
         };
         let is_full = || match op.floor {
             Some(_) => ids.has_too_many_sessions(),
             None => ids.is_full(),
         };
-        let applied = ids.get(partition, id).map(|it| (it.at, it.op));
+        let applied = ids.get(partition, id).map(|first| {
+            let request = if first.has_input {
+                First::Input(first.op.into())
+            } else {
+                First::Entry(first.op)
+            };
+            (first.at, request)
+        });
         match applied.or_else(in_flight) {
-            Some((position, first))
-                if op.floor.is_some()
-                    || first == fingerprint(&op.bytes)
-                    || self.may_have_other_encoding(partition, position, op) =>
-            {
-                Ok(Some(position))
-            }
-            Some((position, _)) => Err(Error::RequestIdReused {
-                partition,
-                position,
-            }),
+            Some((position, _)) if op.floor.is_some() => Ok(Some(position)),
+            Some((position, first)) => self
+                .check_repetition(partition, position, first, op)
+                .map(|()| Some(position)),
             None if is_full() => {
                 let limit = ids.limits.max_bytes;
                 self.host.metrics.warn_of_full_ids(limit, self.host.now());
@@ -121,8 +133,45 @@ impl Engine {
         }
     }
 
+    /// Fails unless `op` repeats the `first` write with its id, which is at `position`.
+    fn check_repetition(
+        &self,
+        partition: PartitionId,
+        position: Position,
+        first: First,
+        op: &Encoded,
+    ) -> Result<(), Error> {
+        let (is_repetition, is_certain) = match (first, op.input) {
+            (First::Input(first), Some(input)) => {
+                (first.matches(input), first.are_both_sent(input))
+            }
+            (First::Input(_), None) => (false, true),
+            (First::Entry(first), _) => {
+                let operation = Operation {
+                    is_atomic: false,
+                    ..Operation::decode(&op.bytes)
+                };
+                (first == fingerprint(&operation.encode()), false)
+            }
+        };
+        if is_repetition {
+            Ok(())
+        } else if !is_certain && self.may_have_other_encoding(partition, position, op) {
+            // A success could be for a write that never happens, and a refusal could make the caller repeat one that has.
+            Err(Error::Unknown {
+                partition,
+                position,
+            })
+        } else {
+            Err(Error::RequestIdReused {
+                partition,
+                position,
+            })
+        }
+    }
+
     /// Returns whether the write at `position` is from before the newest version of the state of `op`. Its build may have
-    /// encoded the same request in other bytes.
+    /// made another operation of the same request.
     fn may_have_other_encoding(
         &self,
         partition: PartitionId,

@@ -366,6 +366,10 @@ impl Engine {
                 appended.push(first.map(|first| (first, None)));
                 continue;
             }
+            if let Some(reason) = self.machine.refusal(&op.bytes) {
+                appended.push(Err(Error::Diverging { reason }));
+                continue;
+            }
             // Only now, because a repetition needs no room. Nothing was appended before.
             let (permit, takes_only_deletes) = match &mut admitted {
                 Some(admitted) => admitted,

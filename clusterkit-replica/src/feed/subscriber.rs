@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use clusterkit::cluster::UnixMillis;
 use clusterkit::id::PartitionId;
+use clusterkit_base::codec::{CodecError, value};
 use clusterkit_core::collections::SharedSort as _;
 use clusterkit_core::time::Instant;
-use clusterkit_raft::codec::{self, CodecError};
 use serde::de::DeserializeOwned;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -147,12 +147,12 @@ where
     if let Some(Ok(change)) = record.decoded.get().map(|it| Arc::clone(it).downcast()) {
         return Ok(change);
     }
-    let answer = (!record.answer.is_empty()).then(|| codec::decode("answer", &record.answer));
+    let answer = (!record.answer.is_empty()).then(|| value::decode("answer", &record.answer));
     let change = Arc::new(ChangeEvent {
         partition,
         position: record.at,
         time: record.time,
-        op: codec::decode("operation", &record.op)?,
+        op: value::decode("operation", &record.op)?,
         answer: answer.transpose()?,
     });
     drop(record.decoded.set(Arc::clone(&change) as _));

@@ -7,6 +7,7 @@
 mod steps;
 pub(crate) mod view;
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -16,6 +17,7 @@ use clusterkit::id::{PartitionId, RaftId};
 use clusterkit::internal::{Attempt, LocalFinding, NodeHandle};
 use clusterkit::options::Execution;
 use clusterkit_core::detector::LocalHealth;
+use clusterkit_core::level::ATOMIC_ENTRIES;
 use clusterkit_core::time::Instant;
 use tokio::sync::watch;
 
@@ -38,6 +40,7 @@ pub(crate) struct Host {
     handle: OnceLock<NodeHandle>,
     is_open: watch::Sender<bool>,
     steps: Mutex<Steps>,
+    has_atomic_entries: AtomicBool,
     pub(crate) execution: Execution,
     pub(crate) metrics: Metrics,
     pub(crate) tasks: Tasks,
@@ -49,6 +52,7 @@ impl Host {
             handle: OnceLock::new(),
             is_open: watch::Sender::new(false),
             steps: Mutex::default(),
+            has_atomic_entries: AtomicBool::new(false),
             execution,
             metrics: Metrics::new(),
             tasks: Tasks::new(),
@@ -83,6 +87,11 @@ impl Host {
         self.handle.get().expect("invariant: the node has started")
     }
 
+    /// Returns a text that changes when the executable of this process is replaced.
+    pub(crate) fn executable_stamp() -> String {
+        NodeHandle::executable_stamp()
+    }
+
     /// Shows the warning `text` in the status until the process ends.
     pub(crate) fn warn(&self, text: &'static str) {
         self.handle().report(text, [LocalFinding::setting(text)]);
@@ -100,6 +109,17 @@ impl Host {
 
     pub(crate) fn view(&self) -> ClusterView<'_> {
         ClusterView::of(self.node())
+    }
+
+    /// Returns whether the cluster has reached the level [`ATOMIC_ENTRIES`].
+    pub(crate) fn has_atomic_entries(&self) -> bool {
+        if !self.has_atomic_entries.load(Ordering::Relaxed) {
+            if self.view().feature_level() < ATOMIC_ENTRIES {
+                return false;
+            }
+            self.has_atomic_entries.store(true, Ordering::Relaxed);
+        }
+        true
     }
 
     /// Waits for a view after `version`.

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use clusterkit::ClusterKit;
 use clusterkit::alarm::AlarmKind;
@@ -12,7 +11,7 @@ use clusterkit::id::{Epoch, PartitionId, RaftId};
 use clusterkit::options::Reduction;
 use clusterkit::policy::AckMode;
 use clusterkit_core::partition::Partition;
-use clusterkit_core::state::Loss;
+use clusterkit_core::state::{DataEntry, Loss};
 use clusterkit_http::api::backup::{RESTORE_KEY, RestoreMarker};
 
 use crate::protocol::{Assignment, ReplicaState};
@@ -132,10 +131,6 @@ impl<'a> ClusterView<'a> {
             .is_some_and(|node| self.state().departure(node).has_deadline())
     }
 
-    pub(crate) fn repair_delay(&self) -> Duration {
-        Duration::from_millis(self.state().config().repair_delay_ms)
-    }
-
     pub(crate) fn has_halts(&self, node: RaftId) -> bool {
         self.state()
             .current_alarms(node)
@@ -153,7 +148,19 @@ impl<'a> ClusterView<'a> {
         Some(&self.state().unhealthy_report(node)?.reason)
     }
 
-    #[cfg(feature = "testing")]
+    pub(crate) fn feature_level(&self) -> u32 {
+        self.state().feature_level()
+    }
+
+    /// Returns the custom data under `key`, with its version.
+    pub(crate) fn data(&self, key: &str) -> Option<&DataEntry> {
+        self.state().data(key)
+    }
+
+    pub(crate) fn node_named(&self, id: &str) -> Option<RaftId> {
+        Some(self.state().node_by_id(id)?.raft_id)
+    }
+
     pub(crate) fn alarms(&self) -> Vec<clusterkit::alarm::Alarm> {
         self.state().alarms()
     }

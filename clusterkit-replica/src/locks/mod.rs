@@ -33,7 +33,8 @@ use crate::engine::reads::Fresh;
 use crate::error::Error;
 use crate::replica::Replica;
 use crate::states::ReplicaBuilder;
-use crate::store::{InMemory, Store};
+use crate::store::Store;
+use crate::store::in_memory::InMemory;
 
 /// The name of the state.
 const NAME: &str = "locks";

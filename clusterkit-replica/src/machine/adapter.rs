@@ -10,14 +10,16 @@ use bytes::Bytes;
 use clusterkit::cluster::UnixMillis;
 use clusterkit::error::describe;
 use clusterkit::id::PartitionId;
+use clusterkit_base::codec::{self, CodecError, value};
 use clusterkit_core::health::RETIRED;
-use clusterkit_raft::codec::{self, CodecError};
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::due::{Action, Due};
 use super::results::hash_answer;
 use crate::error::Error;
 use crate::position::{Position, Write};
 use crate::rt::calls::Calls;
+use crate::store::answer::{is_rejection, typed_record};
 use crate::store::buffer::WriteBuffer;
 use crate::store::internals::{self, StoreInternals};
 use crate::store::{Snapshot, Store, StoreError, catch_apply, ignored_field};
@@ -35,12 +37,15 @@ pub(crate) struct TimerOp {
 pub(crate) trait AnyStore: Any + Send + Sync {
     fn version(&self) -> u32;
     fn internals(&self) -> &dyn StoreInternals;
-    /// Decodes an operation. If `is_strict`, this build must ignore no field and change no value, and the flag
-    /// tells whether this build would write it with other fields.
+    /// Returns the variants of its operations, if these are an enum.
+    fn variants(&self) -> &'static [&'static str];
+    fn type_name(&self) -> &'static str;
+    /// Decodes an operation. With the `removed` fields, this build must ignore no other one and change no value, and
+    /// the flag tells whether this build would write it with other fields.
     fn read(
         &self,
         record: &[u8],
-        is_strict: bool,
+        removed: Option<&[String]>,
     ) -> Result<(Box<dyn Any + Send>, bool), Unreadable>;
     fn apply(&self, partition: PartitionId, due: &mut Due) -> Result<(), StoreError>;
     fn apply_batch(&self, partition: PartitionId, batch: Vec<&mut Due>) -> Result<(), StoreError>;
@@ -102,6 +107,7 @@ pub(crate) struct Adapter<S: Store> {
     store: S,
     calls: Arc<Calls>,
     encode_answer: Option<EncodeAnswer<S::Answer>>,
+    variants: &'static [&'static str],
     /// The last change of each partition in this process, if the store may be durable. `None`: it was cleared.
     last: Mutex<BTreeMap<PartitionId, Option<Position>>>,
 }
@@ -116,6 +122,7 @@ impl<S: Store> Adapter<S> {
             store,
             calls: Arc::clone(calls),
             encode_answer,
+            variants: value::variants::<S::Op>(),
             last: Mutex::default(),
         })
     }
@@ -126,8 +133,14 @@ impl<S: Store> Adapter<S> {
         read: impl FnOnce(&S::View) -> T,
     ) -> Result<T, Error> {
         let _call = self.calls.begin("Store::view");
-        self.checked(self.store.view(partition, read))
-            .map_err(Error::Store)
+        // Under the lock of the store, because an operation may have failed since the read was admitted.
+        let rollback = self.store.internals().rollback();
+        let is_torn = || rollback.is_some_and(|rollback| rollback.is_torn(partition));
+        let found = self
+            .store
+            .view(partition, |view| (!is_torn()).then(|| read(view)));
+        let found = self.checked(found).map_err(Error::Store)?;
+        found.ok_or(Error::TooOld { partition })
     }
 
     /// Returns `value`, unless the store has reported a [failure](Store::failure) and may have made it up.
@@ -150,26 +163,28 @@ impl<S: Store> Adapter<S> {
     /// Returns the record of `op`, which is known to be readable.
     pub(crate) fn encode(op: &S::Op) -> Result<Vec<u8>, StoreError> {
         let read_back = |record: &[u8]| {
-            Self::decode(record, true)
+            Self::decode(record, Some(&[]))
                 .map_err(|error| format!("serde cannot read back what it has written: {error}"))
         };
-        let mut record = codec::encode("operation", op)?;
-        // A value such as `Some(None)` loses a field when it is read, and would seem to be from another build.
+        let mut record = value::encode("operation", op)?;
+        // A field that is written but not read would make the entry seem to be from another build.
         if let (op, true) = read_back(&record)? {
-            record = codec::encode("operation", &op)?;
+            record = value::encode("operation", &op)?;
             read_back(&record)?;
         }
         Ok(record)
     }
 
-    fn decode(record: &[u8], is_strict: bool) -> Result<(S::Op, bool), Unreadable> {
-        let op = codec::decode("operation", record)
+    fn decode(record: &[u8], removed: Option<&[String]>) -> Result<(S::Op, bool), Unreadable> {
+        let op = value::decode("operation", record)
             .map_err(|error| Unreadable::Other(describe(&error)))?;
-        let Some(Ok(again)) = is_strict.then(|| codec::encode("operation", &op)) else {
+        let Some((removed, Ok(again))) =
+            removed.map(|removed| (removed, value::encode("operation", &op)))
+        else {
             return Ok((op, false));
         };
         let has_other_fields = codec::has_other_fields(record, &again);
-        let ignored = ignored_field::<S::Op>(record, &again).map_err(Unreadable::Other)?;
+        let ignored = ignored_field::<S::Op>(record, &again, removed).map_err(Unreadable::Other)?;
         ignored.map_or(Ok((op, has_other_fields)), |field| {
             Err(Unreadable::Field(field))
         })
@@ -187,6 +202,7 @@ impl<S: Store> Adapter<S> {
             .expect("invariant: this store has read the entry");
         Some(Write {
             version: due.version,
+            is_atomic: due.is_atomic,
             ..Write::new(due.position, due.time, *op)
         })
     }
@@ -203,6 +219,12 @@ impl<S: Store> Adapter<S> {
             encoded.unwrap_or_default()
         });
         due.result = Some(encoded.as_deref().map_or(0, hash_answer));
+        if let Some(record) = typed_record(&answer).or(encoded.as_deref()) {
+            match codec::fingerprint(record).filter(|_| !is_rejection(&answer)) {
+                Some(fingerprint) => due.fingerprint = fingerprint,
+                None => due.fingerprint.values = xxh3_64(record),
+            }
+        }
         due.encoded = encoded
             .filter(|_| due.needs_encoded)
             .as_deref()
@@ -273,7 +295,7 @@ impl<S: Store> Adapter<S> {
         batch.chunks_mut(1).try_for_each(|single| {
             let due = &mut *single[0];
             if matches!(due.action, Action::Apply(None)) {
-                due.action = Action::Apply(Some(self.read(due.record(), false)?.0));
+                due.action = Action::Apply(Some(self.read(due.record(), None)?.0));
             }
             self.isolate(partition, single, apply)
         })
@@ -360,12 +382,20 @@ impl<S: Store> AnyStore for Adapter<S> {
         self.store.internals()
     }
 
+    fn variants(&self) -> &'static [&'static str] {
+        self.variants
+    }
+
+    fn type_name(&self) -> &'static str {
+        std::any::type_name::<S>()
+    }
+
     fn read(
         &self,
         record: &[u8],
-        is_strict: bool,
+        removed: Option<&[String]>,
     ) -> Result<(Box<dyn Any + Send>, bool), Unreadable> {
-        let (op, has_other_fields) = Self::decode(record, is_strict)?;
+        let (op, has_other_fields) = Self::decode(record, removed)?;
         Ok((Box::new(op), has_other_fields))
     }
 

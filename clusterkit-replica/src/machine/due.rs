@@ -5,10 +5,13 @@ use std::num::NonZeroU64;
 
 use bytes::Bytes;
 use clusterkit::cluster::UnixMillis;
+use clusterkit_base::codec::Fingerprint;
 use tokio::sync::oneshot;
 
 use super::ids::IdHash;
+use super::operation::{InputHash, half};
 use crate::position::Position;
+use crate::protocol::checks::{Checked, Hashes, OpKind};
 use crate::protocol::log::Entry;
 
 /// The result of an operation, in the type of its state.
@@ -21,14 +24,19 @@ pub(crate) struct Due {
     pub(crate) state: Option<usize>,
     pub(crate) id: Option<IdHash>,
     pub(super) floor: Option<NonZeroU64>,
+    pub(super) input: Option<InputHash>,
+    pub(super) is_atomic: bool,
     /// The bytes of the entry, and where the application's operation begins in them.
     pub(super) bytes: Bytes,
     pub(super) record_at: usize,
     /// The version of its state before it.
     pub(super) version: u32,
     pub(super) action: Action,
-    /// A hash of the answer, or `None` if `apply` has panicked or was skipped.
+    /// A hash of the answer for the WAL, or `None` if `apply` has panicked or was skipped.
     pub(super) result: Option<u64>,
+    /// The hashes of the answer and of the effect for followers.
+    pub(super) fingerprint: Fingerprint,
+    pub(super) effect: Option<u64>,
     /// Whether its store had it before the start of this process.
     pub(crate) was_kept: bool,
     /// Whether an earlier process had it in its log, and so may have stopped because of it.
@@ -57,6 +65,20 @@ impl Due {
 
     pub(crate) const fn is_upgrade(&self) -> bool {
         matches!(self.action, Action::Upgrade(_))
+    }
+
+    /// Returns whether the replicas compare its result. `halts` deals with a panic.
+    pub(super) const fn is_checked(&self) -> bool {
+        self.is_atomic && self.result.is_some() && matches!(self.action, Action::Apply(_))
+    }
+
+    pub(super) fn checked(&self, kind: OpKind) -> Checked {
+        let effect = self.effect.map_or(0, half);
+        Checked {
+            epoch: self.position.epoch,
+            kind,
+            hashes: Hashes(self.position.seq, half(self.fingerprint.values), effect),
+        }
     }
 
     /// Returns the entry, for a log that takes it back.

@@ -45,12 +45,14 @@ pub(crate) struct Halt {
 
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) enum Cause {
-    /// This build cannot read the next entry, or only without a field.
-    Entry { bytes: Bytes, is_field: bool },
+    /// This build cannot read the next entry, which has these bytes, or only without a field.
+    Entry(Bytes),
     /// This build has ignored a field of the snapshot.
     Snapshot,
     /// The store has returned an error for the next entry. If that `is_undone`, it is tried again.
     Error { is_undone: bool },
+    /// The state differs from the primary's, or may differ and can no longer be compared with it.
+    Diverged,
     /// `apply` has panicked, perhaps on all replicas.
     Panic,
     /// It has not panicked on another replica.
@@ -62,7 +64,9 @@ pub(crate) enum Cause {
 impl Cause {
     pub(crate) const fn flaw(&self) -> Flaw {
         match self {
-            Self::Entry { .. } | Self::Snapshot | Self::Error { .. } => Flaw::Halted,
+            Self::Entry(_) | Self::Error { .. } => Flaw::Halted,
+            Self::Snapshot => Flaw::Unreadable,
+            Self::Diverged => Flaw::Diverged,
             Self::Panic => Flaw::Panicked,
             Self::LocalPanic | Self::EarlierPanic => Flaw::Tainted,
         }
@@ -104,8 +108,6 @@ struct Record {
     results: ResultLog,
     /// The snapshots of the states that have ignored a field. They stand in for what the stores have.
     unread: BTreeMap<usize, Bytes>,
-    /// Unknown fields are dropped up to this entry.
-    lenient_until: u64,
 }
 
 impl Halts {
@@ -146,6 +148,14 @@ impl Halts {
         });
         self.has_had_any.store(true, Ordering::Release);
         self.changed.notify_one();
+    }
+
+    /// Halts a replica whose state may differ from `position` on, unless it has halted already.
+    pub(crate) fn halt_diverged(&self, partition: PartitionId, position: Position) {
+        if self.get(partition).is_none() {
+            let reason = "its state may differ from the primary's, and is being replaced";
+            self.halt(partition, position, Cause::Diverged, reason);
+        }
     }
 
     /// Halts at an entry that its store has rejected, unless that has happened before.
@@ -192,7 +202,7 @@ impl Halts {
                 == Some(true)
     }
 
-    /// Halts after a panic at `position`, unless an earlier entry has halted the replica.
+    /// Halts after a panic at `position`, unless an earlier entry or its snapshot has halted the replica.
     pub(crate) fn halt_after_panic(
         &self,
         partition: PartitionId,
@@ -201,7 +211,7 @@ impl Halts {
     ) {
         let is_later = self
             .get(partition)
-            .is_some_and(|halt| halt.position < position);
+            .is_some_and(|halt| halt.position < position || halt.cause == Cause::Snapshot);
         if !is_later {
             self.halt(
                 partition,
@@ -236,24 +246,19 @@ impl Halts {
         self.halt(partition, position, Cause::Snapshot, reason);
     }
 
-    pub(super) fn unread(&self, partition: PartitionId, state: usize) -> Option<Bytes> {
+    pub(crate) fn unread(&self, partition: PartitionId, state: usize) -> Option<Bytes> {
         self.replicas
             .with_existing(partition, |record| record.unread.get(&state).cloned())?
     }
 
-    /// Ends the halt of `partition`. It drops the unknown fields of its snapshot, and of the entries up to `lenient_until`.
-    pub(crate) fn resume(&self, partition: PartitionId, lenient_until: u64) {
+    /// Ends the halt of `partition`. Only a new snapshot ends a [`Cause::Snapshot`].
+    pub(crate) fn resume(&self, partition: PartitionId) {
         self.replicas.with(partition, |record| {
-            (record.halt, record.is_retry_due) = (None, false);
-            record.unread.clear();
-            record.lenient_until = record.lenient_until.max(lenient_until);
+            debug_assert!(record.unread.is_empty(), "stored fields would be dropped");
+            record.halt = None;
+            record.is_retry_due = false;
         });
         self.changed.notify_one();
-    }
-
-    pub(super) fn is_lenient(&self, partition: PartitionId, seq: u64) -> bool {
-        self.replicas
-            .with(partition, |record| seq <= record.lenient_until)
     }
 
     /// Forgets all about `partition`, which continues after a snapshot at `position`.
@@ -275,7 +280,7 @@ impl Halts {
             halt.position == due.position && matches!(halt.cause, Cause::Error { .. })
         };
         if self.get(partition).as_ref().is_some_and(is_retry) {
-            self.resume(partition, 0);
+            self.resume(partition);
         }
         // First, so that no peer sees the entry without its panic.
         if due.result.is_none() {
@@ -286,12 +291,16 @@ impl Halts {
             if due.was_kept {
                 record.outcomes.known_after = due.position.seq;
             }
+            let result = due.result.unwrap_or(u64::MAX);
             due.was_kept
                 || record
                     .results
-                    .add(due.position, due.result.unwrap_or(u64::MAX))
+                    .add(due.position, result, due.fingerprint.shape)
         });
-        if !is_as_before && self.changed_replay.set((partition, due.position)).is_ok() {
+        if !is_as_before {
+            self.changed_replay
+                .get_or_init(|| (partition, due.position));
+            self.halt_diverged(partition, due.position);
             self.changed.notify_one();
         }
     }

@@ -384,6 +384,7 @@ mod tests {
             time: UnixMillis(time),
             answer: Some("answer".into()),
             is_sequenced: false,
+            has_input: false,
             is_pending: false,
         }
     }

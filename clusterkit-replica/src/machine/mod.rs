@@ -10,14 +10,18 @@
 pub(crate) mod adapter;
 pub(crate) mod bases;
 pub(crate) mod chunks;
+pub(crate) mod divergence;
 pub(crate) mod drift;
 mod due;
 pub(crate) mod format;
 pub(crate) mod halts;
 pub(crate) mod history;
 pub(crate) mod ids;
+mod kinds;
+pub(crate) mod logged;
 pub(crate) mod operation;
 pub(crate) mod pages;
+mod rebuild;
 mod remembered;
 pub(crate) mod results;
 pub(crate) mod retired;
@@ -25,7 +29,6 @@ mod sessions;
 pub(crate) mod versions;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::num::NonZeroU64;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
@@ -33,6 +36,7 @@ use clusterkit::error::{ConfigError, StartError};
 use clusterkit::id::{Epoch, PartitionId};
 use clusterkit::internal::MemoryBudget;
 use clusterkit::options::Execution;
+use clusterkit_base::codec::{Fingerprint, value};
 use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::health::RETIRED;
 use clusterkit_core::planted;
@@ -41,14 +45,16 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use self::adapter::{AnyStore, Rejected, Unreadable};
 use self::bases::Bases;
+use self::divergence::Divergence;
 use self::drift::Drift;
 use self::due::Action;
 pub(crate) use self::due::{AnyAnswer, Due};
 use self::halts::{Cause, Halts};
 use self::history::{History, Record};
-use self::ids::{IdHash, IdLimits, Ids, Remembered};
+use self::ids::{IdLimits, Ids, Remembered};
+use self::logged::ReadWal;
 pub(crate) use self::operation::DEFAULT;
-use self::operation::{Encoded, Operation};
+use self::operation::{Dedup, Encoded, Operation};
 use self::versions::{Upgrades, Versions, check_version, decode_upgrade};
 use crate::error::Error;
 use crate::position::Position;
@@ -71,6 +77,9 @@ pub(crate) struct Machine {
     pub(crate) ids: Ids,
     pub(crate) halts: Halts,
     pub(crate) drift: Drift,
+    pub(crate) divergence: Divergence,
+    /// The fields whose stored values may be dropped.
+    pub(crate) removed_fields: Vec<String>,
     /// The entries that an operator has given up.
     pub(crate) skipped: Vec<(PartitionId, Epoch, u64)>,
     pub(crate) memory: MemoryBudget,
@@ -141,7 +150,7 @@ pub(crate) fn store_file(name: &str) -> String {
     }
 }
 
-/// Returns what tells the operations of two writes with the same id apart.
+/// Returns what tells two entries apart.
 pub(crate) fn fingerprint(entry: &[u8]) -> u64 {
     xxh3_64(entry)
 }
@@ -163,6 +172,8 @@ impl Machine {
             ids: Ids::new(limits),
             halts: Halts::default(),
             drift: Drift::default(),
+            divergence: Divergence::default(),
+            removed_fields: Vec::new(),
             skipped: Vec::new(),
             memory: MemoryBudget::default(),
             has_applied: AtomicBool::new(false),
@@ -262,7 +273,12 @@ impl Machine {
         self.index_of(operation.state).is_ok_and(|index| {
             let state = &self.states[index];
             decode_upgrade(operation.record).map_or_else(
-                || state.store.read(operation.record, true).is_ok(),
+                || {
+                    state
+                        .store
+                        .read(operation.record, Some(&self.removed_fields))
+                        .is_ok()
+                },
                 |version| version <= state.versions.own,
             )
         })
@@ -272,7 +288,7 @@ impl Machine {
     pub(crate) fn could_write(&self, bytes: &[u8]) -> bool {
         let operation = Operation::decode(bytes);
         self.index_of(operation.state).is_ok_and(|index| {
-            let read = self.states[index].store.read(operation.record, true);
+            let read = self.states[index].store.read(operation.record, Some(&[]));
             read.is_ok_and(|(_, has_other_fields)| !has_other_fields)
         })
     }
@@ -290,10 +306,7 @@ impl Machine {
         let read = self.choose_action(partition, &self.states[state], due, is_strict);
         planted!(SkipUnreadableEntry if read.is_err() => return Ok(()));
         due.action = read.inspect_err(|error| {
-            let cause = Cause::Entry {
-                bytes: due.bytes.clone(),
-                is_field: matches!(error, Unreadable::Field(_)),
-            };
+            let cause = Cause::Entry(due.bytes.clone());
             // The data may differ already after a panic, so that halt stays.
             if self.halts.get(partition).is_none() {
                 self.halts
@@ -341,12 +354,8 @@ impl Machine {
             due.result = None;
             return Ok(Action::Nothing);
         }
-        let (op, has_other_fields) = match state.store.read(due.record(), is_strict) {
-            Err(Unreadable::Field(_)) if self.halts.is_lenient(partition, seq) => {
-                (state.store.read(due.record(), false)?.0, true)
-            }
-            read => read?,
-        };
+        let removed = is_strict.then_some(&self.removed_fields[..]);
+        let (op, has_other_fields) = state.store.read(due.record(), removed)?;
         // A state in memory is encoded by the build that compares it.
         if has_other_fields && state.store.may_keep() {
             self.drift.mark(partition, Some(due.bytes.clone()));
@@ -359,9 +368,15 @@ impl Machine {
         let operation = entry.op().map(Operation::decode);
         let state = operation.as_ref().map(|it| self.mark_used(it.state));
         let state = state.transpose()?;
-        let (id, floor, length) = operation.map_or((None, None, 0), |operation| {
-            (operation.id, operation.floor, operation.record.len())
-        });
+        let Operation {
+            id,
+            floor,
+            input,
+            is_atomic,
+            record,
+            ..
+        } = operation.unwrap_or(Operation::plain(DEFAULT, &[]));
+        let length = record.len();
         let bytes = entry.2.unwrap_or_default();
         Ok(Due {
             position,
@@ -369,11 +384,15 @@ impl Machine {
             state,
             id,
             floor,
+            input,
+            is_atomic,
             record_at: bytes.len() - length,
             bytes,
             version: 0,
             action: Action::Nothing,
             result: Some(0),
+            fingerprint: Fingerprint::default(),
+            effect: None,
             was_kept: false,
             is_inherited: false,
             needs_encoded: id.is_some()
@@ -386,10 +405,10 @@ impl Machine {
 
     /// Applies one entry to a store that does not block.
     pub(crate) fn apply(&self, partition: PartitionId, due: &mut Due) {
-        if let Some(state) = due.state
-            && let Err(error) = self.states[state].store.apply(partition, due)
-        {
-            self.fail(error.to_string());
+        let Some(state) = due.state else { return };
+        match self.states[state].store.apply(partition, due) {
+            Ok(()) => self.hash_effect(partition, state, due),
+            Err(error) => self.fail(error.to_string()),
         }
     }
 
@@ -399,6 +418,7 @@ impl Machine {
         &self,
         partition: PartitionId,
         batch: &mut [Due],
+        wal: Option<&dyn ReadWal>,
     ) -> Result<usize, StoreError> {
         let mut due = batch
             .iter_mut()
@@ -406,10 +426,7 @@ impl Machine {
             .peekable();
         while let Some(state) = due.peek().and_then(|due| due.state) {
             let run = std::iter::from_fn(|| due.next_if(|due| due.state == Some(state)));
-            let Err(error) = self.states[state]
-                .store
-                .apply_batch(partition, run.collect())
-            else {
+            let Err(error) = self.apply_run(partition, state, run.collect(), wal) else {
                 continue;
             };
             let rejected = error.downcast::<Rejected>()?;
@@ -423,12 +440,38 @@ impl Machine {
         Ok(batch.len())
     }
 
+    /// Applies consecutive entries of `state`.
+    fn apply_run(
+        &self,
+        partition: PartitionId,
+        state: usize,
+        mut run: Vec<&mut Due>,
+        wal: Option<&dyn ReadWal>,
+    ) -> Result<(), StoreError> {
+        let store = &self.states[state].store;
+        // No operation may meet the changes of one that has failed.
+        let length = store.internals().rollback().map_or(run.len(), |_| 1);
+        for batch in run.chunks_mut(length) {
+            store.apply_batch(partition, batch.iter_mut().map(|due| &mut **due).collect())?;
+            for due in batch {
+                self.rebuild(partition, due.position, wal)?;
+                self.hash_effect(partition, state, due);
+            }
+        }
+        Ok(())
+    }
+
     /// Remembers the request id of `due`, if it has one.
     pub(crate) fn remember(&self, partition: PartitionId, due: &Due, is_pending: bool) {
         let Some(id) = due.id else { return };
+        let op = due
+            .floor
+            .map(u64::from)
+            .or_else(|| due.input.map(u64::from));
         let write = Remembered {
             id,
-            op: due.floor.map_or_else(|| fingerprint(&due.bytes), u64::from),
+            op: op.unwrap_or_else(|| fingerprint(&due.bytes)),
+            has_input: due.input.is_some(),
             is_sequenced: due.floor.is_some(),
             at: due.position,
             time: due.time,
@@ -526,29 +569,43 @@ impl Machine {
         self.damaged().contains(&partition)
     }
 
-    /// Returns the entry for `record`, an operation of `state`.
+    /// Returns the entry for `record`, an operation of `state`. It `is_atomic` once the cluster has that feature level.
     pub(crate) fn encode(
         &self,
         state: usize,
-        (id, floor): (Option<IdHash>, Option<NonZeroU64>),
+        dedup: Dedup,
         record: &[u8],
         is_delete: bool,
+        is_atomic: bool,
     ) -> Result<Encoded, Error> {
         let (bytes, limit) = (record.len(), OPERATION_MAX_BYTES);
         if bytes > limit {
             return Err(Error::TooLarge { bytes, limit });
         }
+        if !is_atomic && record.starts_with(&[value::MARKED]) {
+            let needs =
+                "an operation with `Some(None)` or `Some(())` needs feature level 13".into();
+            return Err(Error::NotUpgraded { needs });
+        }
         let state = &self.states[state].name;
-        Ok(Encoded {
-            bytes: Operation {
-                state,
-                id,
-                floor,
-                record,
-            }
-            .encode(),
+        let (id, floor, input) = match dedup {
+            Dedup::None => (None, None, None),
+            Dedup::Sequence(id, floor) => (Some(id), floor, None),
+            Dedup::RequestId(id, input) => (Some(id), None, Some(input.in_state(state))),
+        };
+        let operation = Operation {
+            state,
             id,
             floor,
+            input,
+            is_atomic,
+            record,
+        };
+        Ok(Encoded {
+            bytes: operation.encode(),
+            id,
+            floor,
+            input,
             needs_previous: false,
             is_delete,
         })

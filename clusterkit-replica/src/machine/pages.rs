@@ -29,6 +29,7 @@ const NEWEST_CHANGES: u8 = 3;
 const OLDER_CHANGES: u8 = 4;
 const VERSIONS: u8 = 5;
 const DRIFT: u8 = 6;
+const CANONICAL: u8 = 7;
 
 /// The name in a page of request ids that other partitions have too. Release 0.1.3 ignores it, and copies the ids.
 const INHERITED: &str = "inherited";
@@ -43,6 +44,8 @@ pub(crate) enum Purpose {
     Backup,
     /// The same for data that is about to be deleted, and so is worth keeping even if this build cannot read it.
     Aside,
+    /// It has only the states in memory, each after its canonical snapshot, and is never restored.
+    Comparison,
     /// It has everything.
     Transfer,
     /// It has the newest changes of the feed.
@@ -97,7 +100,7 @@ fn untag(page: &Bytes) -> Result<(u8, &str, Bytes), StoreError> {
     let Some(mut rest) = page.strip_prefix(MAGIC) else {
         return Ok((STORE, DEFAULT, page.clone()));
     };
-    let kind = rest.try_get_u8().ok().filter(|it| *it <= DRIFT);
+    let kind = rest.try_get_u8().ok().filter(|it| *it <= CANONICAL);
     let tag = kind.zip(take_name(&mut rest));
     let (kind, name) = tag.ok_or("a page of the snapshot is malformed, or from a later build")?;
     Ok((kind, name, page.slice_ref(rest)))
@@ -122,18 +125,27 @@ pub(crate) fn is_unlogged(page: &[u8]) -> bool {
     has_kind(page, OLDER_CHANGES)
 }
 
+/// Returns why a build refuses a snapshot with this `field`.
+fn unknown_field(field: String) -> String {
+    let setting = format!("CLUSTERKIT_REMOVED_FIELDS={}", field.escape_debug());
+    format!(
+        "the stored state has the {}; give a renamed field `#[serde(alias)]`, or delete its values with {setting}",
+        Unreadable::Field(field)
+    )
+}
+
 fn decode_upgrades(name: &str, body: &[u8], limit: (&str, u32)) -> Result<Upgrades, StoreError> {
     let upgrades: Upgrades = codec::decode_own("versions", body)?;
     check_version(name, upgrades.values().max().copied().unwrap_or(0), limit)?;
     Ok(upgrades)
 }
 
-/// The fields of a snapshot that a build must read.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Fields {
-    All,
-    /// The replica halts at the snapshot if that has others.
-    Known,
+/// Returns the one page that `pages` have of the state `name`, which is in memory.
+pub(super) fn page_of_state(pages: &[Bytes], name: &str) -> Option<Bytes> {
+    pages.iter().find_map(|page| match untag(page) {
+        Ok((STORE, state, body)) if state == name => Some(body),
+        _ => None,
+    })
 }
 
 impl Machine {
@@ -146,6 +158,9 @@ impl Machine {
         count: u32,
         kept: &[usize],
     ) -> Box<dyn Snapshot> {
+        if purpose == Purpose::Comparison {
+            return self.snapshot_with_digests(partition);
+        }
         let mut parts: Vec<Pages> = Vec::new();
         let names: Vec<&str> = self
             .used_in(partition)
@@ -281,7 +296,12 @@ impl Machine {
         match untag(page)? {
             (STORE, name, body) => {
                 let store = &self.states[self.index_of(name)?].store;
-                store.internals().ignored_field(&body)?;
+                if let Some(field) = store
+                    .internals()
+                    .ignored_field(&body, &self.removed_fields)?
+                {
+                    return Err(unknown_field(field).into());
+                }
                 store.check_page(body)
             }
             (NAMES, _, names) => {
@@ -309,6 +329,8 @@ impl Machine {
     ) -> Result<Option<Bytes>, StoreError> {
         match untag(page)? {
             (STORE, name, body) => {
+                // A split would drop an unknown field.
+                self.check_page(page)?;
                 let store = &self.states[self.index_of(name)?].store;
                 let kept = store.retain_keys(body, belongs);
                 let kept = kept.map_err(|error| format!("state `{name}`: {error}"))?;
@@ -322,32 +344,42 @@ impl Machine {
         }
     }
 
-    /// Returns whether this build reads `page`, with these `fields`.
-    pub(crate) fn can_read_page(&self, page: &Bytes, fields: Fields) -> bool {
+    /// Returns whether this build reads all of `page`.
+    pub(crate) fn can_read_page(&self, page: &Bytes) -> bool {
         match untag(page) {
-            Ok((STORE, name, body)) => self.index_of(name).is_ok_and(|index| {
-                let store = &self.states[index].store;
-                store
-                    .internals()
-                    .ignored_field(&body)
-                    .is_ok_and(|ignored| ignored.is_none() || fields == Fields::Known)
-                    && store.check_page(body).is_ok()
-            }),
-            Ok((VERSIONS, ..)) => self.check_page(page).is_ok(),
+            Ok((STORE | VERSIONS, ..)) => self.check_page(page).is_ok(),
             other => other.is_ok(),
         }
     }
 
-    /// Returns whether `page` is from a state in memory, and this build would write it in another way.
-    pub(crate) fn is_from_other_build(&self, page: &Bytes) -> bool {
-        let Ok((STORE, name, body)) = untag(page) else {
-            return false;
-        };
-        self.index_of(name).is_ok_and(|index| {
-            self.states[index]
-                .store
-                .internals()
-                .is_from_other_build(&body)
+    /// Returns the snapshot for [`Purpose::Comparison`].
+    fn snapshot_with_digests(&self, partition: PartitionId) -> Box<dyn Snapshot> {
+        let in_memory = self
+            .used_in(partition)
+            .filter(|(_, state)| state.store.internals().rollback().is_some());
+        let parts = in_memory.filter_map(|(_, state)| {
+            let canonical = pages_of(state.store.canonical_snapshot(partition)?);
+            let name = state.name.clone();
+            let digests = canonical.map(move |page| Ok(tag(CANONICAL, &name, &page?)));
+            let name = state.name.clone();
+            let pages = pages_of(state.store.snapshot(partition));
+            let pages = pages.map(move |page| Ok(store_page(&name, page?)));
+            Some(Box::new(digests.chain(pages)) as Pages)
+        });
+        chain(parts.collect())
+    }
+
+    /// Returns whether the replica that has sent `pages`, for [`Purpose::Comparison`], hashes its states as this build does.
+    pub(crate) fn hashes_alike(&self, pages: &[Bytes]) -> bool {
+        pages.chunks(2).all(|pair| {
+            let Ok((CANONICAL, name, canonical)) = untag(&pair[0]) else {
+                return false;
+            };
+            let found = self.index_of(name).ok().zip(page_of_state(pair, name));
+            found.is_some_and(|(state, page)| {
+                let internals = self.states[state].store.internals();
+                internals.computes_canonical(&page, &canonical)
+            })
         })
     }
 
@@ -357,8 +389,11 @@ impl Machine {
             (STORE, name, body) => {
                 let index = self.mark_used(name)?;
                 let store = &self.states[index].store;
-                if let Some(field) = store.internals().ignored_field(&body)? {
-                    let reason = format!("its snapshot has the {}", Unreadable::Field(field));
+                if let Some(field) = store
+                    .internals()
+                    .ignored_field(&body, &self.removed_fields)?
+                {
+                    let reason = unknown_field(field);
                     self.halts
                         .halt_at_snapshot(partition, index, page.clone(), &reason);
                 }
@@ -404,6 +439,6 @@ mod tests {
         let plain = stored.slice(1..);
         assert_eq!(untag(&plain).unwrap(), (STORE, DEFAULT, plain.clone()));
         untag(&stored.slice(..MAGIC.len() + 3)).unwrap_err();
-        untag(&tag(DRIFT + 1, "", &[])).unwrap_err();
+        untag(&tag(CANONICAL + 1, "", &[])).unwrap_err();
     }
 }

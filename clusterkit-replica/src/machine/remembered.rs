@@ -16,7 +16,7 @@ pub(crate) type IdHash = [u64; 2];
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Remembered {
     pub(crate) id: IdHash,
-    /// The hash of its entry, or if it `is_sequenced` its [floor](super::operation::Operation::floor).
+    /// The hash of its entry, if it `has_input` that of its input, or if it `is_sequenced` its [floor](super::operation::Operation::floor).
     pub(crate) op: u64,
     pub(crate) at: Position,
     pub(crate) time: UnixMillis,
@@ -25,6 +25,9 @@ pub(crate) struct Remembered {
     /// Whether it is the command of a typed call, whose client never gives its id to another operation.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_sequenced: bool,
+    /// Whether `op` is an [`InputHash`](super::operation::InputHash).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_input: bool,
     /// Whether a blocking store is still applying it.
     #[serde(skip)]
     pub(crate) is_pending: bool,

@@ -13,6 +13,17 @@ pub(crate) struct Results {
     pub(crate) first: u64,
     pub(crate) last: Position,
     pub(crate) checksum: u64,
+    /// One more than the sum of the shapes of the answers. Release 0.1.6 wrote none, which reads as 0.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub(crate) shape: u64,
+}
+
+#[allow(
+    clippy::trivially_copy_pass_by_ref,
+    reason = "serde passes a reference"
+)]
+const fn is_zero(number: &u64) -> bool {
+    *number == 0
 }
 
 /// The results of one replica.
@@ -31,8 +42,9 @@ pub(super) fn hash_answer(record: &[u8]) -> u64 {
 }
 
 impl ResultLog {
-    /// Adds the `result` of the entry at `position`. Returns false if an earlier process had other results up to there.
-    pub(super) fn add(&mut self, position: Position, result: u64) -> bool {
+    /// Adds the `result` of the entry at `position`, and the `shape` of its answer. Returns false if an earlier process had other
+    /// results up to there, unless its answers had other fields: a new build may add one.
+    pub(super) fn add(&mut self, position: Position, result: u64, shape: u64) -> bool {
         while self
             .expected
             .pop_front_if(|expected| expected.last.seq < position.seq)
@@ -45,18 +57,24 @@ impl ResultLog {
         let before = self
             .current
             .filter(|current| !begins && current.last.seq + 1 == position.seq);
-        let (first, seed) =
-            before.map_or((position.seq, 0), |before| (before.first, before.checksum));
-        let checksum = xxh3_64_with_seed(&result.to_le_bytes(), seed);
+        let results = Results {
+            first: before.map_or(position.seq, |before| before.first),
+            last: position,
+            checksum: xxh3_64_with_seed(
+                &result.to_le_bytes(),
+                before.map_or(0, |before| before.checksum),
+            ),
+            shape: shape.wrapping_add(before.map_or(1, |before| before.shape)),
+        };
         let expected = self
             .expected
             .pop_front_if(|expected| expected.last == position);
-        self.current = expected.is_none().then_some(Results {
-            first,
-            last: position,
-            checksum,
-        });
-        expected.is_none_or(|expected| expected.first != first || expected.checksum == checksum)
+        self.current = expected.is_none().then_some(results);
+        expected.is_none_or(|expected| {
+            expected.first != results.first
+                || expected.checksum == results.checksum
+                || ![0, results.shape].contains(&expected.shape)
+        })
     }
 
     /// Returns the results that the WAL lacks.

@@ -122,6 +122,9 @@ const fn describe(end: End) -> &'static str {
         End::PeerOutcomes => "the in-sync replicas have said whether they have panicked too",
         End::Restart => "it has restarted and reached the in-sync replicas",
         End::Alignment => "the rollout has ended and the replicas are equal",
+        End::Rebuild => "it has read its snapshot and its log from the WAL again",
+        End::Verdict => "its primary has compared their states",
+        End::Repair => "it has set its state aside, and has installed the primary's",
         End::Comparison => "a comparison or an alignment has ended",
     }
 }

@@ -33,6 +33,9 @@ pub(crate) enum Request {
         partition: PartitionId,
         stage: Option<StageId>,
         part: u32,
+        /// Whether it is for `Purpose::Comparison`. Release 0.1.6 sends an ordinary snapshot.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        is_for_comparison: bool,
     },
     /// A reconciling primary requests the last log position of these partitions, each with its epoch.
     Compare(Vec<(PartitionId, Epoch)>),

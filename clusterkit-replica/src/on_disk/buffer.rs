@@ -188,26 +188,40 @@ impl Buffer {
     }
 }
 
-/// New values by key. `None` is a tombstone: the key was deleted.
+/// The new value of a key. `None` is a tombstone: the key was deleted.
+pub(super) type Change = Option<Arc<[u8]>>;
+
+/// New values by key.
 #[derive(Clone, Default)]
 pub(super) struct Changes {
-    records: BTreeMap<Arc<[u8]>, Option<Arc<[u8]>>>,
+    records: BTreeMap<Arc<[u8]>, Change>,
     bytes: usize,
     skipped_bytes: Arc<AtomicUsize>,
 }
 
 impl Changes {
-    pub(super) fn set(&mut self, key: Arc<[u8]>, value: Option<Arc<[u8]>>) {
-        let fixed_bytes = CHANGE_BYTES + key.len();
-        let size = |value: Option<&[u8]>| fixed_bytes + value.map_or(0, <[u8]>::len);
-        self.bytes += size(value.as_deref());
-        if let Some(replaced) = self.records.insert(key, value) {
-            self.bytes -= size(replaced.as_deref());
+    /// Returns the change that it has replaced.
+    pub(super) fn set(&mut self, key: Arc<[u8]>, value: Change) -> Option<Change> {
+        let key_bytes = key.len();
+        self.bytes += Self::size(key_bytes, value.as_deref());
+        let replaced = self.records.insert(key, value)?;
+        self.bytes -= Self::size(key_bytes, replaced.as_deref());
+        Some(replaced)
+    }
+
+    /// Takes the change of `key` back.
+    pub(super) fn forget(&mut self, key: &[u8]) {
+        if let Some(change) = self.records.remove(key) {
+            self.bytes -= Self::size(key.len(), change.as_deref());
         }
     }
 
+    fn size(key_bytes: usize, value: Option<&[u8]>) -> usize {
+        CHANGE_BYTES + key_bytes + value.map_or(0, <[u8]>::len)
+    }
+
     /// Returns the change of `key`, if there is one.
-    pub(super) fn get(&self, key: &[u8]) -> Option<&Option<Arc<[u8]>>> {
+    pub(super) fn get(&self, key: &[u8]) -> Option<&Change> {
         self.records.get(key)
     }
 

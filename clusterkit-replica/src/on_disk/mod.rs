@@ -15,11 +15,11 @@ mod tests;
 mod transaction;
 mod view;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
 use std::marker::PhantomData;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use clusterkit::Options;
@@ -38,6 +38,7 @@ pub use self::view::DiskView;
 use crate::error::Error;
 use crate::machine::{DEFAULT, check_name, store_file};
 use crate::position::{Position, Write};
+use crate::store::answer::is_rejection;
 use crate::store::buffer::WriteBuffer;
 use crate::store::internals::StoreInternals;
 use crate::store::{PAGE_BYTES, Snapshot, Store, StoreError, catch_apply};
@@ -45,9 +46,15 @@ use crate::store::{PAGE_BYTES, Snapshot, Store, StoreError, catch_apply};
 /// The first byte of a page. Records follow, each as key and value with a big-endian length of 32 bits before both.
 const PAGE_FORMAT: u8 = 0x81;
 
+/// How many hashes of changes wait for the node. It takes them after each batch, which is smaller.
+const EFFECTS_MAX: usize = 1_024;
+
+/// The hash of the records that each of the last operations has changed.
+type Effects = VecDeque<(PartitionId, Position, u64)>;
+
 /// A replicated state machine whose data is an ordered map of byte strings for each partition, in an [`OnDisk`] store.
 ///
-/// [`Self::apply`] must be deterministic, and a panic has the same effect, as for a [`State`](crate::State).
+/// [`Self::apply`] must be deterministic, as for a [`State`](crate::State). An operation that panics or rejects changes nothing.
 pub trait DiskState: 'static {
     /// An operation that changes the data. Use `bytes::Bytes` for binary data: see [`Error::TooLarge`].
     type Op: Serialize + DeserializeOwned + Send + 'static;
@@ -158,6 +165,7 @@ pub trait DiskState: 'static {
 #[doc(alias = "redb")]
 pub struct OnDisk<T> {
     database: Database,
+    effects: Mutex<Effects>,
     timers_forget_ids: bool,
     state: PhantomData<fn() -> T>,
 }
@@ -165,6 +173,12 @@ pub struct OnDisk<T> {
 impl<T> fmt::Debug for OnDisk<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("OnDisk").finish_non_exhaustive()
+    }
+}
+
+impl<T> OnDisk<T> {
+    fn effects(&self) -> MutexGuard<'_, Effects> {
+        self.effects.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -221,6 +235,7 @@ impl<T: DiskState> OnDisk<T> {
     ) -> Result<Self, StoreError> {
         Ok(Self {
             database: Database::open(directory, file, memory)?,
+            effects: Mutex::default(),
             timers_forget_ids: false,
             state: PhantomData,
         })
@@ -284,9 +299,20 @@ impl<T: DiskState> Store for OnDisk<T> {
         };
         self.database.apply(partition, last, |data| {
             let apply = |write: Write<_>| {
-                catch_apply(partition, write.position, || {
+                let position = write.position;
+                let is_atomic = write.is_atomic;
+                let answer = catch_apply(partition, position, || {
                     data.run(|data| T::apply(data, write))
-                })?
+                });
+                let answer = answer.flatten();
+                let has_succeeded = answer.as_ref().is_some_and(|answer| !is_rejection(answer));
+                let effect = data.end_operation(has_succeeded || !is_atomic);
+                let mut effects = self.effects();
+                if effects.len() == EFFECTS_MAX {
+                    effects.pop_front();
+                }
+                effects.push_back((partition, position, effect));
+                answer
             };
             writes.into_iter().map(apply).collect()
         })
@@ -424,6 +450,14 @@ impl<T: DiskState> Store for OnDisk<T> {
 impl<T> StoreInternals for OnDisk<T> {
     fn timers_forget_ids(&self) -> bool {
         self.timers_forget_ids
+    }
+
+    fn effect(&self, partition: PartitionId, position: Position, _is_eager: bool) -> Option<u64> {
+        let mut effects = self.effects();
+        let index = effects
+            .iter()
+            .position(|effect| (effect.0, effect.1) == (partition, position))?;
+        Some(effects.drain(..=index).next_back()?.2)
     }
 }
 

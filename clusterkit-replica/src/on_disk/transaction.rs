@@ -3,14 +3,18 @@
 use std::cell::OnceCell;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::Arc;
 
 use clusterkit_core::planted;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use crate::on_disk::buffer::Changes;
+use crate::on_disk::buffer::{Change, Changes};
 use crate::on_disk::records::{Fault, Writable};
 use crate::on_disk::view::DiskView;
 
 /// The data of one partition while an operation is applied: a map of byte strings, ordered by key.
+///
+/// If the operation panics, or answers with a [`Rejection`](crate::typed::Rejection), its changes are discarded.
 ///
 /// Its methods return no errors, because the result of an operation must be the same on every replica. If the disk
 /// fails or the data is damaged, reads find nothing from then on, the transaction is rolled back, and its result is
@@ -18,6 +22,8 @@ use crate::on_disk::view::DiskView;
 pub struct Transaction<'a> {
     target: Target<'a>,
     failure: OnceCell<Fault>,
+    /// The keys that the current operation has set in memory, in that order, each with the change that it has replaced.
+    undo: Vec<(Arc<[u8]>, Option<Change>)>,
 }
 
 /// Where the changes of a transaction go.
@@ -42,6 +48,7 @@ impl<'a> Transaction<'a> {
         let mut data = Self {
             target,
             failure: OnceCell::new(),
+            undo: Vec::new(),
         };
         let result = work(&mut data);
         data.failure.into_inner().map_or(Ok(result), Err)
@@ -57,6 +64,29 @@ impl<'a> Transaction<'a> {
         (!self.has_failed()).then(|| answer.unwrap_or_else(|panic| resume_unwind(panic)))
     }
 
+    /// Ends an operation, and discards its changes unless they are `kept`. Returns a hash of what it has changed.
+    pub(super) fn end_operation(&mut self, is_kept: bool) -> u64 {
+        planted!(FailureKeepsChanges => let is_kept = true);
+        let Target::Memory { changes, .. } = &mut self.target else {
+            return 0;
+        };
+        if !is_kept {
+            for (key, replaced) in self.undo.drain(..).rev() {
+                match replaced {
+                    Some(change) => drop(changes.set(key, change)),
+                    None => changes.forget(&key),
+                }
+            }
+        }
+        // The order of the changes, and the values in between, may differ on equal replicas.
+        self.undo.sort_unstable_by(|one, other| one.0.cmp(&other.0));
+        self.undo.dedup_by(|one, other| one.0 == other.0);
+        self.undo.drain(..).fold(0, |hash, (key, _)| {
+            let value = changes.get(&key).and_then(Option::as_deref);
+            xxh3_64_with_seed(&key, hash) ^ value.map_or(0, xxh3_64)
+        })
+    }
+
     fn has_failed(&self) -> bool {
         self.failure.get().is_some()
     }
@@ -70,7 +100,11 @@ impl<'a> Transaction<'a> {
             return;
         }
         match &mut self.target {
-            Target::Memory { changes, .. } => changes.set(key.into(), value.map(Into::into)),
+            Target::Memory { changes, .. } => {
+                let key = Arc::from(key);
+                let replaced = changes.set(Arc::clone(&key), value.map(Into::into));
+                self.undo.push((key, replaced));
+            }
             Target::File(records) => {
                 let replaced = records.set(key, value);
                 self.checked(replaced);

@@ -97,15 +97,20 @@ impl Partitions {
         if self.machine.is_blocking() {
             self.queue_committed(partition, local);
         } else {
-            let mut applied = None;
+            let before = local.replica.applied();
             while let Some(mut due) = self.next_due(partition, local) {
-                applied = Some(due.position);
                 self.machine.apply(partition, &mut due);
+                if let Some(checked) = self.machine.checked(&due) {
+                    local.replica.record_result(checked);
+                }
+                if self.machine.is_torn(partition) {
+                    local.torn_by = Some(due.position);
+                    self.torn.add([partition]);
+                }
                 self.complete(partition, due);
             }
-            if let Some(applied) = applied.filter(|_| local.replica.is_primary()) {
-                let timers = self.next_timers(partition, applied, local.replica.last());
-                self.set_timers(partition, local, timers);
+            if local.replica.applied() != before {
+                self.renew_timers(partition, local);
             }
         }
         if !local.replica.is_primary() {
@@ -128,6 +133,16 @@ impl Partitions {
         if !local.in_flight.is_empty() && (!local.replica.is_primary() || has_failed()) {
             local.in_flight.clear();
         }
+    }
+
+    /// Asks a store that does not block for the timers of a primary.
+    pub(super) fn renew_timers(&self, partition: PartitionId, local: &mut LocalPartition) {
+        let timers = if local.replica.is_primary() && local.torn_by.is_none() {
+            self.next_timers(partition, local.replica.applied(), local.replica.last())
+        } else {
+            Vec::new()
+        };
+        self.set_timers(partition, local, timers);
     }
 
     fn queue_committed(&self, partition: PartitionId, local: &mut LocalPartition) {
@@ -218,8 +233,10 @@ impl Partitions {
     fn apply_batch(&self, mut batch: Batch<'_>) -> Result<(), StoreError> {
         let _applying = self.applying.lock();
         let partition = batch.partition;
-        let applied = match unless_panic(|| self.machine.apply_batch(partition, &mut batch.entries))
-        {
+        let applied = match unless_panic(|| {
+            self.machine
+                .apply_batch(partition, &mut batch.entries, self.wal())
+        }) {
             Ok(applied) => applied,
             Err(error) => {
                 self.update(partition, |local| local.set_restoring(true));
@@ -238,16 +255,28 @@ impl Partitions {
         self.request_flush();
         let last = batch.entries.last().map(|due| due.position);
         let has_ids = batch.entries.iter().any(|due| due.id.is_some());
+        let results = Vec::from_iter(
+            batch
+                .entries
+                .iter()
+                .filter_map(|due| self.machine.checked(due)),
+        );
         for due in batch.entries {
             self.complete(partition, due);
         }
-        let Some((last, log_end)) = last.zip(batch.log_end) else {
-            return Ok(());
-        };
-        let timers = self.next_timers(partition, last, log_end);
+        let timers = last.zip(batch.log_end);
+        let timers = timers.map(|(last, log_end)| self.next_timers(partition, last, log_end));
         // Repetitions wait for an update.
-        if !timers.is_empty() || batch.had_timer || has_ids {
-            self.update(partition, |local| self.set_timers(partition, local, timers));
+        let timers = timers.filter(|timers| !timers.is_empty() || batch.had_timer || has_ids);
+        if timers.is_some() || !results.is_empty() {
+            self.update(partition, |local| {
+                for checked in results {
+                    local.replica.record_result(checked);
+                }
+                if let Some(timers) = timers {
+                    self.set_timers(partition, local, timers);
+                }
+            });
         }
         Ok(())
     }

@@ -139,6 +139,7 @@ impl Partitions {
     ) {
         local.set_restoring(true);
         local.upgraded = None;
+        local.torn_by = None;
         if data.keeps_log {
             local.replica.skip_to(data.position);
         } else {

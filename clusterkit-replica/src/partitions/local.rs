@@ -39,6 +39,8 @@ pub(crate) struct LocalPartition {
     pub(super) in_flight: BTreeMap<u64, InFlight>,
     /// The cached read index for bounded-staleness reads: it covered every acknowledged write at this time.
     pub(crate) cached_read_index: Option<(Instant, Position)>,
+    /// The failed operation of which a store still has changes: see `rebuild`.
+    pub(super) torn_by: Option<Position>,
     /// Only [`Self::condition`] reads these three.
     is_restoring: bool,
     is_stranded: bool,
@@ -92,6 +94,7 @@ impl LocalPartition {
             members: 1,
             in_flight: BTreeMap::new(),
             cached_read_index: None,
+            torn_by: None,
             is_restoring: false,
             is_stranded: false,
             hold: None,
@@ -121,10 +124,17 @@ impl LocalPartition {
             Flaw::Restoring => self.is_restoring,
             Flaw::Damaged => machine.is_damaged(*id),
             Flaw::Stranded => self.is_stranded && !replica.is_catching_up(),
-            Flaw::Halted | Flaw::Panicked | Flaw::Tainted => machine
-                .halts
-                .get(*id)
-                .is_some_and(|halt| halt.cause.flaw() == flaw),
+            Flaw::Torn => self.torn_by.is_some(),
+            Flaw::Suspect => replica
+                .mismatches()
+                .iter()
+                .any(|mismatch| !machine.divergence.is_harmless(mismatch.trigger)),
+            Flaw::Halted | Flaw::Unreadable | Flaw::Diverged | Flaw::Panicked | Flaw::Tainted => {
+                machine
+                    .halts
+                    .get(*id)
+                    .is_some_and(|halt| halt.cause.flaw() == flaw)
+            }
             Flaw::Drifted => machine.drift.get(*id).is_some(),
             Flaw::Aligning => machine.drift.aligning() == Some(*id),
             Flaw::Held => {

@@ -15,6 +15,7 @@ mod flush;
 pub(crate) mod install;
 pub(crate) mod local;
 mod reads;
+mod rebuild;
 pub(crate) mod time;
 mod timers;
 mod upgrades;
@@ -37,6 +38,7 @@ use crate::persist::record::Change;
 use crate::persist::writer::Disk;
 use crate::position::Position;
 use crate::protocol::ReplicaState;
+use crate::protocol::condition::Flaw;
 use crate::protocol::log::LogLimits;
 use crate::rt::queue::PartitionQueue;
 use crate::store::StoreError;
@@ -70,6 +72,11 @@ pub(crate) struct Partitions {
     unreconciled: PartitionQueue,
     /// The partitions whose commit index is ahead of their last checkpoint.
     uncheckpointed: PartitionQueue,
+    /// The partitions that wait for `rebuild`.
+    torn: PartitionQueue,
+    /// The followers that wait for a verdict, and those whose mismatches have been harmless so far.
+    pub(crate) suspected: PartitionQueue,
+    pub(crate) doubted: PartitionQueue,
     alarms: Alarms,
 }
 
@@ -97,6 +104,9 @@ impl Partitions {
             active: PartitionQueue::default(),
             unreconciled: PartitionQueue::default(),
             uncheckpointed: PartitionQueue::default(),
+            torn: PartitionQueue::default(),
+            suspected: PartitionQueue::default(),
+            doubted: PartitionQueue::default(),
             alarms: Alarms::default(),
         })
     }
@@ -179,6 +189,8 @@ impl Partitions {
         let mut local = slot.local.lock().unwrap_or_else(PoisonError::into_inner);
         let (was_assigned, quorum) = (local.replica.is_assigned(), local.replica.quorum());
         local.observe(&view);
+        // Before `work`, which may be a write that a suspect must not take as the primary.
+        self.schedule_verdict(partition, &mut local);
         let replicas = match (was_assigned, local.replica.is_assigned()) {
             (false, true) => self.replica_count.fetch_add(1, Ordering::Relaxed) + 1,
             (true, false) => self.replica_count.fetch_sub(1, Ordering::Relaxed) - 1,
@@ -190,6 +202,7 @@ impl Partitions {
         // `work` may have made it the primary.
         self.append_upgrades(partition, &mut local, &view);
         self.apply_committed(partition, &mut local);
+        self.schedule_verdict(partition, &mut local);
         local.replica.assert_positions();
         local.condition().assert_fits(&local.replica);
         if let Some(disk) = &self.disk {
@@ -218,6 +231,29 @@ impl Partitions {
         slot.changed.notify_waiters();
         for follower in followers {
             self.peers.outbox(follower).due.add([partition]);
+        }
+    }
+
+    /// Queues a replica with mismatches for `backup::verdict`. One that has become the primary has no peer to compare it with.
+    fn schedule_verdict(&self, partition: PartitionId, local: &mut LocalPartition) {
+        let Some(first) = local
+            .replica
+            .mismatches()
+            .first()
+            .map(|mismatch| mismatch.first)
+        else {
+            return;
+        };
+        let is_suspect = local.condition().has(Flaw::Suspect);
+        if local.replica.is_named_primary() {
+            local.replica.settle_mismatches(u64::MAX);
+            if is_suspect {
+                self.machine.halts.halt_diverged(partition, first);
+            }
+        } else if is_suspect {
+            self.suspected.add([partition]);
+        } else {
+            self.doubted.add([partition]);
         }
     }
 

@@ -10,10 +10,11 @@ use crate::error::Error;
 use crate::host::WAIT_TIMEOUT;
 use crate::machine::Machine;
 use crate::machine::chunks::Chunks;
+use crate::machine::halts::Cause;
 use crate::machine::pages::Purpose;
 use crate::partitions::Partitions;
 use crate::partitions::local::LocalPartition;
-use crate::persist::aside::set_aside;
+use crate::persist::aside::{Aside, set_aside};
 use crate::position::Position;
 use crate::protocol::{NotFollowed, ReplicaState};
 use crate::store::{Snapshot, StoreError};
@@ -80,7 +81,17 @@ impl Partitions {
         partition: PartitionId,
         position: Position,
     ) -> Result<OwnedRwLockReadGuard<()>, Error> {
-        let is_readable = |local: &mut LocalPartition| local.is_readable(position).then_some(());
+        self.share_data_if(partition, &|local| local.is_readable(position))
+            .await
+    }
+
+    /// As [`Self::share_data`], once the replica `is_ready`.
+    pub(crate) async fn share_data_if(
+        &self,
+        partition: PartitionId,
+        is_ready: &(dyn Fn(&LocalPartition) -> bool + Sync),
+    ) -> Result<OwnedRwLockReadGuard<()>, Error> {
+        let is_readable = |local: &mut LocalPartition| is_ready(local).then_some(());
         let sharing = async {
             let data = &self.locks(partition).ok()?.data;
             loop {
@@ -164,6 +175,7 @@ impl Partitions {
     pub(crate) async fn set_aside(
         self: &Arc<Self>,
         partition: PartitionId,
+        aside: Aside,
     ) -> Result<Option<String>, StoreError> {
         let Some(disk) = &self.disk else {
             return Ok(None);
@@ -180,7 +192,7 @@ impl Partitions {
         let writing = self
             .host
             .execution
-            .run(move || set_aside(&*directory, partition, position, time, chunks));
+            .run(move || set_aside(&*directory, partition, position, time, chunks, aside));
         writing.await?.map(Some)
     }
 
@@ -194,9 +206,9 @@ impl Partitions {
             .machine
             .halts
             .get(partition)
-            .is_some_and(|halt| halt.cause.is_panic())
+            .is_some_and(|halt| halt.cause.is_panic() || halt.cause == Cause::Diverged)
         {
-            self.machine.halts.resume(partition, 0);
+            self.machine.halts.resume(partition);
         }
         let last = self.update(partition, |local| local.replica.commit_tail());
         let applied = self.wait_for(partition, WAIT_TIMEOUT, |local| {
@@ -206,7 +218,7 @@ impl Partitions {
         applied
             .await
             .ok_or("the store has not applied the end of the log")?;
-        self.set_aside(partition).await
+        self.set_aside(partition, Aside::Unique).await
     }
 
     /// Deletes a file of [`Self::set_aside`].

@@ -18,7 +18,7 @@ use clusterkit_core::collections::SharedSort as _;
 use clusterkit_core::planted;
 
 use crate::machine::adapter::TimerOp;
-use crate::machine::operation::Encoded;
+use crate::machine::operation::{Dedup, Encoded};
 use crate::partitions::Partitions;
 use crate::partitions::alarms::{Timer, Timing};
 use crate::partitions::local::LocalPartition;
@@ -41,9 +41,13 @@ impl Partitions {
         let states = self.machine.states.iter().enumerate();
         let timers = states.filter_map(|(index, state)| {
             let encode = |op: TimerOp| {
-                let op = self
-                    .machine
-                    .encode(index, (None, None), &op.record, op.is_delete);
+                let op = self.machine.encode(
+                    index,
+                    Dedup::None,
+                    &op.record,
+                    op.is_delete,
+                    self.host.has_atomic_entries(),
+                );
                 op.inspect_err(|error| tracing::error!(%partition, %error, "a timer cannot fire"))
                     .ok()
             };

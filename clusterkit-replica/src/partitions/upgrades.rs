@@ -69,13 +69,7 @@ impl Partitions {
             if !local.condition().is_complete()
                 || state.versions.before(partition, u64::MAX) < version
             {
-                let entry = Operation {
-                    state: &state.name,
-                    id: None,
-                    floor: None,
-                    record: &encode_upgrade(version),
-                }
-                .encode();
+                let entry = Operation::plain(&state.name, &encode_upgrade(version)).encode();
                 local.replica.append((version > 0).then_some(entry), time);
             }
         }

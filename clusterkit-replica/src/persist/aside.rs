@@ -18,6 +18,15 @@ const FILES_MAX: u32 = 3;
 /// The space that must stay available, besides that for a replica of the same size.
 const RESERVE_BYTES: u64 = 16 << 20;
 
+/// Why a replica is set aside.
+#[derive(Clone, Copy)]
+pub(crate) enum Aside {
+    /// It may have the only copy of some writes, so no file is overwritten.
+    Unique,
+    /// It has diverged, which may happen often. The first file stays, and the second one has the latest state.
+    Diverged,
+}
+
 /// Writes the snapshot of `partition` at `position` durably, and returns the name of the file. Blocks.
 pub(crate) fn set_aside(
     directory: &dyn Directory,
@@ -25,9 +34,25 @@ pub(crate) fn set_aside(
     position: Position,
     time: UnixMillis,
     mut chunks: Chunks,
+    aside: Aside,
 ) -> Result<String, StoreError> {
     let mut encoded = encode_header(position, time);
-    let name = free_name(directory, partition, &encoded)?;
+    let name = match aside {
+        Aside::Unique => free_name(directory, partition, &encoded)?,
+        Aside::Diverged => {
+            let has_first = directory
+                .open(&file_name("diverged-1", partition))?
+                .is_some();
+            file_name(
+                if has_first {
+                    "diverged-2"
+                } else {
+                    "diverged-1"
+                },
+                partition,
+            )
+        }
+    };
     let unfinished = format!("{name}.new");
     let mut write = || -> Result<(), StoreError> {
         let (file, mut length) = (directory.create(&unfinished)?, 0);
@@ -54,6 +79,10 @@ pub(crate) fn set_aside(
     Ok(name)
 }
 
+fn file_name(number: impl std::fmt::Display, partition: PartitionId) -> String {
+    format!("aside-{number}.partition-{:05}", partition.value())
+}
+
 /// Returns a name that is unused, or whose file is from an earlier attempt: it has the same `header`.
 fn free_name(
     directory: &dyn Directory,
@@ -61,7 +90,7 @@ fn free_name(
     header: &[u8],
 ) -> Result<String, StoreError> {
     for number in 1..=FILES_MAX {
-        let name = format!("aside-{number}.partition-{:05}", partition.value());
+        let name = file_name(number, partition);
         let mut found = vec![0; header.len()];
         if directory
             .open(&name)?

@@ -8,6 +8,7 @@ mod ballast;
 mod bases;
 pub(crate) mod compacted;
 pub(crate) mod index;
+mod partition;
 pub(crate) mod record;
 pub(crate) mod restore;
 mod scrub;

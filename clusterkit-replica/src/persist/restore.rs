@@ -115,6 +115,7 @@ pub(crate) fn restore(
 /// Applies the entries of a restored replica that are not known to be committed. It must never be in sync again.
 pub(crate) fn apply_tail(
     machine: &Machine,
+    disk: &Disk,
     partition: PartitionId,
     replica: &mut ReplicaState,
 ) -> Result<(), StoreError> {
@@ -129,7 +130,7 @@ pub(crate) fn apply_tail(
         machine.read(partition, &mut due, false)?;
         batch.push(due);
     }
-    if machine.apply_batch(partition, &mut batch)? < batch.len() {
+    if machine.apply_batch(partition, &mut batch, Some(disk))? < batch.len() {
         return Err(rejected(machine, partition));
     }
     for due in &batch {
@@ -254,14 +255,13 @@ impl Replay {
                 let mut due = machine.prepare(Position { epoch, seq }, entry.clone())?;
                 due.was_kept = due.state.is_some_and(|it| seq <= self.start_of(it));
                 due.is_inherited = true;
-                if has_halted
-                    && due
-                        .state
-                        .is_some_and(|state| !due.was_kept && self.sources[state] == Source::Pages)
+                // Its page would stand in for data that has changed since.
+                if let Some(state) = due.state.filter(|_| has_halted && !due.was_kept)
+                    && machine.halts.unread(partition, state).is_some()
                 {
-                    machine.halts.resume(partition, 0);
+                    return Err(rejected(machine, partition));
                 }
-                match machine.read(partition, &mut due, may_halt) {
+                match machine.read(partition, &mut due, true) {
                     Ok(()) => {
                         self.applied = due.position;
                         batch.push(due);
@@ -277,7 +277,7 @@ impl Replay {
         if batch.is_empty() || is_damaged() {
             return Ok(());
         }
-        match machine.apply_batch(partition, &mut batch) {
+        match machine.apply_batch(partition, &mut batch, Some(disk)) {
             Ok(applied) => batch.truncate(applied),
             Err(error) => return is_damaged().ok_or(error),
         }
@@ -364,7 +364,7 @@ fn describe(state: &NamedState) -> String {
     }
 }
 
-/// Returns the error for an entry that a store has rejected where its replica cannot halt.
+/// Returns the error for data that a store has rejected where its replica cannot halt.
 fn rejected(machine: &Machine, partition: PartitionId) -> StoreError {
     let halt = machine.halts.get(partition);
     let reason = halt.map(|halt| format!("at {}: {}", halt.position, halt.reason));

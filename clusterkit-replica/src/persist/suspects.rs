@@ -20,21 +20,25 @@ pub(crate) struct Suspects {
     /// Where `apply` has panicked.
     panics: Vec<(PartitionId, Position)>,
     drift: BTreeSet<PartitionId>,
+    /// Where states have diverged from the primary's.
+    #[serde(default)]
+    diverged: Vec<(PartitionId, Position)>,
 }
 
 impl Suspects {
     /// Returns what the file should have.
     pub(crate) fn of(machine: &Machine) -> Self {
-        let panics = machine
-            .halts
-            .all()
-            .into_iter()
-            .filter(|(_, halt)| halt.cause.is_panic());
+        let halts = machine.halts.all();
+        let halted_by = |is_cause: fn(&Cause) -> bool| {
+            let halted = halts.iter().filter(|(_, halt)| is_cause(&halt.cause));
+            halted
+                .map(|(partition, halt)| (*partition, halt.position))
+                .collect()
+        };
         Self {
-            panics: panics
-                .map(|(partition, halt)| (partition, halt.position))
-                .collect(),
+            panics: halted_by(Cause::is_panic),
             drift: machine.drift.partitions(),
+            diverged: halted_by(|cause| *cause == Cause::Diverged),
         }
     }
 }
@@ -57,6 +61,11 @@ impl Disk {
                 machine
                     .halts
                     .halt_after_panic(partition, position, Cause::EarlierPanic);
+            }
+        }
+        for (partition, position) in listed.diverged {
+            if position <= machine.halts.outcomes(partition).applied {
+                machine.halts.halt_diverged(partition, position);
             }
         }
         for partition in listed.drift {

@@ -18,8 +18,16 @@ pub(crate) enum Flaw {
     Damaged,
     /// The log of the primary cannot continue it, as after a restore that it has missed.
     Stranded,
-    /// This build cannot read the next entry, or all of the snapshot.
+    /// This build cannot read the next entry.
     Halted,
+    /// This build cannot read all of the snapshot.
+    Unreadable,
+    /// It has a part of the changes of an operation that has failed, and is being rebuilt from the WAL.
+    Torn,
+    /// A result differs from the primary's, and the states are not compared yet.
+    Suspect,
+    /// Its state differs from the primary's, or can no longer be compared with it.
+    Diverged,
     /// `apply` has just panicked, perhaps on every replica.
     Panicked,
     /// `apply` has panicked only here, or in an earlier process.
@@ -55,6 +63,9 @@ pub(crate) enum End {
     Restart,
     Alignment,
     Comparison,
+    Rebuild,
+    Verdict,
+    Repair,
 }
 
 /// One row of the table.
@@ -74,12 +85,16 @@ pub(crate) struct Rules {
 
 impl Flaw {
     /// A condition asks in this order. Another thread may turn `Panicked` into `Tainted` meanwhile, so that one is later.
-    pub(crate) const ALL: [Self; 10] = [
+    pub(crate) const ALL: [Self; 14] = [
         Self::Unclean,
         Self::Restoring,
         Self::Damaged,
         Self::Stranded,
         Self::Halted,
+        Self::Unreadable,
+        Self::Torn,
+        Self::Suspect,
+        Self::Diverged,
         Self::Panicked,
         Self::Tainted,
         Self::Drifted,
@@ -96,6 +111,10 @@ impl Flaw {
             Self::Damaged =>   (true,  Lead::Yields,  true,  false, true,  End::Snapshot),
             Self::Stranded =>  (true,  Lead::Yes,     true,  false, true,  End::LeavingIsr),
             Self::Halted =>    (true,  Lead::Refuses, true,  true,  false, End::OtherBuild),
+            Self::Unreadable => (false, Lead::Refuses, true, true,  false, End::OtherBuild),
+            Self::Torn =>      (false, Lead::Yes,     false, true,  false, End::Rebuild),
+            Self::Suspect =>   (false, Lead::Refuses, true,  true,  true,  End::Verdict),
+            Self::Diverged =>  (false, Lead::Refuses, true,  true,  false, End::Repair),
             Self::Panicked =>  (false, Lead::Yes,     false, true,  false, End::PeerOutcomes),
             Self::Tainted =>   (false, Lead::Refuses, false, true,  false, End::Restart),
             Self::Drifted =>   (true,  Lead::Yes,     true,  true,  true,  End::Alignment),
@@ -123,6 +142,11 @@ impl<F: Fn(Flaw) -> bool> Condition<F> {
 
     pub(crate) fn may_serve_reads(&self) -> bool {
         self.allows(|rules| rules.reads)
+    }
+
+    /// Returns whether its data may be hashed, which a verdict needs.
+    pub(crate) fn may_be_compared(&self) -> bool {
+        self.allows(|rules| rules.reads || rules.end == End::Verdict)
     }
 
     /// Returns whether the replica takes requests once it acts as the primary.
@@ -159,7 +183,15 @@ impl<F: Fn(Flaw) -> bool> Condition<F> {
 
     /// Returns whether the application keeps entries from being applied, so that the log grows.
     pub(crate) fn is_halted(&self) -> bool {
-        self.has(Flaw::Halted) || self.has(Flaw::Panicked) || self.has(Flaw::Tainted)
+        [
+            Flaw::Halted,
+            Flaw::Unreadable,
+            Flaw::Diverged,
+            Flaw::Panicked,
+            Flaw::Tainted,
+        ]
+        .into_iter()
+        .any(|flaw| self.has(flaw))
     }
 
     /// Checks that the flaws fit the role of `replica`, in debug builds.

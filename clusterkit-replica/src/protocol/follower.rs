@@ -37,6 +37,7 @@ impl ReplicaState {
             return Reply::Useless;
         };
         self.commit = self.commit.max(append.commit.min(match_seq));
+        self.checks.receive(append.epoch, append.hashes);
         if let Some(stage) = append.admitted {
             self.admitted = Some((stage, append.epoch));
         }

@@ -11,6 +11,7 @@ use clusterkit_raft::testing::check_own_golden;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::checks::Hashes;
 use super::log::Entry;
 use super::{Append, Checkpoint, NotFollowed, Quorum, Reply};
 use crate::machine::bases::{BaseKey, Segment};
@@ -58,11 +59,17 @@ fn requests_of_every_level_are_read() {
         commit: 499,
         admitted: Some(STAGE),
         quorum: None,
+        hashes: Vec::new(),
+        hashed_seq: 0,
         follows: None,
         is_pipelined: false,
     };
     let with_quorum = Append {
         quorum: Some(QUORUM),
+        ..append.clone()
+    };
+    let with_hashes = Append {
+        hashes: vec![Hashes(499, 1, 2)],
         ..append.clone()
     };
     let requests = [
@@ -77,6 +84,7 @@ fn requests_of_every_level_are_read() {
             partition: P,
             stage: Some(STAGE),
             part: 2,
+            is_for_comparison: false,
         },
         Request::Compare(vec![(P, Epoch(11))]),
         Request::After(P, AT),
@@ -93,6 +101,13 @@ fn requests_of_every_level_are_read() {
         },
         Request::Stranded(vec![(P, Epoch(11), AT)]),
         Request::FollowAll(vec![(P, STAGE, (AT, AT))]),
+        Request::Append(vec![with_hashes]),
+        Request::Copy {
+            partition: P,
+            stage: None,
+            part: 0,
+            is_for_comparison: true,
+        },
     ];
     check("request", &requests);
     check(
@@ -174,9 +189,19 @@ fn files_of_every_level_are_read() {
                 first: 1,
                 last: AT,
                 checksum: 2,
+                shape: 0,
             },
         ),
         Change::LastWrite(P, AT),
+        Change::Results(
+            P,
+            Results {
+                first: 1,
+                last: AT,
+                checksum: 2,
+                shape: 3,
+            },
+        ),
     ];
     check("change", &changes);
 }
@@ -192,6 +217,7 @@ fn queries_and_pages_of_every_level_are_read() {
         time: UnixMillis(7),
         answer: Some(answer),
         is_sequenced: false,
+        has_input: false,
         is_pending: false,
     };
     let key = BaseKey {

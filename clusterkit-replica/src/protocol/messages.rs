@@ -3,6 +3,7 @@
 use clusterkit::id::{Epoch, PartitionId, StageId};
 use serde::{Deserialize, Serialize};
 
+use super::checks::Hashes;
 use super::metadata::Quorum;
 use crate::position::Position;
 use crate::protocol::log::Entry;
@@ -22,6 +23,12 @@ pub(crate) struct Append {
     /// Sent until the follower has stored it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) quorum: Option<Quorum>,
+    /// The primary's results of committed entries, up to the last one of this request at most.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) hashes: Vec<Hashes>,
+    /// The last entry for which the follower has been sent hashes. Only the primary uses it.
+    #[serde(skip)]
+    pub(super) hashed_seq: u64,
     /// The stage under which the follower catches up. Only the primary uses it.
     #[serde(skip)]
     pub(super) follows: Option<StageId>,
@@ -35,6 +42,7 @@ pub(crate) struct Append {
 pub(crate) struct Sent {
     pub(super) epoch: Epoch,
     pub(super) commit: u64,
+    pub(super) hashed_seq: u64,
     pub(super) has_admission: bool,
     pub(super) quorum: Option<Quorum>,
     pub(super) stage: Option<StageId>,
@@ -46,6 +54,7 @@ impl Append {
         Sent {
             epoch: self.epoch,
             commit: self.commit,
+            hashed_seq: self.hashed_seq,
             has_admission: self.admitted.is_some(),
             quorum: self.quorum,
             stage: self.follows,

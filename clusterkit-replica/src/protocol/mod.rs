@@ -29,11 +29,13 @@
 //! | `primary` | becoming primary, appending, and the commit rule |
 //! | `progress` | the primary's dealings with each follower: replication, catch-up, lag |
 //! | `follower` | accepting entries, and reconciliation |
+//! | `checks` | followers compare the results of operations with the primary's |
 //! | `quorum` | further rules for `Ack::Quorum`, whose writes are acknowledged before they are committed |
 //! | `minimum` | further rules while the ISR is below `min_in_sync` |
 //! | `unclean` | further rules after a crash, which may have cost the WAL its end |
 //! | `replace` | further rules for restoring a partition from a backup |
 
+pub(crate) mod checks;
 pub(crate) mod condition;
 mod follower;
 #[cfg(test)]

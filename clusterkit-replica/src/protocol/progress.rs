@@ -32,19 +32,24 @@ impl ReplicaState {
     ) -> Option<Append> {
         planted!(AckBeforeCopies if self.is_established() => self.primary.as_ref()?.followers.get(&node)?.stage?);
         let quorum = self.own_quorum();
+        let last_hashed = self.last_hashed();
         let primary = self.primary.as_mut()?;
         let progress = primary.followers.get_mut(&node)?;
         let after = self.log.position(progress.sends_after()?)?;
         let entries = self.log.slice(after.seq, max_bytes);
         let is_pipelined = progress.in_flight > 0;
         let is_informed = progress.known_commit >= self.commit
+            && progress.known_hashes >= last_hashed
             && (progress.knows_admission || !progress.is_admitted)
             && progress.quorum_received == quorum;
         if entries.is_empty() && (is_informed || is_pipelined) {
             return None;
         }
         progress.in_flight += 1;
-        progress.sent_seq = Some(after.seq + entries.len() as u64);
+        let end = after.seq + entries.len() as u64;
+        progress.sent_seq = Some(end);
+        let hashed_seq = last_hashed.min(end).max(progress.sent_hashes);
+        let hashed_after = std::mem::replace(&mut progress.sent_hashes, hashed_seq);
         Some(Append {
             partition,
             epoch: primary.epoch,
@@ -53,6 +58,8 @@ impl ReplicaState {
             commit: self.commit,
             admitted: progress.stage.filter(|_| progress.is_admitted),
             quorum: quorum.filter(|_| progress.quorum_stored != quorum),
+            hashes: self.checks.between(hashed_after, hashed_seq),
+            hashed_seq,
             follows: progress.stage,
             is_pipelined,
         })
@@ -72,6 +79,9 @@ impl ReplicaState {
             // The request may be older than this progress.
             progress.in_flight = progress.in_flight.saturating_sub(1);
             progress.sent_seq = progress.sent_seq.filter(|_| was_accepted);
+            if !was_accepted {
+                progress.sent_hashes = progress.known_hashes;
+            }
         }
     }
 
@@ -104,6 +114,7 @@ impl ReplicaState {
                 }
                 progress.next_seq = progress.next_seq.max(seq + 1);
                 progress.known_commit = progress.known_commit.max(sent.commit);
+                progress.known_hashes = progress.known_hashes.max(sent.hashed_seq);
                 progress.knows_admission |= sent.has_admission;
                 if seq > progress.match_seq {
                     progress.match_seq = seq;
@@ -173,11 +184,18 @@ impl ReplicaState {
         })
     }
 
-    /// Returns the followers that lack the current commit index or [`Quorum`](super::metadata::Quorum).
+    /// Returns the followers that lack the current commit index, hashes or [`Quorum`](super::metadata::Quorum).
     pub(crate) fn followers_to_notify(&self) -> impl Iterator<Item = RaftId> + '_ {
-        self.followers_where(|it| {
-            it.known_commit < self.commit || it.quorum_received != self.own_quorum()
+        self.followers_where(|progress| {
+            progress.known_commit < self.commit
+                || progress.known_hashes < self.last_hashed()
+                || progress.quorum_received != self.own_quorum()
         })
+    }
+
+    /// Returns the last entry whose hashes may be sent. Another primary could replace one that is not committed.
+    fn last_hashed(&self) -> u64 {
+        self.checks.last().min(self.commit)
     }
 
     fn followers_where<'a>(

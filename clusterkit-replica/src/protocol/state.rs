@@ -8,6 +8,7 @@ use clusterkit::id::{Epoch, RaftId, StageId};
 use clusterkit_core::planted;
 use clusterkit_core::time::Instant;
 
+use super::checks::Checks;
 use super::log::{Entry, Log, LogLimits};
 use super::metadata::{Assignment, Checkpoint, Quorum};
 use crate::position::Position;
@@ -38,6 +39,7 @@ pub(crate) struct ReplicaState {
     pub(super) suspensions: u32,
     /// The last checkpoint in the WAL.
     pub(super) checkpoint: Option<Checkpoint>,
+    pub(super) checks: Checks,
     pub(crate) log_limits: LogLimits,
 }
 
@@ -72,6 +74,9 @@ pub(super) struct Progress {
     pub(super) match_seq: u64,
     /// The commit index that the follower has received.
     pub(super) known_commit: u64,
+    /// The last entry whose hashes the follower has received, and the last one whose hashes are on their way.
+    pub(super) known_hashes: u64,
+    pub(super) sent_hashes: u64,
     /// The stage under which the follower catches up. `None` once it is promotable.
     pub(super) stage: Option<StageId>,
     /// Whether commits wait for the follower so that it can be admitted.
@@ -127,12 +132,20 @@ impl ReplicaState {
         replica.log.take_unpersisted();
         replica.durable = Some(replica.mark());
         replica.may_be_stale = true;
+        if replica.last() != Position::START {
+            replica.checks.doubt();
+        }
         planted!(RestoredStoreIsTruth => replica.may_be_stale = false);
         replica
     }
 
     /// Discards the log, and continues after a snapshot at `applied`.
     pub(crate) fn reset_to(&mut self, applied: Position) {
+        self.checks.restart(false);
+        self.restart_log(applied);
+    }
+
+    fn restart_log(&mut self, applied: Position) {
         self.log = Log::after(applied);
         if let Some(durable) = &mut self.durable {
             durable.truncations += 1;
@@ -173,6 +186,11 @@ impl ReplicaState {
     /// Returns whether this node is a member of the partition, or is joining it.
     pub(crate) const fn is_assigned(&self) -> bool {
         self.assignment.is_assigned
+    }
+
+    /// Returns whether the control plane has named this replica the primary, even if it does not act as that yet.
+    pub(crate) const fn is_named_primary(&self) -> bool {
+        self.assignment.is_primary
     }
 
     pub(crate) const fn is_catching_up(&self) -> bool {
@@ -337,7 +355,8 @@ impl ReplicaState {
     /// As [`Self::reset_to`], but keeps the later entries and the commit index.
     pub(crate) fn skip_to(&mut self, position: Position) {
         let (entries, commit) = (self.log.slice(position.seq, usize::MAX), self.commit);
-        self.reset_to(position);
+        self.checks.restart(true);
+        self.restart_log(position);
         entries.into_iter().for_each(|entry| self.log.push(entry));
         self.commit = commit;
     }

@@ -19,6 +19,7 @@ use crate::net::envelope::{Request, Response};
 use crate::partitions::fetched::FetchedSnapshot;
 use crate::partitions::install::NOT_NEEDED;
 use crate::position::Position;
+use crate::protocol::condition::Flaw;
 use crate::protocol::{NotFollowed, ReplicaState};
 use crate::replication::discard::Reason;
 use crate::replication::{FETCHES_MAX, FETCHES_PER_SOURCE, Replication};
@@ -42,7 +43,7 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// For so long, a copy may just be waiting for its turn at the primary.
 const ORDINARY_RETRIES: Duration = Duration::from_secs(4);
 
-/// How long a replica waits for the report of its halt, which may end meanwhile.
+/// How long a replica waits for a verdict, and for the report of its halt, which may end meanwhile.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How often a node with many transfers reports those that are complete. Below a second.
@@ -106,6 +107,13 @@ impl Replication {
             }
             tokio::time::sleep(backoff).await;
         };
+        // In the ISR, it may be handed the partition at once, and a primary cannot get a verdict.
+        let decided = self
+            .partitions
+            .wait_for(partition, REPORT_TIMEOUT, |local| {
+                (!local.condition().has(Flaw::Suspect)).then_some(())
+            });
+        decided.await;
         self.await_halt_reported(partition).await;
         self.await_batch(partition).await;
         if let Err(error) = copying.admitted(epoch).await {
@@ -303,6 +311,17 @@ impl Replication {
         partition: PartitionId,
         transfer: Option<Transfer>,
     ) -> Result<FetchedSnapshot, StoreError> {
+        self.fetch_pages(from, partition, transfer, false).await
+    }
+
+    /// As [`Self::fetch_snapshot`]. One that `is_for_comparison` has only the states in memory, with their digests.
+    pub(crate) async fn fetch_pages(
+        &self,
+        from: RaftId,
+        partition: PartitionId,
+        transfer: Option<Transfer>,
+        is_for_comparison: bool,
+    ) -> Result<FetchedSnapshot, StoreError> {
         let (mut page, mut data) = (BytesMut::new(), FetchedSnapshot::default());
         let stage = transfer.map(|transfer| transfer.stage);
         let mut size = 0;
@@ -311,6 +330,7 @@ impl Replication {
                 partition,
                 stage,
                 part,
+                is_for_comparison,
             };
             let requested_at = self.host.now();
             match self.peers.request(from, &request, REQUEST_TIMEOUT).await? {

@@ -14,7 +14,7 @@ use clusterkit::internal::LocalFinding;
 use crate::net::envelope::{Request, Response};
 use crate::partitions::Partitions;
 use crate::partitions::fetched::FetchedSnapshot;
-use crate::persist::aside::ADVICE;
+use crate::persist::aside::{ADVICE, Aside};
 use crate::position::Position;
 use crate::protocol::ReplicaState;
 use crate::replication::Replication;
@@ -24,6 +24,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The backoff after a replica could not be set aside. Each attempt may write most of it.
 const RETRY_BACKOFF: Duration = Duration::from_secs(10);
+
+const CANNOT_SET_ASIDE: &str =
+    "a replica that has diverged could not be set aside: add space, or move the files aside-* away";
 
 /// Why the data of a replica is given up.
 #[derive(Clone, Copy, Debug)]
@@ -36,6 +39,8 @@ pub(crate) enum Reason {
     Reconciliation,
     /// This replica has halted or drifted, and an in-sync peer has applied more of the same log.
     Skip,
+    /// The state of this replica differs from the primary's.
+    Diverged,
     /// An operator restores a backup.
     Restore,
     /// The same, but the store may still reject the snapshot, and the old data must then return.
@@ -97,12 +102,17 @@ impl Replication {
             Reason::MovedAway | Reason::CatchUp => self.salvage(partition).await?,
             // By log matching, the replacement has every acknowledged write of this replica.
             Reason::Reconciliation | Reason::Skip => {}
+            // Its log is the primary's, but the primary may be the one whose state is wrong.
+            Reason::Diverged => {
+                let saved = partitions.set_aside(partition, Aside::Diverged).await;
+                saved.inspect_err(|_| self.host.warn(CANNOT_SET_ASIDE))?;
+            }
             // The operator has asked to overwrite the data.
             Reason::Restore => {}
             // A crash would lose a copy in memory.
             Reason::UncheckedRestore => {
                 if has(ReplicaState::last_write) {
-                    safety_copy = partitions.set_aside(partition).await?;
+                    safety_copy = partitions.set_aside(partition, Aside::Unique).await?;
                 }
             }
             // No primary can tell what is lost, and the node has raised the alarm already.

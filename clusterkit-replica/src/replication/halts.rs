@@ -3,7 +3,7 @@
 //! - After a panic, if every other in-sync replica has had the same one.
 //! - From the snapshot of a replica that is past the entry, unless that one's build reads the entry: then this node is about
 //!   to be upgraded. So a rollback keeps the writes of the newer build.
-//! - Without an unknown field, if no member knows it. The replica that is furthest ahead goes first.
+//! - From the primary's snapshot, if the state has diverged. A diverged primary yields its role if it can.
 //! - After an error of the store, when a retry succeeds.
 //! - From the snapshot of a primary that leaves the cluster: see `succession`.
 
@@ -21,7 +21,6 @@ use futures_util::future::join_all;
 
 use crate::host::view::ClusterView;
 use crate::machine::halts::{Cause, Halt, Outcomes, cure};
-use crate::machine::pages::Fields;
 use crate::net::queries::{Query, QueryReply};
 use crate::persist::suspects::Suspects;
 use crate::persist::writer::Disk;
@@ -40,11 +39,6 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How many replicas ask their peers at the same time.
 const QUERIES_MAX: usize = 16;
-
-const HAS_DROPPED: &str =
-    "this node has dropped stored fields that its build does not know: its log output names them";
-const CANNOT_SET_ASIDE: &str =
-    "a snapshot with unknown fields cannot be set aside: add space, or move the files aside-* away";
 
 /// Another member of the partition that has responded.
 struct Peer {
@@ -119,7 +113,7 @@ impl Replication {
                 )
             };
             halted.retain(|(partition, halt)| {
-                let awaits_handover = volunteers.hides(&view, *partition, halt)
+                let awaits_handover = volunteers.hides(&view, *partition)
                     && succession(*partition).is_some_and(|succession| !succession.has_begun);
                 !awaits_handover && waiting.get(partition) != Some(&moment(*partition, halt))
             });
@@ -149,6 +143,15 @@ impl Replication {
         }
     }
 
+    /// Keeps the node from being ready while it has a snapshot that it cannot read, so that a rollout stops here.
+    pub(crate) fn report_unreadable(&self) {
+        let mut halted = self.machine.halts.all().into_iter();
+        let unreadable = halted.find(|(_, halt)| halt.cause == Cause::Snapshot);
+        let reason =
+            unreadable.map(|(partition, halt)| format!("partition {partition}: {}", halt.reason));
+        self.host.handle().report_unreadable(reason);
+    }
+
     fn report_halts(&self, halted: &[(PartitionId, Halt)], volunteers: &Volunteers) {
         let sizes = halted.iter().filter_map(|(partition, _)| {
             self.partitions
@@ -157,12 +160,13 @@ impl Replication {
         // Beyond that, the halted replicas leave the ISR.
         let is_full = sizes.sum::<usize>() > self.machine.memory.share(Pool::Retained);
         self.machine.halts.is_full.store(is_full, Ordering::Relaxed);
+        self.report_unreadable();
         let lasting = Vec::from_iter(halted.iter().filter(|(_, halt)| halt.cause.is_lasting()));
         let (node, view) = (self.host.node(), self.host.view());
         self.host.handle().report_halted(
             lasting
                 .iter()
-                .filter(|(partition, halt)| !volunteers.hides(&view, *partition, halt))
+                .filter(|(partition, _)| !volunteers.hides(&view, *partition))
                 .map(|(partition, _)| *partition)
                 .chain(self.machine.drift.aligning())
                 .collect_tree(),
@@ -198,7 +202,7 @@ impl Replication {
         };
         let node = self.host.node();
         let text = format!(
-            "{} has replayed its WAL with other results than the first time, first partition {partition} up to {position}: `apply` has changed without a version",
+            "{} has replayed its WAL with other results than the first time, first partition {partition} up to {position}: `apply` is not deterministic, or has changed without a new `VERSION`",
             node.node_id()
         );
         let alarm = LocalFinding::alarm(AlarmKind::Divergence, text, 1);
@@ -215,15 +219,15 @@ impl Replication {
     ) -> Result<Retry, StoreError> {
         let found = view.partition(partition).zip(view.me());
         let (record, me) = found.ok_or("this process is not announced")?;
-        let is_field = matches!(
-            halt.cause,
-            Cause::Snapshot | Cause::Entry { is_field: true, .. }
-        );
+        if halt.cause == Cause::Diverged && record.primary() == Some(me) {
+            self.adopt_diverged(partition, halt, view).await;
+            return Ok(Retry::Soon);
+        }
         if halt.cause == Cause::LocalPanic {
             return Ok(Retry::InNextEpoch);
         }
         let entry = match &halt.cause {
-            Cause::Entry { bytes, .. } => Some(bytes.clone()),
+            Cause::Entry(bytes) => Some(bytes.clone()),
             _ => None,
         };
         let (query, others) = (
@@ -263,47 +267,71 @@ impl Replication {
             }
             return Ok(Retry::Soon);
         }
-        if let Some(primary) = in_sync
+        let primary = in_sync
             .iter()
-            .find(|peer| Some(peer.node) == record.primary() && peer.is_past(halt))
-        {
-            let fields = succession.map_or(Fields::All, |succession| succession.fields);
-            let is_due = succession.is_some() || !primary.can_read;
-            let has_snapshot = fields == Fields::Known
-                && halt.cause == Cause::Snapshot
-                && halt.position == primary.outcomes.applied;
-            return Ok(
-                if !(has_snapshot
-                    || (is_due
-                        && self
-                            .skip_to_snapshot(partition, primary.node, fields)
-                            .await?))
-                {
-                    Retry::InNextEpoch
-                } else if succession.is_some() {
-                    Retry::AtHandover(primary.node)
-                } else {
-                    Retry::Soon
-                },
-            );
-        }
-        let applied = self.machine.halts.outcomes(partition).applied;
-        let yields = |peer: &Peer| {
-            let is_stuck = peer.outcomes.is_halted
-                || (!peer.is_in_sync && peer.outcomes.applied < halt.position);
-            is_stuck && !peer.can_read && (peer.outcomes.applied, peer.node) < (applied, me)
+            .find(|peer| Some(peer.node) == record.primary() && peer.is_past(halt));
+        let Some(primary) = primary else {
+            return Ok(Retry::Soon);
         };
-        if is_field && has_all && record.is_in_sync(me) && peers.iter().all(yields) {
-            if halt.cause == Cause::Snapshot {
-                // The field may have been renamed by mistake.
-                self.partitions
-                    .set_aside(partition)
-                    .await
-                    .inspect_err(|_| self.host.warn(CANNOT_SET_ASIDE))?;
-            }
-            self.resume(partition, halt);
+        if halt.cause == Cause::Diverged {
+            let is_unreadable = self
+                .machine
+                .divergence
+                .may_repair(partition, self.host.now())
+                && !self
+                    .skip_to_snapshot(partition, primary.node, Reason::Diverged)
+                    .await?;
+            return Ok(if is_unreadable {
+                Retry::InNextEpoch
+            } else {
+                Retry::Soon
+            });
         }
-        Ok(Retry::Soon)
+        let is_due = succession.is_some() || !primary.can_read;
+        let has_skipped = is_due
+            && self
+                .skip_to_snapshot(partition, primary.node, Reason::Skip)
+                .await?;
+        Ok(if !has_skipped {
+            Retry::InNextEpoch
+        } else if succession.is_some() {
+            Retry::AtHandover(primary.node)
+        } else {
+            Retry::Soon
+        })
+    }
+
+    /// Lets a diverged primary serve, with an alarm, once the cluster knows of its halt and has no other replica for the role.
+    async fn adopt_diverged(&self, partition: PartitionId, halt: &Halt, view: &ClusterView<'_>) {
+        let is_last = view.partition(partition).is_some_and(|record| {
+            let mut in_sync = record.in_sync();
+            in_sync.all(|node| record.is_halted(node) || !view.is_live(node))
+        });
+        if !is_last
+            || self
+                .partitions
+                .peek(partition, |local| local.replica.is_primary())
+                != Some(true)
+        {
+            return;
+        }
+        // That alarm has the cause, and a node has only one of each kind.
+        let replay = self.machine.halts.changed_replay.get();
+        if replay.is_none() {
+            let text = format!(
+                "{} has become the primary of partition {partition}, although its results have differed from its predecessor's since {}: acknowledged writes may have had another effect",
+                self.host.node().node_id(),
+                halt.position
+            );
+            tracing::error!("{text}");
+            let alarm = LocalFinding::alarm(AlarmKind::Divergence, text, 1);
+            self.host.handle().report("diverged primary", [alarm]);
+        }
+        self.host
+            .handle()
+            .alarm_committed(AlarmKind::Divergence)
+            .await;
+        self.resume(partition, halt);
     }
 
     async fn resolve_panic(
@@ -343,7 +371,7 @@ impl Replication {
                     .halts
                     .halt_after_panic(partition, halt.position, Cause::EarlierPanic);
             }
-            self.skip_to_snapshot(partition, peer.node, Fields::All)
+            self.skip_to_snapshot(partition, peer.node, Reason::Skip)
                 .await?;
         } else {
             self.resume(partition, halt);
@@ -354,41 +382,28 @@ impl Replication {
     /// Ends `halt`, unless a snapshot has replaced the replica meanwhile.
     fn resume(&self, partition: PartitionId, halt: &Halt) {
         let halts = &self.machine.halts;
-        self.partitions.update(partition, |local| {
-            if halts
-                .get(partition)
-                .is_none_or(|current| current.position != halt.position)
-            {
-                return;
+        self.partitions.update(partition, |_| {
+            let current = halts.get(partition);
+            if current.is_some_and(|current| current.position == halt.position) {
+                halts.resume(partition);
             }
-            if halt.cause.is_panic() {
-                return halts.resume(partition, 0);
-            }
-            let Halt {
-                position, reason, ..
-            } = halt;
-            tracing::warn!(%partition, %position, reason, "dropping unknown fields");
-            self.host.warn(HAS_DROPPED);
-            halts.resume(partition, local.replica.last().seq);
         });
     }
 
     /// Replaces the data by the snapshot of `source`, and stays in the ISR. Returns false, and changes nothing,
-    /// unless this build reads it, with these `fields`.
+    /// unless this build reads all of it.
     pub(crate) async fn skip_to_snapshot(
         &self,
         partition: PartitionId,
         source: RaftId,
-        fields: Fields,
+        reason: Reason,
     ) -> Result<bool, StoreError> {
         let _slot = self.fetch_slot().await?;
         let mut data = self.fetch_snapshot(source, partition, None).await?;
         let (pages, position) = (data.pages.clone(), data.position);
         if !self
             .machine
-            .call_store(move |machine| {
-                Ok(pages.iter().all(|page| machine.can_read_page(page, fields)))
-            })
+            .call_store(move |machine| Ok(pages.iter().all(|page| machine.can_read_page(page))))
             .await?
         {
             return Ok(false);
@@ -399,7 +414,7 @@ impl Replication {
         // A replica whose log is behind has nothing to keep after the snapshot.
         let keeps_log = committed.await.is_some();
         data.keeps_log = keeps_log;
-        let discarded = self.discard(partition, Reason::Skip).await?;
+        let discarded = self.discard(partition, reason).await?;
         discarded
             .replace(data, |replica| {
                 if keeps_log {

@@ -12,6 +12,7 @@ use clusterkit_raft::codec;
 
 use crate::host::STOPPED;
 use crate::machine::adapter::AnyStore;
+use crate::machine::pages::Purpose;
 use crate::net::envelope::{Follow, PROTOCOL, Request, Response};
 use crate::net::relay;
 use crate::position::Position;
@@ -170,11 +171,17 @@ impl Answerer for RequestHandler {
             partition,
             stage,
             part,
+            is_for_comparison,
         } = request
         {
+            let purpose = if is_for_comparison {
+                Purpose::Comparison
+            } else {
+                Purpose::Transfer
+            };
             return encode(
                 &replication
-                    .snapshot_chunk((partition, from), stage, part)
+                    .snapshot_chunk((partition, from), stage, part, purpose)
                     .await,
             );
         }

@@ -64,9 +64,10 @@ impl Replication {
         key: Key,
         stage: Option<StageId>,
         part: u32,
+        purpose: Purpose,
     ) -> Response {
         let sending = async {
-            if part == 0 && !self.begin_transfer(key, stage).await? {
+            if part == 0 && !self.begin_transfer(key, stage, purpose).await? {
                 return Ok(Response::Busy);
             }
             let replication = Arc::clone(self);
@@ -99,7 +100,12 @@ impl Replication {
     }
 
     /// Takes the snapshot for a transfer. Returns false if too many are in progress.
-    async fn begin_transfer(&self, key: Key, stage: Option<StageId>) -> Result<bool, StoreError> {
+    async fn begin_transfer(
+        &self,
+        key: Key,
+        stage: Option<StageId>,
+        purpose: Purpose,
+    ) -> Result<bool, StoreError> {
         let (partition, to) = key;
         if self
             .partitions
@@ -129,7 +135,7 @@ impl Replication {
         };
         let snapshot = self
             .partitions
-            .open_snapshot((partition, Purpose::Transfer), Arc::clone(&opening), pin)
+            .open_snapshot((partition, purpose), Arc::clone(&opening), pin)
             .await?;
         let transfer = SnapshotTransfer {
             stage,

@@ -3,9 +3,6 @@
 //! 1. A halted replica checks that its build reads the primary's snapshot. It then *volunteers*: it stops reporting its halt,
 //!    so that the cluster hands the partition over to it.
 //! 2. The handover ends the primary's writes. The volunteer takes the snapshot, and the primary waits for that.
-//!
-//! A snapshot with unknown fields is accepted only after the repair delay, in which a node that knows them may arrive.
-//! `halts` drops the fields once the primary is gone.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,8 +11,6 @@ use clusterkit::cluster::UnixMillis;
 use clusterkit::id::{PartitionId, RaftId};
 
 use crate::host::view::ClusterView;
-use crate::machine::halts::{Cause, Halt};
-use crate::machine::pages::Fields;
 use crate::net::queries::{Query, QueryReply};
 use crate::replication::Replication;
 
@@ -28,8 +23,6 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// The leave of a primary, as another replica sees it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Succession {
-    /// What this build must read of the primary's snapshot.
-    pub(super) fields: Fields,
     /// Whether the primary is handing over to this node.
     pub(super) has_begun: bool,
     /// Rises with each [`RETRY_INTERVAL`], so that a waiting replica sees a change.
@@ -45,11 +38,6 @@ impl Succession {
         let record = view.partition(partition)?;
         let since = view.leaving_since(record.primary()?)?;
         Some(Self {
-            fields: if now < since + view.repair_delay() {
-                Fields::All
-            } else {
-                Fields::Known
-            },
             has_begun: record.successor() == Some(view.me()?),
             attempt: now.saturating_since(since).as_secs() / RETRY_INTERVAL.as_secs(),
         })
@@ -66,21 +54,13 @@ impl Volunteers {
         self.0.extend(primary.map(|primary| (partition, primary)));
     }
 
-    /// Returns whether the cluster must not learn of `halt`.
-    pub(super) fn hides(
-        &self,
-        view: &ClusterView<'_>,
-        partition: PartitionId,
-        halt: &Halt,
-    ) -> bool {
+    /// Returns whether the cluster must not learn of the halt of `partition`.
+    pub(super) fn hides(&self, view: &ClusterView<'_>, partition: PartitionId) -> bool {
         self.0
             .get(&partition)
             .zip(view.partition(partition))
             .is_some_and(|(&leaver, record)| {
-                // After the handover, the move still has to drop the former primary.
-                let has_its_snapshot = halt.cause == Cause::Snapshot && record.is_member(leaver);
-                view.leaving_since(leaver).is_some()
-                    && (record.primary() == Some(leaver) || has_its_snapshot)
+                view.leaving_since(leaver).is_some() && record.primary() == Some(leaver)
             })
     }
 }

@@ -2,9 +2,10 @@
 
 use std::thread::ThreadId;
 
+use bytes::Bytes;
 use clusterkit::id::PartitionId;
 
-use crate::position::Write;
+use crate::position::{Position, Write};
 use crate::store::{Store, StoreError};
 
 /// The methods that only the stores of ClusterKit implement. Every other store has the defaults.
@@ -39,22 +40,70 @@ pub trait StoreInternals {
         None
     }
 
-    /// Returns a field of `page`, the whole snapshot, that [`Store::restore`] would drop.
+    /// Returns a field of `page`, the whole snapshot, that [`Store::restore`] would drop, and that is not `removed`.
     ///
     /// # Errors
     /// The restore would change a value.
-    fn ignored_field(&self, _page: &[u8]) -> Result<Option<String>, StoreError> {
+    fn ignored_field(
+        &self,
+        _page: &[u8],
+        _removed: &[String],
+    ) -> Result<Option<String>, StoreError> {
         Ok(None)
     }
 
-    /// Returns whether another build has written `page`, the whole snapshot, so that its canonical
-    /// snapshot may differ too.
-    fn is_from_other_build(&self, _page: &[u8]) -> bool {
-        false
+    /// Returns whether this build computes the `canonical` snapshot from `page`, the whole snapshot. If another replica has
+    /// sent both and that is false, its digests mean nothing to this one.
+    fn computes_canonical(&self, _page: &[u8], _canonical: &[u8]) -> bool {
+        true
+    }
+
+    /// Returns a hash that differs between replicas on which the operation at `position` has left other data. It is called
+    /// once, after the operation's batch. If `is_eager`, it may take much longer than the operation.
+    fn effect(&self, _partition: PartitionId, _position: Position, _is_eager: bool) -> Option<u64> {
+        None
+    }
+
+    /// Returns the interface of a store that may need the WAL to undo an operation. Its batches have one operation.
+    fn rollback(&self) -> Option<&dyn Rollback> {
+        None
     }
 }
 
 impl StoreInternals for () {}
+
+/// Undoes an operation that has panicked or rejected, in a store without transactions.
+pub trait Rollback {
+    /// Says that the node has a WAL, so that the store needs no copy of its data in advance.
+    fn rely_on_wal(&self);
+
+    /// Returns whether `partition` has the changes of a failed operation. Nothing may use its data until [`Self::rebuild`].
+    fn is_torn(&self, partition: PartitionId) -> bool;
+
+    /// Replaces the data of `partition` by the snapshot `page`, followed by `steps`.
+    ///
+    /// # Errors
+    /// The page or an operation cannot be decoded.
+    fn rebuild(
+        &self,
+        partition: PartitionId,
+        page: Option<Bytes>,
+        steps: Vec<Write<Step>>,
+    ) -> Result<(), StoreError>;
+}
+
+/// An entry that [`Rollback::rebuild`] repeats.
+#[derive(Debug)]
+#[allow(
+    clippy::exhaustive_enums,
+    reason = "only the stores of ClusterKit see it"
+)]
+pub enum Step {
+    /// Applies the operation in this record.
+    Apply(Bytes),
+    /// Converts the data to this version.
+    Upgrade(u32),
+}
 
 /// Runs schema migrations, which can read the time of their entry.
 pub trait Migrator {

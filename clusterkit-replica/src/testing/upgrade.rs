@@ -31,8 +31,8 @@ const PAUSE: Duration = Duration::from_millis(5);
 /// the replicas after each direction. Every restart compacts a WAL. The cluster [holds](Options::hold_version) the
 /// version of the old build.
 ///
-/// A build is a function that starts a node, and one that returns the operation with a given number. A state in memory
-/// needs [`State::canonical`](crate::State::canonical). The manual's page "Change your application" has an example.
+/// A build is a function that starts a node, and one that returns the operation with a given number. If the new build adds
+/// a field to a state, give the old one [`Options::removed_field`] for it, as in a real rollback. The manual's page "Change your application" has an example.
 ///
 /// # Errors
 /// A node does not start, an operation cannot be stored, the cluster takes no writes, or replicas differ or stay halted.
@@ -99,6 +99,14 @@ where
                 restarted = restarting => restarted?,
                 written = write(&running, &numbers, usize::MAX) => written?,
             }
+            // Such a node never becomes ready.
+            if let Some(reason) = cluster
+                .node(number)
+                .unready_reason()
+                .filter(|reason| reason.contains("unknown field"))
+            {
+                return Err(reason.into());
+            }
             cluster.settled().await;
             running.push(cluster.application(number).clone());
         }
@@ -115,8 +123,9 @@ where
                 .map_err(|error| format!("the {direction} fails: {}", describe(&*error)).into());
         }
     }
+    let divergence = cluster.divergence().await;
     cluster.shutdown().await;
-    result
+    divergence.map_or(result, |alarm| Err(alarm.into()))
 }
 
 /// Writes until `count` operations are acknowledged.
@@ -136,7 +145,11 @@ async fn write(
                 }
                 match node.0.write(partition, number).await {
                     Ok(()) => count = count.saturating_sub(1),
-                    Err(error @ (Error::Encode(_) | Error::TooLarge { .. })) => {
+                    Err(
+                        error @ (Error::Encode(_)
+                        | Error::TooLarge { .. }
+                        | Error::Diverging { .. }),
+                    ) => {
                         return Err(error.into());
                     }
                     Err(_) => {}
@@ -212,5 +225,9 @@ impl Application for Instance {
 
     async fn shutdown(&self) {
         self.0.application().shutdown().await;
+    }
+
+    async fn finish_checks(&self) {
+        self.0.application().finish_checks().await;
     }
 }

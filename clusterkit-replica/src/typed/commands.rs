@@ -13,7 +13,7 @@ use super::server::{Batch, Known};
 use crate::engine::writes::Outcome;
 use crate::error::Error;
 use crate::idempotency::IdempotencyKey;
-use crate::machine::operation::{Encoded, Operation};
+use crate::machine::operation::{Dedup, Encoded, InputHash, Operation};
 
 /// A request whose first commands are in the batch.
 struct Taken {
@@ -21,6 +21,13 @@ struct Taken {
     operations: usize,
     /// Why the next command is not.
     refusal: Option<CallRefusal>,
+}
+
+/// Returns the request id and the hash of the JSON body, if a node has parsed the command from one.
+fn split_input_hash(request_id: &[u8]) -> Option<(&[u8], u32)> {
+    let end = request_id.iter().position(|byte| *byte == 0)?;
+    let hash = str::from_utf8(&request_id[end + 1..]).ok()?.parse().ok()?;
+    Some((&request_id[..end], hash))
 }
 
 impl Batch {
@@ -91,27 +98,41 @@ impl Batch {
         let CallMode::Command(sequence) = known.request.mode else {
             unreachable!("a batch has one mode");
         };
-        let (state, command) = (self.server.handler(known).state, self.command(known));
+        let handler = self.server.handler(known);
+        let command = self.command(known);
         // Each partition has its own numbers, and a restore into another layout hands a partition the ids of others.
         let client = sequence.client.wrapping_add(self.partition.0.into());
         for (number, (request_id, input)) in (sequence.number..).zip(known.request.calls()) {
+            let (request_id, sent) = match split_input_hash(request_id) {
+                Some((id, hash)) => (id, Some(hash)),
+                None => (request_id, None),
+            };
+            let sent = (!request_id.is_empty())
+                .then(|| sent.unwrap_or_else(|| InputHash::of_bytes(handler.name, input)));
             let Prepared {
                 record,
                 version,
                 is_delete,
-            } = catching(400, || (command.prepare)(self.place(), input))?;
+                input,
+            } = catching(400, || (command.prepare)(self.place(), input, sent))?;
             let encode = || {
-                self.engine.require_version(state, version)?;
-                let (id, floor) = match request_id {
-                    [] => ([client, number], NonZeroU64::new(sequence.floor)),
-                    own => (IdempotencyKey::parse("request id", own)?.0, None),
+                self.engine.require_version(handler.state, version)?;
+                let dedup = match input {
+                    None => Dedup::Sequence([client, number], NonZeroU64::new(sequence.floor)),
+                    Some(input) => {
+                        Dedup::RequestId(IdempotencyKey::parse("request id", request_id)?.id, input)
+                    }
                 };
+                let is_atomic = self.engine.host().has_atomic_entries();
                 Ok(Encoded {
                     needs_previous: number > sequence.number,
-                    ..self
-                        .engine
-                        .machine()
-                        .encode(state, (Some(id), floor), &record, is_delete)?
+                    ..self.engine.machine().encode(
+                        handler.state,
+                        dedup,
+                        &record,
+                        is_delete,
+                        is_atomic,
+                    )?
                 })
             };
             ops.push(encode().map_err(|error: Error| refusal(&error))?);
@@ -133,6 +154,11 @@ impl Batch {
             floor: None,
             ..Operation::decode(&op.bytes)
         };
+        let machine = self.engine.machine();
+        let handler = self.server.handler(known);
+        machine
+            .divergence
+            .name_call(machine.kind(handler.state, entry.record), handler.name);
         let adopted = Box::pin(self.engine.adopt_operation(
             is_adopted,
             self.partition,

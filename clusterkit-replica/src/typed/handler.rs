@@ -14,6 +14,7 @@ use futures_util::future::BoxFuture;
 
 use crate::error::Error;
 use crate::machine::AnyAnswer;
+use crate::machine::operation::InputHash;
 
 pub(crate) struct Handler {
     pub(crate) name: &'static str,
@@ -36,9 +37,9 @@ pub(super) struct Command {
     pub(super) is_adopted: AtomicBool,
 }
 
-/// Turns an input into an operation.
+/// Turns an input into an operation. With a request id, it gets the hash of the bytes that the caller has sent.
 pub(super) type PrepareCommand =
-    Box<dyn Fn(Place<'_>, &[u8]) -> Result<Prepared, CallRefusal> + Send + Sync>;
+    Box<dyn Fn(Place<'_>, &[u8], Option<u32>) -> Result<Prepared, CallRefusal> + Send + Sync>;
 
 /// Returns the encoded answer for an input. The store is at a position that may be read.
 pub(super) type RunQuery =
@@ -56,6 +57,8 @@ pub(super) struct Prepared {
     pub(super) record: Vec<u8>,
     pub(super) version: u32,
     pub(super) is_delete: bool,
+    /// Only a command with a request id has it.
+    pub(super) input: Option<InputHash>,
 }
 
 /// Where a call runs.

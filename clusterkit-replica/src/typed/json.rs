@@ -1,7 +1,10 @@
 //! The JSON route of a call. Any node takes it, and makes the typed call with its own client.
 
+use std::fmt::Display;
+
 use clusterkit::client::typed::{TypedCall, TypedCallError, TypedCommand, TypedQuery};
 use clusterkit::id::PartitionId;
+use clusterkit_base::codec::value;
 use clusterkit_core::collections::SharedSort as _;
 use clusterkit_http::api::{Problem, ProblemCode};
 use clusterkit_http::calls::ANSWERS_MAX_BYTES;
@@ -9,7 +12,8 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use futures_util::{FutureExt as _, StreamExt as _};
 use serde::Serialize;
-use serde::de::DeserializeOwned;
+
+use super::json_input::parse;
 
 type Json = Result<Vec<u8>, Problem>;
 
@@ -62,43 +66,20 @@ async fn join(mut answers: BoxStream<'_, (PartitionId, Json)>) -> Json {
     Ok([b"[", &all.join(&b',')[..], b"]"].concat())
 }
 
-/// An empty body stands for an input without fields. An unknown field is refused, because its sender may be a later build.
-fn parse<T: DeserializeOwned>(input: &[u8]) -> Result<T, Problem> {
-    let mut unknown = None;
-    let mut read = |input: &[u8]| {
-        let mut reader = serde_json::Deserializer::from_slice(input);
-        let parsed = serde_ignored::deserialize(&mut reader, |path| {
-            unknown.get_or_insert_with(|| path.to_string());
-        })?;
-        reader.end().map(|()| parsed)
-    };
-    let input = input.trim_ascii();
-    let parsed = match input {
-        b"" | b"{}" => read(b"null").or_else(|_| read(b"{}")),
-        input => read(input),
-    };
-    let message = match (parsed, unknown) {
-        (Ok(parsed), None) => return Ok(parsed),
-        (Ok(_), Some(field)) => format!(
-            "the build of this node does not know the field `{}`",
-            field.escape_debug()
-        ),
-        (Err(_), _) if input.is_empty() => {
-            String::from("the body is empty, must be the input of the call as JSON")
-        }
-        (Err(error), _) => format!("the body is not the expected JSON document: {error}"),
-    };
-    Err(Problem::new(ProblemCode::BadJson, message))
-}
-
 fn print<A: Serialize>(answer: Result<A, TypedCallError>, unprintable: ProblemCode) -> Json {
-    let printed = serde_json::to_vec(&answer.map_err(|error| problem(&error))?);
-    printed.map_err(|error| {
-        Problem::new(
-            unprintable,
-            format_args!("the answer has no JSON form: {error}"),
-        )
-    })
+    let answer = answer.map_err(|error| problem(&error))?;
+    let refuse = |reason: &dyn Display| {
+        let message = format_args!("the answer has no JSON form: {reason}");
+        Problem::new(unprintable, message)
+    };
+    let printed = serde_json::to_string(&answer).map_err(|error| refuse(&error))?;
+    // That is how serde_json prints an infinite number.
+    if printed.contains("null")
+        && let Some(number) = value::non_finite(&answer)
+    {
+        return Err(refuse(&format_args!("it has the number {number}")));
+    }
+    Ok(printed.into())
 }
 
 fn problem(error: &TypedCallError) -> Problem {

@@ -58,10 +58,10 @@
 //! }
 //! ```
 
-mod answer;
 mod commands;
 mod handler;
 mod json;
+mod json_input;
 mod queries;
 mod registry;
 mod server;
@@ -69,7 +69,7 @@ mod service;
 
 pub use clusterkit::client::typed::{TypedCallError, TypedCommand, TypedQuery};
 
-pub use self::answer::{Rejection, TypedAnswer, answer, try_answer};
 pub(crate) use self::handler::Handler;
 pub use self::registry::{CallRegistry, QueryContext};
 pub(crate) use self::service::Service;
+pub use crate::store::answer::{Rejection, TypedAnswer, answer, try_answer};

@@ -9,18 +9,19 @@ use clusterkit::client::typed::{TypedCommand, TypedQuery};
 use clusterkit::cluster::UnixMillis;
 use clusterkit::error::describe;
 use clusterkit::id::PartitionId;
+use clusterkit_base::codec::{CodecError, Reader, value};
 use clusterkit_http::calls::CallRefusal;
-use clusterkit_raft::codec::{self, CodecError};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::answer::{Rejection, TypedAnswer};
 use super::handler::{Command, Handler, Kind, Place, Prepared, refusal};
 use super::json;
 use crate::engine::writes::FirstAnswer;
 use crate::error::Error;
 use crate::machine::AnyAnswer;
 use crate::machine::adapter::Adapter;
+use crate::machine::operation::InputHash;
+use crate::store::answer::{Rejection, TypedAnswer};
 use crate::store::{Store, StoreError, ignored_field};
 
 /// The commands and queries of the store `S`: see [`ReplicaBuilder::calls`](crate::states::ReplicaBuilder::calls).
@@ -135,10 +136,12 @@ impl<S: Store<Answer: DeserializeOwned>> CallRegistry<S> {
         to_op: impl Fn(C) -> Result<S::Op, String> + Send + Sync + 'static,
         to_answer: impl Fn(S::Answer) -> Result<Bytes, CallRefusal> + Send + Sync + 'static,
     ) -> Self {
-        let prepare = move |place: Place<'_>, input: &[u8]| {
+        let prepare = move |place: Place<'_>, input: &[u8], sent: Option<u32>| {
             let command: C = decode_input(input)?;
             place.take_key(command.key().as_ref().map(AsRef::as_ref))?;
-            prepare::<S>(&to_op(command).map_err(|reason| CallRefusal::new(400, reason))?)
+            let op = to_op(command).map_err(|reason| CallRefusal::new(400, reason))?;
+            let input = sent.map(|sent| InputHash::new(Some(sent), &op));
+            prepare::<S>(&op, input)
         };
         let command = Command {
             prepare: Box::new(prepare),
@@ -155,11 +158,12 @@ impl<S: Store<Answer: DeserializeOwned>> CallRegistry<S> {
     }
 }
 
-fn prepare<S: Store>(op: &S::Op) -> Result<Prepared, CallRefusal> {
+fn prepare<S: Store>(op: &S::Op, input: Option<InputHash>) -> Result<Prepared, CallRefusal> {
     Ok(Prepared {
         record: Adapter::<S>::encode(op).map_err(|error| refusal(&Error::Encode(error)))?,
         version: S::needs_version(op),
         is_delete: S::is_delete(op),
+        input,
     })
 }
 
@@ -174,14 +178,21 @@ fn own_answer<S: Store<Answer: DeserializeOwned>>(
     if first.0.is_empty() {
         return Err(CallRefusal::new(500, "the application panicked in apply"));
     }
-    codec::decode("answer", &first.0).map_err(|error| failed(500, &error))
+    value::decode("answer", &first.0).map_err(|error| failed(500, &error))
 }
 
 /// Decodes an input. One from a later build is refused if this build would ignore a part of it.
 fn decode_input<T: Serialize + DeserializeOwned>(input: &[u8]) -> Result<T, CallRefusal> {
-    let decoded: T = codec::decode("the input", input).map_err(|error| failed(400, &error))?;
-    let again = codec::encode("the input", &decoded).map_err(|error| failed(400, &error))?;
-    match ignored_field::<T>(input, &again) {
+    let decoded: T = value::decode("the input", input).map_err(|error| {
+        let mut reader = Reader::new(input.get(1..).unwrap_or_default());
+        let located = serde_path_to_error::deserialize::<_, T>(&mut reader).err();
+        malformed(
+            &error,
+            located.as_ref().map(serde_path_to_error::Error::path),
+        )
+    })?;
+    let again = value::encode("the input", &decoded).map_err(|error| failed(400, &error))?;
+    match ignored_field::<T>(input, &again, &[]) {
         Ok(None) => Ok(decoded),
         Ok(Some(field)) => {
             let reason = format_args!(
@@ -194,6 +205,19 @@ fn decode_input<T: Serialize + DeserializeOwned>(input: &[u8]) -> Result<T, Call
     }
 }
 
+fn malformed(error: &CodecError, path: Option<&serde_path_to_error::Path>) -> CallRefusal {
+    match path.filter(|path| path.iter().len() > 0) {
+        Some(path) => {
+            let field = path.to_string();
+            CallRefusal::new(
+                400,
+                format_args!("field `{}`: {}", field.escape_debug(), describe(error)),
+            )
+        }
+        None => failed(400, error),
+    }
+}
+
 fn query_failed(error: StoreError) -> CallRefusal {
     match error.downcast::<Rejection>() {
         Ok(rejection) => rejection.refusal(),
@@ -202,7 +226,7 @@ fn query_failed(error: StoreError) -> CallRefusal {
 }
 
 fn encode_answer<A: Serialize>(answer: &A) -> Result<Bytes, CallRefusal> {
-    let record = codec::encode("the answer", answer);
+    let record = value::encode("the answer", answer);
     record.map(Bytes::from).map_err(|error| failed(500, &error))
 }
 

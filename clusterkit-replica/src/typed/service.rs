@@ -20,6 +20,7 @@ use tracing::Instrument as _;
 use super::handler::{Handler, Kind};
 use super::server::{Batch, Server};
 use crate::engine::Engine;
+use crate::machine::operation::InputHash;
 
 const NOT_RUNNING: &str = "the node is starting or has stopped";
 
@@ -124,6 +125,9 @@ impl Service {
             .request_id
             .as_deref()
             .map_or(call, |id| call.request_id(id));
+        if json.request_id.is_some() && engine.host().has_atomic_entries() {
+            call = call.input_hash(InputHash::of_bytes(name, json.input.trim_ascii()));
+        }
         let answer = (handler.call_json)(call, &json.input, json.partition.is_some())?.await?;
         let limit = engine.machine().memory.share(Pool::Bodies);
         self.count_until_sent(answer, limit).ok_or_else(|| {

@@ -38,10 +38,6 @@ impl State for Values {
     fn is_delete(op: &Self::Op) -> bool {
         op.1.is_none()
     }
-
-    fn canonical(&self) -> Option<impl Serialize> {
-        Some(self)
-    }
 }
 
 /// Blocks threads while it is closed, for at most [`LIMIT`] so that a failed test ends.

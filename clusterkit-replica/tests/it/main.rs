@@ -7,6 +7,7 @@
 mod backup;
 mod check;
 mod disks;
+mod divergence;
 mod failures;
 mod faulty;
 mod feed;
@@ -23,6 +24,7 @@ mod policies;
 mod programs;
 mod rejected;
 mod restart;
+mod rollback;
 #[path = "../../../tests/seeds.rs"]
 #[allow(dead_code, reason = "the simulator's tests use the rest")]
 mod seeds;
@@ -33,5 +35,6 @@ mod tally_state;
 mod test_cluster;
 mod timers;
 mod typed;
+mod values;
 mod verify;
 mod versions;

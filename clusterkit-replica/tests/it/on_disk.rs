@@ -131,9 +131,9 @@ async fn the_store_is_called_on_other_threads_and_survives_a_panic() {
     }
     let unknown = node.write(P, Op::PutAndPanic("b/3".into())).await;
     assert_matches!(unknown, Err(Error::Unknown { .. }));
-    assert_eq!(read(&node, Fresh::Latest, "b/").await.len(), 3);
+    assert_eq!(read(&node, Fresh::Latest, "b/").await.len(), 2);
     let deleted = node.write(P, Op::DeleteAll("b/".into())).await.unwrap();
-    assert_eq!(deleted.answer, "3");
+    assert_eq!(deleted.answer, "2");
     let found = node.read(P, Fresh::After(deleted.position), |data| lengths(data, ""));
     assert_eq!(found.await.unwrap(), [("a".into(), 1), ("c".into(), 1)]);
     node.shutdown().await;

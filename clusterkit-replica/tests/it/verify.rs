@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use clusterkit::error::describe;
+use clusterkit_http::api::backup::RESTORE_KEY;
 use clusterkit_replica::{
     InMemory, PartitionId, Position, Replica, State, Store as _, UnixMillis, Write,
 };
@@ -52,22 +53,72 @@ async fn replicas_are_compared_at_one_position_under_load_and_the_odd_one_is_nam
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_scrub_reports_a_diverged_replica_and_leaves_it_alone() {
+async fn the_scrub_repairs_a_diverged_follower_also_after_a_restore() {
     let machines = [(); 3].map(|()| Machine::large());
     let nodes = cluster(&machines, |options| {
-        options.partitions(1).scrub_interval(Duration::from_secs(2))
+        options
+            .partitions(1)
+            .scrub_interval(Duration::from_millis(20))
     })
     .await;
+    let cluster = nodes[0].cluster();
+    let backup = tempfile::tempdir().unwrap();
+    assert!(write(&nodes, 1, value(1)).await);
+    cluster
+        .admin()
+        .backups()
+        .backup(backup.path())
+        .await
+        .unwrap();
+    let restoring = cluster.admin().backups().overwrite(true);
+    machines[2].restore.set_closed(true);
+    let comparing = async {
+        until("the restore begins", async || {
+            cluster.get_data(RESTORE_KEY).is_some()
+        })
+        .await;
+        let refusal = cluster
+            .admin()
+            .backups()
+            .retry_timeout(Duration::from_secs(2))
+            .verify_replicas()
+            .await;
+        machines[2].restore.set_closed(false);
+        describe(&refusal.unwrap_err())
+    };
+    let (restored, refusal) = tokio::join!(restoring.restore(backup.path()), comparing);
+    restored.unwrap();
+    assert!(refusal.contains("in the middle of a restore"), "{refusal}");
+    crate::faulty::settled(&nodes).await;
+
+    let follower = nodes
+        .iter()
+        .position(|node| node.cluster().ownership(PartitionId(0)).is_err())
+        .unwrap();
     let stray = Write::new(Position::START, UnixMillis(0), (u32::MAX, value(1)));
-    machines[2].data.apply(PartitionId(0), stray);
-    until("the status names the replica", async || {
-        get(&nodes[0], "/v1/status")
-            .await
-            .contains("partition 0 differ on node-3")
+    machines[follower].data.apply(PartitionId(0), stray);
+    until("the follower has the primary's state", async || {
+        machines[follower]
+            .data
+            .view(PartitionId(0), |values| values.0.keys().eq([&1]))
     })
     .await;
-    let compared = nodes[0].cluster().admin().verify().await.unwrap();
-    assert_eq!(compared[0].differing().len(), 1);
+    assert!(
+        machines[follower]
+            .directory
+            .path()
+            .join("aside-diverged-1.partition-00000")
+            .exists()
+    );
+    until("the status has the alarm", async || {
+        get(&nodes[0], "/v1/status").await.contains("divergence")
+    })
+    .await;
+    assert!(
+        !get(&nodes[0], "/v1/status")
+            .await
+            .contains("cannot compare")
+    );
     shutdown(nodes).await;
 }
 
@@ -79,6 +130,10 @@ impl State for Opaque {
     type Answer = ();
 
     fn apply(&mut self, _write: Write<()>) {}
+
+    fn canonical(&self) -> Option<impl Serialize> {
+        None::<()>
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -89,7 +144,10 @@ async fn a_state_without_a_canonical_form_is_not_called_equal() {
         .await
         .unwrap();
     let error = describe(&node.cluster().admin().verify().await.unwrap_err());
-    assert!(error.contains("implement `State::canonical`"), "{error}");
+    assert!(
+        error.contains("`State::canonical` returns `None`"),
+        "{error}"
+    );
     let warnings = || node.cluster().status_document().warnings.concat();
     until("the status warns", async || {
         warnings().contains("the scrub cannot compare")

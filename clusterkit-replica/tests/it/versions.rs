@@ -59,10 +59,6 @@ impl<const FEE: u64, const VERSION: u32> State for Sum<FEE, VERSION> {
     fn upgrade(&mut self, _: u32, _: u32) {
         self.cents *= 10;
     }
-
-    fn canonical(&self) -> Option<impl Serialize> {
-        Some(self)
-    }
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -106,10 +102,6 @@ impl State for Tipped {
         }
         self.cents
     }
-
-    fn canonical(&self) -> Option<impl Serialize> {
-        Some(self)
-    }
 }
 
 /// Has one record for each write, with the fields of `T`.
@@ -142,10 +134,15 @@ async fn start<T: State<Answer = u64>>(options: Options) -> Result<Node<T>, Erro
     Replica::builder(options, InMemory::default()).start().await
 }
 
-fn alone(directory: impl AsRef<Path>) -> Options {
+pub(crate) fn alone(directory: impl AsRef<Path>) -> Options {
     Options::new("node-1", "127.0.0.1:0")
         .data_dir(directory.as_ref())
         .partitions(1)
+}
+
+/// Lets the old build drop the fields that [`Tipped`] has added to the state.
+fn without_tips(options: Options) -> Options {
+    options.removed_field("tips").removed_field("notes")
 }
 
 async fn eventually<T>(attempt: impl AsyncFn() -> Option<T>) -> T {
@@ -161,7 +158,7 @@ async fn eventually<T>(attempt: impl AsyncFn() -> Option<T>) -> T {
     timeout(Duration::from_secs(60), repeating).await.unwrap()
 }
 
-async fn latest<T: State>(node: &Node<T>) -> T {
+pub(crate) async fn latest<T: State>(node: &Node<T>) -> T {
     eventually(async || node.read(P, Fresh::Latest, T::clone).await.ok()).await
 }
 
@@ -184,7 +181,7 @@ async fn alarm(node: &ClusterKit, kind: AlarmKind) -> String {
 }
 
 /// Stops `node`, and leaves its WAL as a crash would, once that has the results of its last write.
-async fn crash<T: State>(node: Node<T>, directory: &Path) {
+pub(crate) async fn crash<T: State>(node: Node<T>, directory: &Path) {
     let path = directory.join("replica.log");
     let wal = eventually(async || {
         let wal = std::fs::read(&path).unwrap();
@@ -199,7 +196,8 @@ async fn crash<T: State>(node: Node<T>, directory: &Path) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_field_is_rolled_out_and_back_under_writes() {
     let tipped = |tip| TippedOp::Deposit { cents: 100, tip };
-    check_upgrade((start::<Sum>, |_| DEPOSIT), (start::<Tipped>, tipped))
+    let old = |options| start::<Sum>(without_tips(options));
+    check_upgrade((old, |_| DEPOSIT), (start::<Tipped>, tipped))
         .await
         .unwrap();
 }
@@ -219,7 +217,70 @@ async fn records_that_two_builds_have_written_become_equal() {
 async fn the_check_finds_a_new_rule_without_a_version() {
     let checked = check_upgrade((start::<Sum>, |_| DEPOSIT), (start::<Sum<1>>, |_| DEPOSIT));
     let error = checked.await.unwrap_err().to_string();
-    assert!(error.contains("differ"), "{error}");
+    assert!(
+        error.contains("differ") && error.contains("`Deposit`"),
+        "{error}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_check_finds_a_new_rule_that_changes_only_records() {
+    let checked = check_upgrade(
+        (start_on_disk::<Sum>, |_| DEPOSIT),
+        (start_on_disk::<Sum<1>>, |_| DEPOSIT),
+    );
+    let error = checked.await.unwrap_err().to_string();
+    assert!(
+        error.contains("differ") && error.contains("`Deposit`"),
+        "{error}"
+    );
+}
+
+#[tokio::test]
+async fn a_stored_field_is_deleted_only_if_it_is_declared_as_removed() {
+    let (directory, backup) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let new = serving::<Tipped>(alone(&directory)).await;
+    new.write(P, TippedOp::Deposit { cents: 100, tip: 7 })
+        .await
+        .unwrap();
+    new.cluster()
+        .admin()
+        .backups()
+        .backup(backup.path())
+        .await
+        .unwrap();
+    new.shutdown().await;
+
+    let old = start::<Sum>(alone(&directory).removed_field("notes"))
+        .await
+        .unwrap();
+    let reason = old.cluster().unready_reason().unwrap();
+    let alarm = alarm(old.cluster(), AlarmKind::ReplicaHalted).await;
+    for text in [reason, alarm] {
+        assert!(text.contains("CLUSTERKIT_REMOVED_FIELDS=tips"), "{text}");
+    }
+    let read = old.read(P, Fresh::After(Position::START), Sum::clone).await;
+    assert!(read.is_err() && !old.cluster().is_ready());
+    old.shutdown().await;
+
+    let new = serving::<Tipped>(alone(&directory)).await;
+    assert_eq!(latest(&new).await.tips, 7);
+    new.shutdown().await;
+    let old = serving::<Sum>(without_tips(alone(&directory))).await;
+    assert_eq!(latest(&old).await.cents, 107);
+    old.shutdown().await;
+
+    let other = tempfile::tempdir().unwrap();
+    let old = serving::<Sum>(alone(&other)).await;
+    let refusal = old
+        .cluster()
+        .admin()
+        .backups()
+        .restore(backup.path())
+        .await
+        .unwrap_err();
+    assert!(describe(&refusal).contains("unknown field"), "{refusal:?}");
+    old.shutdown().await;
 }
 
 #[tokio::test]
@@ -273,8 +334,8 @@ async fn an_unknown_operation_halts_its_replica_until_an_operator_skips_it() {
     })
     .await;
     old.shutdown().await;
-    // No member knows the field `tip`, so it is dropped.
-    let old = serving::<Sum>(alone(&directory).skip_entry(P, unknown.epoch, unknown.seq)).await;
+    let options = alone(&directory).removed_field("tip");
+    let old = serving::<Sum>(options.skip_entry(P, unknown.epoch, unknown.seq)).await;
     assert_eq!(latest(&old).await.cents, 100);
     old.shutdown().await;
 }
@@ -316,7 +377,7 @@ async fn a_version_takes_effect_when_it_is_no_longer_held() {
     let old = serving::<Sum>(alone(&directory)).await;
     for (client, sum) in [("ann", 100), ("bob", 200), ("ann", 100)] {
         assert_eq!(
-            old.write_once(P, id.scoped(client), DEPOSIT)
+            old.write_once(P, id.scoped(client).with_input("100"), DEPOSIT)
                 .await
                 .unwrap()
                 .answer,
@@ -356,9 +417,17 @@ async fn a_version_takes_effect_when_it_is_no_longer_held() {
             .answer,
         3_100
     );
+    let reused = new.write_once(
+        P,
+        id.scoped("ann").with_input("1"),
+        Op::Deposit { cents: 1 },
+    );
+    assert_matches!(reused.await, Err(Error::RequestIdReused { .. }));
+    let uncertain = new.write_once(P, id.scoped("ann"), Op::Deposit { cents: 1 });
+    assert_matches!(uncertain.await, Err(Error::Unknown { .. }));
     let in_other_bytes = Op::Deposit { cents: 1 };
     assert_eq!(
-        new.write_once(P, id.scoped("ann"), in_other_bytes)
+        new.write_once(P, id.scoped("ann").with_input("100"), in_other_bytes)
             .await
             .unwrap()
             .answer,
@@ -523,7 +592,7 @@ async fn a_canary_raises_no_false_alarm_and_leaves_its_writes_to_the_old_build()
         .repair_delay(Duration::from_secs(1));
     let canary = serving::<Tipped>(options).await;
     let options = Options::new("node-2", "127.0.0.1:0").data_dir(second.path());
-    let old = start::<Sum>(options.join(canary.cluster().address()))
+    let old = start::<Sum>(without_tips(options).join(canary.cluster().address()))
         .await
         .unwrap();
     eventually(async || (canary.cluster().topology().in_sync(P).count() == 2).then_some(())).await;
@@ -535,8 +604,8 @@ async fn a_canary_raises_no_false_alarm_and_leaves_its_writes_to_the_old_build()
         .await
         .unwrap();
     assert_eq!(
-        (compared[0].differing().len(), compared[0].skipped.len()),
-        (0, 1)
+        (compared[0].differing().len(), compared[0].replicas.len()),
+        (0, 2)
     );
 
     for op in [TippedOp::Deposit { cents: 100, tip: 7 }, TippedOp::Double] {

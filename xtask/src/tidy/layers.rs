@@ -13,12 +13,18 @@ const EXACT_VERSION: &str = concat!("=", env!("CARGO_PKG_VERSION"));
 /// Our crates, each with those of our crates that it may depend on, also for tests.
 const LAYERS: &[(&str, &[&str])] = &[
     ("clusterkit-core", &[]),
-    ("clusterkit-raft", &["clusterkit-core"]),
+    ("clusterkit-base", &[]),
+    ("clusterkit-raft", &["clusterkit-core", "clusterkit-base"]),
     ("clusterkit-http", &["clusterkit-core", "clusterkit-raft"]),
     ("clusterkit-tls", &["clusterkit-core", "clusterkit-http"]),
     (
         "clusterkit-client",
-        &["clusterkit-core", "clusterkit-http", "clusterkit-tls"],
+        &[
+            "clusterkit-core",
+            "clusterkit-base",
+            "clusterkit-http",
+            "clusterkit-tls",
+        ],
     ),
     (
         "clusterkit-etcd",
@@ -45,6 +51,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         "clusterkit-replica",
         &[
             "clusterkit-core",
+            "clusterkit-base",
             "clusterkit-raft",
             "clusterkit-http",
             "clusterkit",
@@ -129,7 +136,8 @@ const LEAVES: [&str; 5] = [
 const WALLS: &[(&str, &[&str])] = &[
     ("openraft", &["clusterkit-raft"]),
     ("bincode", &["clusterkit-raft"]),
-    ("rmp-serde", &["clusterkit-raft", "clusterkit-client"]), // and tests of the core, which check that its types suit it
+    ("rmp", &["clusterkit-base"]),
+    ("rmp-serde", &["clusterkit-base"]), // and tests of the core, which check that its types suit it
     ("redb", &["clusterkit-raft", "clusterkit-replica"]),
     (
         "anyhow",

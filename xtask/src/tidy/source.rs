@@ -127,8 +127,7 @@ impl Scan<'_> {
             return;
         }
         if (name == "bincode" || name == "rmp_serde") && !in_tests && !is_codec(self.path) {
-            let message =
-                "encodings are allowed only in the codec module of clusterkit-raft and in tests";
+            let message = "encodings are allowed only in the codec modules and in tests";
             self.report(name, "codec", message);
         }
         if name == "openraft" && !self.path.starts_with("clusterkit-raft/") {
@@ -147,8 +146,7 @@ impl Scan<'_> {
 }
 
 fn is_codec(path: &str) -> bool {
-    path.starts_with("clusterkit-raft/src/codec/")
-        || path == "clusterkit-client/src/typed/record.rs"
+    path.starts_with("clusterkit-raft/src/codec/") || path.starts_with("clusterkit-base/src/codec/")
 }
 
 /// Returns true if this file may access the file system directly. Everywhere else such an access

@@ -57,6 +57,7 @@ const INTEROP: &[&str] = &[
 /// Crates whose public signatures are checked. Binaries have none.
 const LIBRARIES: &[&str] = &[
     "clusterkit-core/src/",
+    "clusterkit-base/src/",
     "clusterkit-raft/src/",
     "clusterkit-http/src/",
     "clusterkit-client/src/",

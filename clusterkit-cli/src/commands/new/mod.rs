@@ -18,7 +18,7 @@ use source::Source;
 const NAME_MAX_BYTES: usize = 64;
 
 /// Cargo refuses a binary with the name of one of its directories. The others are the package's dependencies.
-const RESERVED: [&str; 17] = [
+const RESERVED: [&str; 18] = [
     "build",
     "deps",
     "examples",
@@ -28,6 +28,7 @@ const RESERVED: [&str; 17] = [
     "tokio",
     "tracing-subscriber",
     "clusterkit",
+    "clusterkit-base",
     "clusterkit-client",
     "clusterkit-core",
     "clusterkit-etcd",

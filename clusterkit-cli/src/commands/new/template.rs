@@ -90,11 +90,6 @@ impl State for Lists {
             }),
         }
     }
-
-    /// Lets the scrub and `clusterkit verify` compare the replicas. The data must not have a `HashMap` or a `HashSet`.
-    fn canonical(&self) -> Option<impl Serialize> {
-        Some(self)
-    }
 }
 
 async fn start(options: Options) -> Result<Replica<InMemory<Lists>>, Error> {

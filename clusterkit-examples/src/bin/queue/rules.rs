@@ -74,8 +74,4 @@ impl State for Queue {
         let (time, number) = self.expiries.first()?;
         Some((time, Op::Expire(*number)))
     }
-
-    fn canonical(&self) -> Option<impl Serialize> {
-        Some(self)
-    }
 }

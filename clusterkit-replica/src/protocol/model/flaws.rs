@@ -6,7 +6,7 @@ use super::*;
 use crate::protocol::condition::{Condition, End, Lead};
 
 /// The percentage of steps in which a flaw begins, and of those in which each flaw of a node may end.
-const BEGIN_PERCENT: u32 = 5;
+const BEGIN_PERCENT: u32 = 8;
 const END_PERCENT: u32 = 6;
 
 /// Which flaws a schedule has.
@@ -39,7 +39,8 @@ impl Node {
 
     /// Fails if applying an entry now would make this replica differ, or spoil a comparison.
     pub(super) fn check_apply(&self) -> Verdict {
-        if self.has_wrong_data() || self.has(Flaw::Halted) || self.has(Flaw::Held) {
+        let stops = [Flaw::Halted, Flaw::Unreadable, Flaw::Diverged, Flaw::Held];
+        if self.has_wrong_data() || stops.into_iter().any(|flaw| self.has(flaw)) {
             return Err(format!(
                 "a replica applies an entry despite {:?}",
                 self.flaws
@@ -49,7 +50,7 @@ impl Node {
     }
 
     fn has_wrong_data(&self) -> bool {
-        self.has_panicked_alone || self.snapshot.is_some()
+        self.has_panicked_alone || self.has(Flaw::Torn) || self.snapshot.is_some()
     }
 }
 
@@ -69,7 +70,8 @@ impl World {
         let checked = &self.nodes[node];
         let condition = checked.condition(self.flaws);
         condition.assert_fits(&checked.replica);
-        if condition.may_serve_reads() && checked.has_wrong_data() {
+        let may_differ = checked.has(Flaw::Suspect) || checked.has(Flaw::Diverged);
+        if condition.may_serve_reads() && (checked.has_wrong_data() || may_differ) {
             return Err(format!("node {node} serves wrong data"));
         }
         if !checked.flaws.is_empty() {
@@ -94,7 +96,7 @@ impl World {
         let is_halted = victim.condition(Flaws::All).is_halted();
         match flaw {
             Flaw::Unclean | Flaw::Restoring => return,
-            Flaw::Halted | Flaw::Panicked | Flaw::Tainted if is_halted => return,
+            _ if is_halted && Condition(|other| other == flaw).is_halted() => return,
             Flaw::Panicked => victim.has_panicked_alone = self.rng.bool(),
             Flaw::Tainted => victim.has_panicked_alone = true,
             _ => {}
@@ -129,7 +131,13 @@ impl World {
                     flawed.flaws.remove(&flaw);
                     flawed.flaws.insert(Flaw::Tainted);
                 }
-                End::PeerOutcomes | End::LeavingIsr | End::Alignment | End::Comparison => {
+                End::PeerOutcomes
+                | End::LeavingIsr
+                | End::Alignment
+                | End::Comparison
+                | End::Rebuild
+                | End::Verdict
+                | End::Repair => {
                     flawed.flaws.remove(&flaw);
                 }
             }
@@ -171,6 +179,10 @@ fn the_schedules_notice_an_overlooked_flaw() {
         Flaw::Restoring,
         Flaw::Damaged,
         Flaw::Halted,
+        Flaw::Unreadable,
+        Flaw::Torn,
+        Flaw::Suspect,
+        Flaw::Diverged,
         Flaw::Panicked,
         Flaw::Tainted,
         Flaw::Held,

@@ -36,8 +36,9 @@ pub fn changed_value(
     if record == again {
         return None;
     }
-    let meaning = fingerprint(again)?;
-    if fingerprint(record)? == meaning {
+    let values = |record: &[u8]| Some(fingerprint(record)?.values);
+    let meaning = values(again)?;
+    if values(record)? == meaning {
         return None;
     }
     let mut kept = BTreeSet::new();
@@ -69,7 +70,7 @@ pub fn changed_value(
         };
         ignored.is_none()
             && probe(item.bytes.clone(), &[NONSENSE_NAME])
-                .is_some_and(|other| fingerprint(&other) == Some(meaning))
+                .is_some_and(|other| values(&other) == Some(meaning))
     };
     let (mut tried, mut found) = (BTreeSet::new(), None);
     visit_items(record, &mut |item| {
@@ -125,15 +126,29 @@ fn hash_float(number: f64, path: u64) -> u64 {
     xxh3_64_with_seed(&number.to_le_bytes(), !path)
 }
 
-/// Returns a hash of `record` that ignores the order in its maps and lists.
-fn fingerprint(record: &[u8]) -> Option<u64> {
-    let mut sum = 0_u64;
+/// Two hashes of a record, which ignore the order in its maps and lists.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Fingerprint {
+    /// Covers every value, and the keys that lead to it.
+    pub values: u64,
+    /// Covers only the number of fields in each struct. The map with one entry that encodes a variant does not count.
+    pub shape: u64,
+}
+
+/// Returns the fingerprint of `record`, or `None` if it is malformed.
+#[must_use]
+pub fn fingerprint(record: &[u8]) -> Option<Fingerprint> {
+    let mut sums = Fingerprint::default();
     visit_items(record, &mut |item| {
-        if !matches!(item.token, Token::List(_) | Token::Map(_)) {
-            sum = sum.wrapping_add(xxh3_64_with_seed(&record[item.bytes], item.path));
-        }
+        let (sum, hashed) = match item.token {
+            Token::List(_) | Token::Map(..=1) => return,
+            Token::Map(count) => (&mut sums.shape, &(count as u64).to_le_bytes()[..]),
+            _ => (&mut sums.values, &record[item.bytes]),
+        };
+        *sum = sum.wrapping_add(xxh3_64_with_seed(hashed, item.path));
     })?;
-    Some(sum)
+    Some(sums)
 }
 
 fn visit_items<'a>(record: &'a [u8], visit: &mut dyn FnMut(Item<'a>)) -> Option<()> {

@@ -12,11 +12,16 @@ use serde::de::{
 /// The deepest nesting of lists and maps, which protects the stack.
 pub(super) const DEPTH_MAX: usize = 128;
 
-const NIL: u8 = 0xc0;
+pub(super) const NIL: u8 = 0xc0;
+
+/// Stands for `Some` before a value that would read as `None`. MessagePack does not use this byte.
+pub(super) const SOME: u8 = 0xc1;
 
 type Result<T> = std::result::Result<T, Error>;
 
-pub(super) struct Reader<'de> {
+/// A deserializer for the MessagePack in a record.
+#[derive(Debug)]
+pub struct Reader<'de> {
     pub(super) rest: &'de [u8],
     /// The items left in the innermost list or map.
     left: usize,
@@ -37,7 +42,9 @@ pub(super) enum Token<'de> {
 }
 
 impl<'de> Reader<'de> {
-    pub(super) const fn new(rest: &'de [u8]) -> Self {
+    /// Begins to read `rest`, which follows the version byte.
+    #[must_use]
+    pub const fn new(rest: &'de [u8]) -> Self {
         Self {
             rest,
             left: 0,
@@ -71,8 +78,15 @@ impl<'de> Reader<'de> {
             .map_err(Error::custom)
     }
 
+    /// Skips the next byte if it is [`SOME`].
+    fn take_some(&mut self) -> bool {
+        let rest = self.rest.strip_prefix(&[SOME]);
+        rest.map(|rest| self.rest = rest).is_some()
+    }
+
     #[inline(never)]
     pub(super) fn token(&mut self) -> Result<Token<'de>> {
+        while self.take_some() {}
         let [marker] = self.array()?;
         Ok(match marker {
             0x00..=0x7f => Token::Unsigned(marker.into()),
@@ -165,6 +179,9 @@ impl<'de> Deserializer<'de> for &mut Reader<'de> {
     serde::forward_to_deserialize_any!(bool i8 i16 i32 i64 f32 f64 char bytes byte_buf ignored_any);
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        if self.take_some() {
+            return self.within(0, |reader| visitor.visit_some(reader));
+        }
         match self.token()? {
             Token::Nil => visitor.visit_unit(),
             Token::Bool(it) => visitor.visit_bool(it),
@@ -180,6 +197,7 @@ impl<'de> Deserializer<'de> for &mut Reader<'de> {
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
         let [NIL, rest @ ..] = self.rest else {
+            self.take_some();
             return visitor.visit_some(self);
         };
         self.rest = rest;

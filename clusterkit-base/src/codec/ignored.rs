@@ -22,21 +22,40 @@ struct Field<'a> {
     value: Range<usize>,
 }
 
-/// Returns an ignored field of `record`. `again` is its value encoded again, and `decodes` tells whether the type
-/// accepts a record.
+/// Returns an ignored field of `record`, unless it is or lies in one of the `removed` fields. `again` is the value of `record`
+/// encoded again, and `decodes` tells whether the type accepts a record.
 pub fn ignored_field<'a>(
     record: &'a [u8],
     again: &[u8],
+    removed: &[String],
     decodes: fn(&[u8]) -> bool,
 ) -> Option<&'a str> {
     if record == again {
         return None;
     }
     let missing = count_missing(record, again)?;
+    // Where each outermost removed value begins and ends.
+    let mut exempt = BTreeMap::new();
+    if !removed.is_empty() {
+        visit_fields(record, &mut |field| {
+            if missing[field.name] > 0 && removed.iter().any(|name| name == field.name) {
+                exempt.split_off(&field.value.start);
+                exempt.insert(field.value.start, field.value.end);
+            }
+        })?;
+    }
+    let is_exempt = |at: usize| {
+        exempt
+            .range(..=at)
+            .next_back()
+            .is_some_and(|(_, end)| at < *end)
+    };
     let (mut tried, mut found) = (BTreeSet::new(), None);
     visit_fields(record, &mut |Field { name, place, value }| {
-        let is_suspect =
-            missing[name] > 0 && tried.len() < PROBES_MAX && tried.insert((name, place));
+        let is_suspect = missing[name] > 0
+            && !is_exempt(value.start)
+            && tried.len() < PROBES_MAX
+            && tried.insert((name, place));
         // A field is visited after those in it, so the outermost one is named.
         if is_suspect && decodes(&[&record[..value.start], NONSENSE, &record[value.end..]].concat())
         {
@@ -131,9 +150,26 @@ mod tests {
         ] {
             let record = encode("op", &BTreeMap::from([("type", "Pay"), (field, "text")])).unwrap();
             let again = encode("op", &decode::<Op>("op", &record).unwrap()).unwrap();
-            let found = ignored_field(&record, &again, |bytes| decode::<Op>("op", bytes).is_ok());
+            let found = ignored_field(&record, &again, &[], |bytes| {
+                decode::<Op>("op", bytes).is_ok()
+            });
             assert_eq!(found, is_ignored.then_some(field));
             assert_eq!(has_other_fields(&record, &again), field != "note");
         }
+    }
+
+    #[test]
+    fn a_removed_field_is_ignored_with_all_that_it_contains() {
+        let stored = serde_json::json!({"type": "Pay", "card": {"number": 1}, "tip": 2});
+        let record = encode("op", &stored).unwrap();
+        let again = encode("op", &decode::<Op>("op", &record).unwrap()).unwrap();
+        let found = |removed: &[String]| {
+            ignored_field(&record, &again, removed, |bytes| {
+                decode::<Op>("op", bytes).is_ok()
+            })
+        };
+        assert_eq!(found(&["tip".into()]), Some("card"));
+        assert_eq!(found(&["card".into()]), Some("tip"));
+        assert_eq!(found(&["card".into(), "tip".into()]), None);
     }
 }

@@ -1,9 +1,11 @@
 //! [`TypedAnswer`]: one type for the answers of all commands of a state, and the [`Rejection`] that takes the place of one.
 
+use std::any::Any;
+
 use bytes::Bytes;
 use clusterkit::client::typed::TypedCommand;
+use clusterkit_base::codec::{CodecError, value};
 use clusterkit_http::calls::CallRefusal;
-use clusterkit_raft::codec;
 use serde::{Deserialize, Serialize};
 
 /// The record of `()`.
@@ -15,10 +17,11 @@ const REJECTED: u8 = 0xff;
 /// A longer answer might not be remembered for a retry.
 const REASON_MAX_BYTES: usize = 900;
 
-/// The reason why the application has not carried out a call. Its caller gets [`TypedCallError::Refused`](super::TypedCallError::Refused)
+/// The reason why the application has not carried out a call. Its caller gets [`TypedCallError::Refused`](crate::typed::TypedCallError::Refused)
 /// with status 409.
 ///
-/// A command returns it as its [`TypedAnswer`], and must have changed nothing. A query returns it as its error.
+/// A command returns it as its [`TypedAnswer`]: from [`State::check`](crate::State::check), or from the `apply` of a store on
+/// disk, which then discards the changes. A query returns it as its error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Rejection(String);
@@ -31,7 +34,7 @@ impl Rejection {
         Self(reason)
     }
 
-    pub(super) fn refusal(&self) -> CallRefusal {
+    pub(crate) fn refusal(&self) -> CallRefusal {
         CallRefusal::new(CallRefusal::REJECTED, self)
     }
 }
@@ -59,7 +62,7 @@ impl TypedAnswer {
     /// `None` if it does not have that form.
     #[must_use]
     pub fn of<C: TypedCommand>(&self) -> Option<C::Answer> {
-        codec::decode("answer", &self.0).ok()
+        value::decode("answer", &self.0).ok()
     }
 
     /// Returns the rejection that the command has got in place of an answer.
@@ -70,13 +73,13 @@ impl TypedAnswer {
     }
 
     /// Returns what the caller gets.
-    pub(super) fn into_reply(self) -> Result<Bytes, CallRefusal> {
+    pub(crate) fn into_reply(self) -> Result<Bytes, CallRefusal> {
         self.rejection()
             .map_or(Ok(self.0), |rejection| Err(rejection.refusal()))
     }
 
     /// The caller of a command whose answer cannot be encoded gets an error for the empty record.
-    fn from_record(record: Result<Vec<u8>, codec::CodecError>) -> Self {
+    fn from_record(record: Result<Vec<u8>, CodecError>) -> Self {
         match record {
             Ok(record) if record == UNIT => Self::default(),
             record => Self(record.unwrap_or_default().into()),
@@ -84,9 +87,18 @@ impl TypedAnswer {
     }
 }
 
+/// Returns the record in `answer`, if that is a [`TypedAnswer`].
+pub(crate) fn typed_record(answer: &dyn Any) -> Option<&[u8]> {
+    Some(&answer.downcast_ref::<TypedAnswer>()?.0)
+}
+
+pub(crate) fn is_rejection(answer: &dyn Any) -> bool {
+    typed_record(answer).is_some_and(|record| record.starts_with(&[REJECTED]))
+}
+
 /// Applies `command` with `apply`, which must return the answer type of that command.
 pub fn answer<C: TypedCommand>(command: C, apply: impl FnOnce(C) -> C::Answer) -> TypedAnswer {
-    TypedAnswer::from_record(codec::encode("answer", &apply(command)))
+    TypedAnswer::from_record(value::encode("answer", &apply(command)))
 }
 
 /// As [`answer`], for an `apply` that can fail.
@@ -97,6 +109,6 @@ pub fn try_answer<C: TypedCommand, E>(
     command: C,
     apply: impl FnOnce(C) -> Result<C::Answer, E>,
 ) -> Result<TypedAnswer, E> {
-    let record = codec::encode("answer", &apply(command)?);
+    let record = value::encode("answer", &apply(command)?);
     Ok(TypedAnswer::from_record(record))
 }
