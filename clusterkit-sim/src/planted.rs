@@ -1,6 +1,7 @@
 //! Plants each bug of `table`, and searches for a seed in which its check finds it.
 
 mod isolation;
+mod mistakes;
 mod objects;
 mod row;
 mod scenes;

@@ -156,13 +156,14 @@ checkers! {
 
     // The applications of the full level.
     Linearizable = "linearizable" [0, 400, 400];
-    ReplicasEndEqual = "replicas-end-equal" [0, 750, 750] "replicas-differ" "copy-unreadable";
+    ReplicasEndEqual = "replicas-end-equal" [0, 750, 750] "replicas-differ" "copy-unreadable" "divergence";
     RolloutsFailNoWrite = "rollouts-fail-no-write" [0, 30, 0] "write-fails";
     EntityTags = "entity-tags" [0, 400, 0] "etag-lies";
     PortsAreSecured = "ports-are-secured" [0, 100, 0] "plain-port";
     Restores = "restores" [0, 90, 0] "restore-never-ends" "not-restored";
     LossIsShown = "loss-is-shown" [0, 10, 5];
     BuildsAgree = "builds-agree" [0, 30, 0];
+    MistakesAreContained = "mistakes-are-contained" [0, 15, 0] "half-applied" "transfer-lost";
     RequestIds = "request-ids" [0, 400, 400] "applied-twice" "increment-lost";
     TypedCommands = "typed-commands" [0, 200, 0] "command-applied-twice" "command-lost" "list-out-of-order" "command-refused";
     FinalCounters = "final-counters" [0, 300, 300] "counter-differs";

@@ -125,8 +125,14 @@ pub(super) fn draw_faults(
                 (FAULTS_BEGIN, platform),
             ];
         }
-        9 | 10 => {
-            faults.push((at, Fault::MixedBuilds {}));
+        choice @ (9 | 10 | 17) => {
+            let number = u32::try_from(rng.split("mistake").below(4)).unwrap_or(0);
+            let application = if choice == 17 {
+                Fault::Mistake { number }
+            } else {
+                Fault::MixedBuilds {}
+            };
+            faults.push((at, application));
             for (turn, &node) in (0..).zip(victims.iter().cycle().take(7)) {
                 faults.push((
                     at + millis(rng, 700, 800) * turn,

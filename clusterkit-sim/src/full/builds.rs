@@ -183,10 +183,6 @@ impl<B: Build> State for Accounts<B> {
     fn upgrade(&mut self, _: u32, _: u32) {
         self.0.values_mut().for_each(|balance| *balance *= SCALE);
     }
-
-    fn canonical(&self) -> Option<impl Serialize> {
-        Some(self)
-    }
 }
 
 /// The same, with all balances in one record.
@@ -246,6 +242,8 @@ fn awaits_copy(state: &ClusterState) -> bool {
 struct Builds {
     difference: Difference,
     is_on_disk: bool,
+    /// Whether the operator lets the old build drop the new field.
+    drops_memo: bool,
     books: Mutex<Books>,
 }
 
@@ -268,7 +266,9 @@ pub(super) fn cast(rng: &mut Rng, is_on_etcd: bool) -> Cast {
         Difference::Field,
     ][rng.index(3)];
     let is_on_disk = rng.chance(500);
-    let about = format!("two builds, new: {difference:?}, on disk: {is_on_disk}");
+    let drops_memo = rng.chance(500);
+    let about =
+        format!("two builds, new: {difference:?}, on disk: {is_on_disk}, drops memo: {drops_memo}");
     Cast {
         has_store: true,
         is_on_etcd,
@@ -276,6 +276,7 @@ pub(super) fn cast(rng: &mut Rng, is_on_etcd: bool) -> Cast {
             Builds {
                 difference,
                 is_on_disk,
+                drops_memo,
                 books: Mutex::default(),
             },
             about,
@@ -299,6 +300,11 @@ impl Program for Builds {
                     && process.environment().entropy.id()[0] < 170)
         });
         process.observer().note(format_args!("new build: {is_new}"));
+        let options = if self.drops_memo && !is_new {
+            options.removed_field("memo")
+        } else {
+            options
+        };
         let ended = match (is_new, self.difference) {
             (false, _) => Box::pin(self.run::<Old>(&process, options, is_new)).await,
             (true, Difference::Operation) => {

@@ -382,6 +382,7 @@ impl World {
             | Fault::Bulk { .. }
             | Fault::DefaultProfile {}
             | Fault::MixedBuilds {}
+            | Fault::Mistake { .. }
             | Fault::RestoreMajority {}
             | Fault::Platform { .. } => {}
             Fault::Damage { node, pages, .. } => self.plan_damage(*node, *pages, until),

@@ -34,7 +34,8 @@ const UNSUITABLE: &[FaultKind] = &[
 ];
 
 /// The runs with these faults follow scripts of their own.
-const SCRIPTED: [FaultKind; 3] = [
+const SCRIPTED: [FaultKind; 4] = [
+    FaultKind::Mistake,
     FaultKind::RestoreMajority,
     FaultKind::Platform,
     FaultKind::MixedBuilds,

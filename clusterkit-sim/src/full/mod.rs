@@ -49,6 +49,7 @@ mod latency;
 mod liveness;
 mod losses;
 mod machine;
+mod mistakes;
 mod net;
 mod objects;
 mod oracle;

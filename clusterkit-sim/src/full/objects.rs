@@ -59,7 +59,11 @@ pub(super) fn cast(rng: &mut Rng, nodes: u32, is_on_etcd: bool) -> Cast {
         has_store: true,
         has_accidents: true,
         // These two bring their own application, or call `kv`.
-        unwanted: vec![FaultKind::MixedBuilds, FaultKind::RestoreMajority],
+        unwanted: vec![
+            FaultKind::MixedBuilds,
+            FaultKind::Mistake,
+            FaultKind::RestoreMajority,
+        ],
         is_on_etcd,
         ..Cast::new(agents, about, 1).with_tokens()
     }

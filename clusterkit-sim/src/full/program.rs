@@ -96,6 +96,8 @@ pub(super) struct Cast {
     pub(super) has_tokens: bool,
     /// Whether its runs also draw the faults of `accidents`.
     pub(super) has_accidents: bool,
+    /// Whether it has a mistake that makes its replicas differ.
+    pub(super) may_diverge: bool,
     /// Whether every node takes `POST /kv/set`.
     pub(super) serves_records: bool,
     pub(super) is_on_etcd: bool,
@@ -111,6 +113,7 @@ impl Cast {
             has_store: false,
             has_tokens: false,
             has_accidents: false,
+            may_diverge: false,
             serves_records: false,
             is_on_etcd: false,
         }
@@ -337,6 +340,7 @@ impl Process {
             .standbys(self.shared.log.1)
             .zone(self.zone.clone())
             .ephemeral(self.shared.platform == Some(Platform::Deployment))
+            .check_every_write(true)
             .join_timeout(JOIN_TIMEOUT);
         if !self.may_form {
             options = options.bootstrap(false);

@@ -193,6 +193,7 @@ impl Simulation {
             unwanted,
             has_store: false,
             has_accidents: false,
+            may_diverge: false,
             serves_records: false,
             has_tokens: false,
             is_on_etcd: false,

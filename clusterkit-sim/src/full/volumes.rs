@@ -65,15 +65,9 @@ impl World {
             return Ok(());
         }
         Checker::LastCopyStays.ran();
-        let is_unfounded = |kind| match kind {
-            AlarmKind::DataLoss => !self.durability.was_harmed && !self.lasting.was_awaited,
-            AlarmKind::Divergence => self.durability.excuses(None).partitions() == 0,
-            _ => false,
-        };
-        let alarm = state
-            .alarms()
-            .into_iter()
-            .find(|alarm| is_unfounded(alarm.kind));
+        let is_unfounded = !self.durability.was_harmed && !self.lasting.was_awaited;
+        let mut alarms = state.alarms().into_iter();
+        let alarm = alarms.find(|alarm| alarm.kind == AlarmKind::DataLoss && is_unfounded);
         let detail = self
             .durability
             .deleted
@@ -82,6 +76,23 @@ impl World {
         detail.map_or(Ok(()), |detail| {
             Err(Violation::new("last-copy-stays", detail, self.now))
         })
+    }
+
+    /// Checks that no replicas have diverged, unless a fault has destroyed data. The alarm names the call of the application.
+    pub(super) fn check_no_divergence(&self) -> Result<(), Violation> {
+        let state = self
+            .oracle
+            .newest()
+            .filter(|state| state.generation() == 0 && !self.may_diverge);
+        let mut alarms = state.into_iter().flat_map(ClusterState::alarms);
+        match alarms.find(|alarm| alarm.kind == AlarmKind::Divergence) {
+            Some(alarm) if self.durability.excuses(None).partitions() == 0 => Err(Violation::new(
+                "divergence",
+                alarm.text.to_string(),
+                self.now,
+            )),
+            _ => Ok(()),
+        }
     }
 
     /// Returns whether the cluster reports timestamps in the future.

@@ -150,6 +150,8 @@ pub(super) struct World {
     pub(super) first_voters: Option<Vec<RaftId>>,
     /// See [`Cast::has_store`].
     pub(super) has_store: bool,
+    /// See [`Cast::may_diverge`].
+    pub(super) may_diverge: bool,
     /// Whether the application is one of ours. That of a user may have reasons for an unhealthy status.
     pub(super) checks_status: bool,
     pub(super) lasting: Lasting,
@@ -228,8 +230,17 @@ impl World {
         });
         let checks_status = cast.has_accidents;
         let has_builds = cast.has_accidents && faults.has(FaultKind::MixedBuilds);
+        let mistake = faults
+            .faults()
+            .iter()
+            .find_map(|scheduled| match scheduled.fault {
+                Fault::Mistake { number } if cast.has_accidents => Some(number),
+                _ => None,
+            });
         let cast = if has_builds {
             builds::cast(&mut root.split("builds"), cast.is_on_etcd)
+        } else if let Some(number) = mistake {
+            super::mistakes::cast(&mut root.split("mistake"), number, cast.is_on_etcd)
         } else {
             cast
         };
@@ -292,6 +303,7 @@ impl World {
             durability: Durability::new(cast.has_store),
             first_voters: None,
             has_store: cast.has_store,
+            may_diverge: cast.may_diverge,
             checks_status,
             lasting: Lasting::default(),
             deferred: Vec::new(),
@@ -488,6 +500,7 @@ impl World {
             self.watch_durability();
             self.watch_awaited_replicas();
             self.check_last_copies()?;
+            self.check_no_divergence()?;
             self.check_fast_nodes_stay()?;
             self.check_deleted_directory()?;
         }

@@ -7,13 +7,19 @@
 use clusterkit_sim::Checker;
 
 use super::row::{Row, core, etcd, full};
-use super::{isolation, objects, scenes, status};
+use super::{isolation, mistakes, objects, scenes, status};
 
 /// Returns all rows.
 pub(super) fn rows() -> impl Iterator<Item = &'static Row> {
-    [TABLE, objects::TABLE, status::TABLE, isolation::TABLE]
-        .into_iter()
-        .flatten()
+    [
+        TABLE,
+        objects::TABLE,
+        status::TABLE,
+        isolation::TABLE,
+        mistakes::TABLE,
+    ]
+    .into_iter()
+    .flatten()
 }
 
 const TABLE: &[Row] = &[

@@ -543,6 +543,13 @@ faults! {
     /// An application with two builds runs in place of the key-value service, and each process that starts draws its build.
     /// It does nothing for other applications.
     MixedBuilds = "mixed-builds" {}
+    /// An application with a mistake in its `apply` runs in place of the key-value service. It does nothing for other
+    /// applications.
+    Mistake = "mistake" {
+        /// 0: it is not deterministic. 1: it panics or rejects half way. 2: a new build has another rule without a version.
+        /// 3: only its answers differ, which is no mistake.
+        number: u32,
+    }
     /// Every message takes longer by the same time, as between distant machines. Only at the level `full`.
     Latency = "latency" {
         /// The additional delay in each direction.

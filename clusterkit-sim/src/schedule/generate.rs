@@ -81,7 +81,7 @@ const RESTORES_PERMILLE: u32 = 40;
 /// Damaged files and reset connections, each with their own source of randomness.
 const DAMAGES: &[FaultKind] = &[FaultKind::Damage];
 /// The kinds that only the scenes of the full level draw.
-const STAGED: [FaultKind; 16] = [
+const STAGED: [FaultKind; 17] = [
     FaultKind::Bulk,
     FaultKind::TaskDies,
     FaultKind::DeleteDirectory,
@@ -93,6 +93,7 @@ const STAGED: [FaultKind; 16] = [
     FaultKind::Platform,
     FaultKind::Latency,
     FaultKind::MixedBuilds,
+    FaultKind::Mistake,
     FaultKind::RestoreMajority,
     FaultKind::WrongVolume,
     FaultKind::LoseWalEnd,
@@ -425,6 +426,7 @@ impl Drawing<'_> {
             | FaultKind::SlowLink
             | FaultKind::Policy
             | FaultKind::MixedBuilds
+            | FaultKind::Mistake
             | FaultKind::Latency
             | FaultKind::TaskDies
             | FaultKind::DeleteDirectory

@@ -306,6 +306,20 @@ fn two_builds_of_an_application_keep_every_write() {
     }
 }
 
+#[test]
+fn a_mistake_of_the_application_ends_in_no_wrong_data() {
+    for number in 0..4 {
+        let faults = format!(
+            "1s mistake number={number}\n\
+             2s restart node=1 older=false lasts=0.1s\n\
+             2.7s crash node=2 unsynced=kept operation=0 lasts=0.2s"
+        );
+        for seed in seeds(1) {
+            assert_passed(&run(seed, 3, &faults), &[]);
+        }
+    }
+}
+
 /// In seed 1, node 3 has halted all its replicas, and the new node must still get its own. In seed 2, the new node has the
 /// old build, and must store the same bytes as the others. The delay only keeps the rollout from ending before that.
 #[test]

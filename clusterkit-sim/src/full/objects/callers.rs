@@ -215,7 +215,7 @@ impl Callers<'_> {
         let writing = async {
             let written = self
                 .objects
-                .write(change(key, expected, value), None)
+                .write(change(key, expected, value), None, false)
                 .await?;
             let answer = written.map(|written| Response::Written(Some(version(written.version))));
             Ok(answer.unwrap_or(Response::Mismatch(Seen::Unsaid)))
@@ -276,12 +276,12 @@ impl Callers<'_> {
             value: None,
             ..change.clone()
         };
-        if let Some(written) = self.objects.write(change, lock).await? {
+        if let Some(written) = self.objects.write(change, lock, true).await? {
             self.books.open().requests[number].insert(value);
             // A client reuses the id. An acknowledgement would be a second response: that the counter is gone.
             if !written.is_replay
                 && number % 4 == 1
-                && let Ok(Some(_)) = self.objects.write(deletion, None).await
+                && let Ok(Some(_)) = self.objects.write(deletion, None, true).await
             {
                 self.books.open().requests[number].insert(0);
             }
@@ -303,7 +303,7 @@ impl Callers<'_> {
             alarm: AlarmChange::After(rng.below(2_000)),
             ..change(CRASHING, Some(Precondition::Absent), Some(Value(0)))
         };
-        let _ = self.objects.write(crashing, None).await;
+        let _ = self.objects.write(crashing, None, false).await;
         self.set_alarm(DISTANT, HOUR_MS).await;
         while self.rest(&mut rng).await {
             let (key, delay_ms) = (format!("alarm{}", rng.u64()), rng.below(300));
@@ -324,7 +324,7 @@ impl Callers<'_> {
             alarm: AlarmChange::After(delay_ms),
             ..change(key, None, Some(Value(0)))
         };
-        Some(self.objects.write(change, None).await.ok()??.version)
+        Some(self.objects.write(change, None, false).await.ok()??.version)
     }
 
     /// Completes all requests once the run is verified, and reads the registers.
