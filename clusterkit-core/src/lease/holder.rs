@@ -343,12 +343,14 @@ impl Lease {
 }
 
 impl LeaseView {
-    /// Returns the time against which to check this lease: `now`, or a later time if the wall clock has advanced
+    /// Returns the time against which to check this lease: `now`, or a later time if the wall clock has moved
     /// further since the lease was requested. The monotonic clock may have stopped while the machine was suspended.
     #[must_use]
     pub fn clock(&self, now: Instant, wall: UnixMillis) -> Instant {
         self.sent.map_or(now, |(sent, sent_wall)| {
-            now.max(sent + wall.saturating_since(sent_wall))
+            // A step back could hide a suspend, so it counts as time that has passed.
+            let moved = wall.max(sent_wall).saturating_since(wall.min(sent_wall));
+            now.max(sent + moved)
         })
     }
 

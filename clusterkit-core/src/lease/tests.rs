@@ -132,8 +132,12 @@ fn a_wall_clock_step_can_only_shorten_the_lease_that_was_requested_before_it() {
     renew(&mut lease, 2_000, 50_000);
     assert!(is_live(&lease, 2_001, 50_999));
     assert!(!is_live(&lease, 2_001, 51_000), "suspended for a lease");
-    assert!(is_live(&lease, 2_999, 0));
-    assert!(!is_live(&lease, 3_000, 0), "a step back extends nothing");
+    assert!(is_live(&lease, 2_999, 49_900));
+    assert!(
+        !is_live(&lease, 3_000, 49_900),
+        "a step back extends nothing"
+    );
+    assert!(!is_live(&lease, 2_001, 0), "a step back during a suspend");
     renew(&mut lease, 2_100, 90_000);
     assert!(is_live(&lease, 3_099, 90_999));
     renew(&mut lease, 2_200, 10_000);
