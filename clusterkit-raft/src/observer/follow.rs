@@ -136,15 +136,20 @@ impl Follower {
     }
 
     /// Returns the time at which this node starts to poll sources, if no leader sends anything before.
-    /// Returns `None` for a leader, and for a node that knows that it was removed.
+    /// Returns `None` for the only voter, and for a node that knows that it was removed.
     fn polls_at(&self) -> Option<Instant> {
         let (local, this) = (&self.local, self.local.options.raft_id);
         let metrics = local.raft.metrics();
         let metrics = metrics.borrow_watched();
-        if metrics.state.is_leader() {
-            return None;
-        }
         let membership = metrics.membership_config.membership();
+        if metrics.state.is_leader() {
+            // Without a quorum, it polls too: the cluster may have continued without its voters, and with it as an observer.
+            let acked = metrics.last_quorum_acked.as_ref();
+            let heard = acked.map(|at| clock::now() - clock::since(at.into_inner()));
+            let heard = heard.unwrap_or_else(|| local.last_heard());
+            let has_peers = membership.voter_ids().any(|id| id != this.0);
+            return has_peers.then_some(heard + local.options.member_timeout);
+        }
         let votes = membership.voter_ids().any(|id| id == this.0);
         let view = local.view.current();
         let removed = view.state.applied().0 >= this.0 && view.state.node(this).is_none();
