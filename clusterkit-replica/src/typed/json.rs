@@ -15,6 +15,9 @@ use serde::Serialize;
 
 use super::json_input::parse;
 
+/// The status of a call whose partition no replica can read. After a 503, the client would retry until its deadline.
+pub(super) const UNREADABLE: u16 = 501;
+
 type Json = Result<Vec<u8>, Problem>;
 
 pub(super) fn command<'a, C: TypedCommand>(
@@ -90,6 +93,7 @@ fn problem(error: &TypedCallError) -> Problem {
             409 => ProblemCode::Rejected,
             413 => ProblemCode::BodyTooLarge,
             422 => ProblemCode::RequestIdReused,
+            &UNREADABLE => ProblemCode::NotReady,
             507 => ProblemCode::DiskFull,
             _ => ProblemCode::Internal,
         },

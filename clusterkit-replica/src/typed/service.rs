@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use bytes::Bytes;
 use clusterkit::client::Client;
 use clusterkit::error::StartError;
-use clusterkit::id::Epoch;
+use clusterkit::id::{Epoch, PartitionId};
 use clusterkit::internal::Pool;
 use clusterkit_http::api::{Problem, ProblemCode};
 use clusterkit_http::calls::{
@@ -18,8 +18,10 @@ use tokio::sync::Mutex;
 use tracing::Instrument as _;
 
 use super::handler::{Handler, Kind};
+use super::json::UNREADABLE;
 use super::server::{Batch, Server};
 use crate::engine::Engine;
+use crate::machine::halts::Cause;
 use crate::machine::operation::InputHash;
 
 const NOT_RUNNING: &str = "the node is starting or has stopped";
@@ -150,6 +152,16 @@ impl Service {
     }
 }
 
+/// Returns why no replica of `partition` can serve before an operator starts another build, if that is so.
+fn unreadable_everywhere(engine: &Engine, partition: PartitionId) -> Option<String> {
+    let halt = engine.machine().halts.get(partition);
+    let halt = halt.filter(|halt| halt.cause == Cause::Snapshot)?;
+    let view = engine.host().view();
+    let record = view.partition(partition)?;
+    let is_everywhere = record.in_sync().all(|node| record.is_halted(node));
+    is_everywhere.then(|| format!("no replica can read partition {partition}: {}", halt.reason))
+}
+
 impl CallService for Service {
     fn names(&self) -> (Vec<&'static str>, Vec<&'static str>) {
         let names = |of_commands: bool| {
@@ -183,6 +195,9 @@ impl CallService for Service {
                 400,
                 format_args!("partition is `{partition}`, must be below {count}"),
             ));
+        }
+        if let Some(reason) = unreadable_everywhere(&engine, partition) {
+            return refuse(CallRefusal::new(UNREADABLE, reason));
         }
         let batch = Batch {
             begun: engine.host().now(),

@@ -137,3 +137,38 @@ async fn a_retry_is_recognised_by_its_input_also_in_a_later_version() {
     assert_eq!(latest(&new).await.orders, 1);
     new.shutdown().await;
 }
+
+/// A build of [`Shelf`] that lacks its fields.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Bare {}
+
+impl State for Bare {
+    type Op = Invert;
+    type Answer = TypedAnswer;
+
+    fn apply(&mut self, write: Write<Invert>) -> TypedAnswer {
+        answer(write.op, |Invert(number)| number)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_call_is_refused_without_retries_if_no_replica_can_read_its_partition() {
+    let directory = tempfile::tempdir().unwrap();
+    let old = start::<0>(directory.path()).await;
+    assert_eq!(
+        post(old.cluster().address(), "label", "a", "{}").await.0,
+        200
+    );
+    old.shutdown().await;
+    let builder = Replica::builder(alone(directory.path()), InMemory::<Bare>::default());
+    let builder = builder.calls(|calls| calls.command(|invert: Invert| invert));
+    let new = builder.start().await.unwrap();
+    until("the call is refused", async || {
+        let (status, body) = post(new.cluster().address(), "invert", "b", "1").await;
+        assert_eq!(status, 503);
+        body.contains("was refused: no replica can read partition 0")
+            && body.contains("unknown field")
+    })
+    .await;
+    new.shutdown().await;
+}
