@@ -1,7 +1,7 @@
 //! [`Divergence`]: what this node has learned about the operations that make replicas differ. `protocol::checks` raises the
 //! suspicions, `backup::verdict` decides them, and `backup::refusals` shares the refused calls with the cluster.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -40,8 +40,8 @@ pub(crate) struct Divergence {
 
 #[derive(Default)]
 struct Known {
-    /// The triggers whose last verdict was that the states do not differ.
-    harmless: BTreeSet<Trigger>,
+    /// For each trigger with a verdict, whether the states were equal the last time.
+    harmless: BTreeMap<Trigger, bool>,
     strikes: BTreeMap<OpKind, u32>,
     /// The refused operations, each with the reason.
     refused: BTreeMap<OpKind, String>,
@@ -72,17 +72,16 @@ impl Divergence {
             .store(EAGER_OPERATIONS, Ordering::Relaxed);
     }
 
+    /// Other fields in an answer count as harmless before their first verdict. Otherwise a right program would get an alarm if
+    /// its primary failed during a rollout, just before that verdict.
     pub(crate) fn is_harmless(&self, trigger: Trigger) -> bool {
-        self.known().harmless.contains(&trigger)
+        let known = self.known().harmless.get(&trigger).copied();
+        known.unwrap_or(matches!(trigger, Trigger::Shape(_)))
     }
 
     pub(crate) fn set_harmless(&self, trigger: Trigger, is_harmless: bool) {
-        let harmless = &mut self.known().harmless;
-        if is_harmless && trigger != Trigger::Scrub {
-            harmless.insert(trigger);
-        } else {
-            harmless.remove(&trigger);
-        }
+        let is_harmless = is_harmless && trigger != Trigger::Scrub;
+        self.known().harmless.insert(trigger, is_harmless);
     }
 
     /// Counts a divergence that `kind` has caused. Returns whether its operations must be refused.

@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 use super::ids::IdHash;
 use super::operation::{InputHash, half};
 use crate::position::Position;
-use crate::protocol::checks::{Checked, Hashes, OpKind};
+use crate::protocol::checks::{Checked, Hashes, OpKind, SHAPE_BITS};
 use crate::protocol::log::Entry;
 
 /// The result of an operation, in the type of its state.
@@ -74,10 +74,12 @@ impl Due {
 
     pub(super) fn checked(&self, kind: OpKind) -> Checked {
         let effect = self.effect.map_or(0, half);
+        let Fingerprint { values, shape, .. } = self.fingerprint;
+        let answer = (half(values) & !SHAPE_BITS) | (half(shape) & SHAPE_BITS);
         Checked {
             epoch: self.position.epoch,
             kind,
-            hashes: Hashes(self.position.seq, half(self.fingerprint.values), effect),
+            hashes: Hashes(self.position.seq, answer, effect),
         }
     }
 

@@ -25,6 +25,9 @@ pub(crate) struct OpKind {
     pub(crate) variant: Option<u16>,
 }
 
+/// The bits of the hash of an answer that cover the sizes of its structs. The others cover its values.
+pub(crate) const SHAPE_BITS: u32 = 0xff00_0000;
+
 /// The sequence number of an entry, the hash of its answer, and a hash of its
 /// [effect](crate::internal::StoreInternals::effect), or 0 if the replica has computed none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,6 +45,8 @@ pub(crate) struct Checked {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Trigger {
     Answer(OpKind),
+    /// The answer has other fields, as it may during the rollout of a right program.
+    Shape(OpKind),
     Effect(OpKind),
     Scrub,
 }
@@ -81,7 +86,7 @@ pub(super) struct Checks {
 impl Trigger {
     pub(crate) const fn kind(self) -> Option<OpKind> {
         match self {
-            Self::Answer(kind) | Self::Effect(kind) => Some(kind),
+            Self::Answer(kind) | Self::Shape(kind) | Self::Effect(kind) => Some(kind),
             Self::Scrub => None,
         }
     }
@@ -155,6 +160,8 @@ impl Checks {
         let has_effects = effect != 0 && theirs.2 != 0;
         let trigger = if has_effects {
             (effect != theirs.2).then_some(Trigger::Effect(own.kind))
+        } else if (answer ^ theirs.1) & SHAPE_BITS != 0 {
+            Some(Trigger::Shape(own.kind))
         } else {
             (answer != theirs.1).then_some(Trigger::Answer(own.kind))
         };
@@ -293,6 +300,8 @@ mod tests {
         assert_eq!(differing, Some((Trigger::Effect(KIND), 2, true)));
         let unsampled = mismatch(&[(1, 0), (2, 8)], &[(1, 0), (3, 0)]);
         assert_eq!(unsampled, Some((Trigger::Answer(KIND), 2, true)));
+        let reshaped = mismatch(&[(2, 0)], &[(SHAPE_BITS | 3, 0)]);
+        assert_eq!(reshaped, Some((Trigger::Shape(KIND), 1, true)));
     }
 
     #[test]
