@@ -121,6 +121,14 @@ pub enum Error {
         /// The operation, where it has made replicas differ, the likely causes, and what ends the refusal.
         reason: String,
     },
+    /// The replica on this node may differ from the previous primary. Nothing was written; a retry can help.
+    #[error(
+        "the replica of partition {partition} on this node may differ from its former primary, and does not serve yet"
+    )]
+    Diverged {
+        /// The partition.
+        partition: PartitionId,
+    },
     /// The memory for request ids is full. Nothing was written; a retry can help when older ids have expired.
     #[error("the request ids on this node take their limit of {limit} bytes: retry later")]
     TooManyRequestIds {
@@ -190,6 +198,7 @@ impl Error {
             | Self::TooOld { .. }
             | Self::RestoreInProgress
             | Self::Damaged { .. }
+            | Self::Diverged { .. }
             | Self::TooManyRequestIds { .. }
             | Self::NotUpgraded { .. }
             | Self::Stopped { .. } => 503,

@@ -158,6 +158,9 @@ impl LocalPartition {
         if self.condition().may_lead() {
             return Ok(());
         }
+        if self.condition().has(Flaw::Suspect) || self.condition().has(Flaw::Diverged) {
+            return Err(Error::Diverged { partition: self.id });
+        }
         let halt = self.machine.halts.get(self.id);
         let cause = halt.map(|halt| format!(" at {} on this node: {}", halt.position, halt.reason));
         let needs = format!(

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use clusterkit::cluster::UnixMillis;
 use clusterkit::error::describe;
 use clusterkit::id::PartitionId;
+use clusterkit_base::codec::has_other_fields;
 use clusterkit_base::codec::value::{self, Digest};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -21,6 +22,9 @@ use crate::store::{PerPartition, Snapshot, State, Store, StoreError, ignored_fie
 /// How many bytes of a state are hashed for each operation, on average. A small state is thus hashed often, and a large one rarely.
 const SAMPLED_BYTES: usize = 8;
 const EAGERLY_SAMPLED_BYTES: usize = 16 << 10;
+
+/// So many bytes are also hashed for each millisecond, so that a state which is rarely written is hashed after each write.
+const SAMPLED_BYTES_PER_MS: usize = 4;
 
 /// A larger state is left to the scrub, because writes wait while a sample is hashed.
 const SAMPLE_MAX_BYTES: usize = 1 << 20;
@@ -125,6 +129,7 @@ impl<T: State> Store for InMemory<T> {
     fn apply(&self, partition: PartitionId, write: Write<T::Op>) -> T::Answer {
         let time = write.time;
         let (answer, changes) = self.slots.with(partition, |slot| {
+            slot.times = [slot.times[1], time.0];
             let applied = slot.apply(write, self.policy.guards(slot, time));
             if applied.1 == Changes::Torn {
                 self.was_torn.store(true, Ordering::Release);
@@ -229,10 +234,12 @@ impl<T: State> StoreInternals for InMemory<T> {
 
     fn computes_canonical(&self, page: &[u8], canonical: &[u8]) -> bool {
         let decodings = (SAMPLE_MAX_BYTES / page.len().max(1)).clamp(1, DECODINGS_MAX);
-        (0..decodings).all(|_| {
-            value::decode::<T>("state", page)
-                .is_ok_and(|state| canonical_page(&state).is_ok_and(|own| own == canonical))
-        })
+        // A field that the other build lacks has its default here, and so is not in the digest.
+        recode::<T>(page).is_some_and(|again| !has_other_fields(page, &again))
+            && (0..decodings).all(|_| {
+                value::decode::<T>("state", page)
+                    .is_ok_and(|state| canonical_page(&state).is_ok_and(|own| own == canonical))
+            })
     }
 
     fn effect(&self, partition: PartitionId, position: Position, is_eager: bool) -> Option<u64> {
@@ -244,10 +251,14 @@ impl<T: State> StoreInternals for InMemory<T> {
         self.slots.with(partition, |slot| {
             // A power of two, so that replicas meet even if their estimates of the size differ.
             let interval = slot.bytes.div_ceil(budget).next_power_of_two() as u64;
-            if slot.bytes > SAMPLE_MAX_BYTES
-                || !position.seq.is_multiple_of(interval)
-                || self.is_torn(partition)
-            {
+            let period = slot
+                .bytes
+                .div_ceil(SAMPLED_BYTES_PER_MS)
+                .next_power_of_two() as u64;
+            let [previous, time] = slot.times;
+            let is_due =
+                position.seq.is_multiple_of(interval) || previous / period != time / period;
+            if slot.bytes > SAMPLE_MAX_BYTES || !is_due || self.is_torn(partition) {
                 return None;
             }
             let sample = catch_unwind(AssertUnwindSafe(|| digest(&slot.state)))
@@ -310,5 +321,69 @@ impl<T: Send> Snapshot for SinglePage<T> {
     fn next_page(&mut self, _max_bytes: usize) -> Result<Option<Bytes>, StoreError> {
         let page = self.0.take().map(|state| self.1(&state).map(Bytes::from));
         page.transpose()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clusterkit::id::Epoch;
+    use serde::{Deserialize, Serialize};
+
+    use super::*;
+
+    const P: PartitionId = PartitionId(0);
+
+    #[derive(Clone, Default, Serialize, Deserialize)]
+    struct Note {
+        text: String,
+    }
+
+    #[derive(Clone, Default, Serialize, Deserialize)]
+    struct Noted {
+        text: String,
+        #[serde(default)]
+        memo: u32,
+    }
+
+    impl State for Noted {
+        type Op = String;
+        type Answer = ();
+
+        fn apply(&mut self, write: Write<String>) {
+            self.text = write.op;
+        }
+    }
+
+    fn is_comparable(theirs: &impl Serialize) -> bool {
+        let page = value::encode("state", theirs).unwrap();
+        let digest = value::digest("state", theirs).unwrap().hash.to_be_bytes();
+        InMemory::<Noted>::default().computes_canonical(&page, &digest)
+    }
+
+    #[test]
+    fn a_build_that_has_removed_a_field_is_not_compared() {
+        assert!(is_comparable(&Noted::default()));
+        assert!(!is_comparable(&Note::default()));
+    }
+
+    #[test]
+    fn the_first_write_after_a_pause_is_sampled() {
+        let store = InMemory::<Noted>::default();
+        let is_sampled = |seq, time| {
+            let position = Position {
+                epoch: Epoch(1),
+                seq,
+            };
+            store.apply(
+                P,
+                Write::new(position, UnixMillis(time), "a".repeat(30_000)),
+            );
+            store.effect(P, position, false).is_some()
+        };
+        let writes = [(1, 0), (2, 10), (3, 60_000), (4, 60_010)];
+        assert_eq!(
+            writes.map(|(seq, time)| is_sampled(seq, time)),
+            [true, false, true, false]
+        );
     }
 }

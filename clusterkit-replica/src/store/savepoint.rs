@@ -29,6 +29,8 @@ pub(super) struct Slot<T> {
     pub(super) state: T,
     /// About how many bytes the state had when it was last hashed or restored.
     pub(super) bytes: usize,
+    /// The timestamps of the last two operations.
+    pub(super) times: [u64; 2],
     savepoint: Option<Box<Savepoint<T>>>,
 }
 
@@ -86,6 +88,7 @@ impl<T: State> Slot<T> {
         Self {
             state,
             bytes,
+            times: [0; 2],
             savepoint: None,
         }
     }
