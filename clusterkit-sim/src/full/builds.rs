@@ -300,7 +300,9 @@ impl Program for Builds {
                     && process.environment().entropy.id()[0] < 170)
         });
         process.observer().note(format_args!("new build: {is_new}"));
-        let options = if self.drops_memo && !is_new {
+        // A platform takes builds back, and the manual says that such a rollback needs the declaration.
+        let is_on_platform = process.is_upgraded().is_some();
+        let options = if (self.drops_memo || is_on_platform) && !is_new {
             options.removed_field("memo")
         } else {
             options

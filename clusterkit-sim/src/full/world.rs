@@ -585,7 +585,9 @@ impl World {
         };
         let hinders = |scheduled: &ScheduledFault| {
             let kind = scheduled.fault.kind();
-            HINDERS.contains(&kind) && scheduled.at <= self.now
+            // A starved process that is waiting for its turn when the faults stay is paused for all that time.
+            let pauses = kind == FaultKind::Starve && self.faults.has(FaultKind::Stay);
+            (HINDERS.contains(&kind) || pauses) && scheduled.at <= self.now
         };
         let took = self.now - since;
         if self.faults.faults().iter().any(hinders) {
