@@ -380,7 +380,7 @@ mod tests {
             );
             store.effect(P, position, false).is_some()
         };
-        let writes = [(1, 0), (2, 10), (3, 60_000), (4, 60_010)];
+        let writes = [(1, 1_000), (2, 1_010), (3, 60_000), (4, 60_010)];
         assert_eq!(
             writes.map(|(seq, time)| is_sampled(seq, time)),
             [true, false, true, false]
