@@ -34,8 +34,13 @@ async fn a_lease_expires_when_the_wall_clock_jumps_past_it_and_the_next_one_is_v
         let lost = GuardError::Lost(NoToken::LeaseExpired);
         assert_eq!(job.await, Err(lost));
         wait_until("it has a token again", || node.ownership(partition).is_ok()).await;
-        clock.step(-2 * HOUR_MS);
         let before = node.ownership(partition).unwrap().valid_until();
+        let job = node.run_while_owned(partition, async |_| {
+            // A step back may hide a suspend.
+            clock.step(-2 * HOUR_MS);
+            tokio::task::yield_now().await;
+        });
+        assert_eq!(job.await, Err(GuardError::Lost(NoToken::LeaseExpired)));
         // The next lease may have been requested before the step.
         let later = before + Duration::from_secs(1);
         wait_until("the lease is renewed after a step back", || {
