@@ -585,13 +585,16 @@ impl World {
         };
         let hinders = |scheduled: &ScheduledFault| {
             let kind = scheduled.fault.kind();
-            // A starved process that is waiting for its turn when the faults stay is paused for all that time.
-            let pauses = kind == FaultKind::Starve && self.faults.has(FaultKind::Stay);
-            (HINDERS.contains(&kind) || pauses) && scheduled.at <= self.now
+            HINDERS.contains(&kind) && scheduled.at <= self.now
         };
         let took = self.now - since;
         if self.faults.faults().iter().any(hinders) {
             Checker::StopsEndInTime.skip(Cause::SlowProcess);
+            return Ok(());
+        }
+        // A starved process that is waiting for its turn when the faults stay is paused for all that time.
+        if self.faults.has(FaultKind::Starve) && self.faults.has(FaultKind::Stay) {
+            Checker::StopsEndInTime.skip(Cause::Prolonged);
             return Ok(());
         }
         Checker::StopsEndInTime.ran();
