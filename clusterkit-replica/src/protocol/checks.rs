@@ -75,6 +75,8 @@ enum Equal {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Checks {
     own: VecDeque<Checked>,
+    /// The last entry in `own`, which is looked up far more often than those are.
+    last: u64,
     /// The primary's hashes of the entries that this replica has not applied yet.
     pending: VecDeque<Hashes>,
     /// The primary's hashes up to this entry have been compared.
@@ -109,19 +111,27 @@ impl Checks {
     }
 
     /// Returns the last entry with a hash.
-    pub(super) fn last(&self) -> u64 {
-        self.own.back().map_or(0, |checked| checked.hashes.0)
+    pub(super) const fn last(&self) -> u64 {
+        self.last
     }
 
     /// Returns the hashes of the entries after `after`, up to `until`.
     pub(super) fn between(&self, after: u64, until: u64) -> Vec<Hashes> {
-        let first = self.own.partition_point(|own| own.hashes.0 <= after);
-        let later = self.own.range(first..).map(|own| own.hashes);
+        // Only the newest are in the processor's cache. There is at most one for each entry.
+        let most = usize::try_from(self.last.saturating_sub(after)).unwrap_or(usize::MAX);
+        let newest = self.own.range(self.own.len().saturating_sub(most)..);
+        let later = newest
+            .map(|own| own.hashes)
+            .skip_while(|hashes| hashes.0 <= after);
         later.take_while(|hashes| hashes.0 <= until).collect()
     }
 
-    /// Drops the hashes up to `seq`, except for a tail.
-    pub(super) fn trim(&mut self, seq: u64) {
+    /// Drops the hashes up to the entry that is `needless`, except for a tail. It waits until there are many to drop.
+    fn trim(&mut self, needless: impl FnOnce() -> u64) {
+        if self.own.len() < 2 * TAIL {
+            return;
+        }
+        let seq = needless();
         while self.own.len() > TAIL && self.own.pop_front_if(|own| own.hashes.0 <= seq).is_some() {}
         if self.own.capacity() > 8 * self.own.len().max(TAIL) {
             self.own.shrink_to(4 * self.own.len());
@@ -137,6 +147,12 @@ impl Checks {
                 self.doubt();
             }
         }
+        // The usual case. The buffer of the request is in the processor's cache, unlike one that this replica has kept.
+        if self.pending.is_empty() && hashes.first().is_some_and(|first| first.0 > self.last) {
+            self.pending = hashes.into();
+            self.pending.truncate(BACKLOG_MAX);
+            return;
+        }
         for theirs in hashes {
             if theirs.0 <= self.last() {
                 if let Ok(index) = self.own.binary_search_by_key(&theirs.0, |own| own.hashes.0) {
@@ -150,7 +166,8 @@ impl Checks {
                 self.pending.insert(index, theirs);
             }
         }
-        self.trim(self.compared.1);
+        let compared = self.compared.1;
+        self.trim(|| compared);
     }
 
     fn compare(&mut self, own: Checked, theirs: Hashes) {
@@ -208,6 +225,7 @@ impl ReplicaState {
             checks.own.pop_front();
         }
         checks.own.push_back(checked);
+        checks.last = checked.hashes.0;
         while let Some(theirs) = checks
             .pending
             .pop_front_if(|theirs| theirs.0 <= checked.hashes.0)
@@ -216,11 +234,16 @@ impl ReplicaState {
                 checks.compare(checked, theirs);
             }
         }
-        let needless = self.primary.as_ref().map_or(checks.compared.1, |primary| {
-            let followers = primary.followers.values();
-            followers.fold(u64::MAX, |seq, progress| seq.min(progress.known_hashes))
+        if checks.pending.is_empty() {
+            checks.pending = VecDeque::new();
+        }
+        let compared = checks.compared.1;
+        checks.trim(|| {
+            self.primary.as_ref().map_or(compared, |primary| {
+                let followers = primary.followers.values();
+                followers.fold(u64::MAX, |seq, progress| seq.min(progress.known_hashes))
+            })
         });
-        checks.trim(needless);
     }
 
     /// Returns the mismatches that wait for a verdict, the oldest first.
