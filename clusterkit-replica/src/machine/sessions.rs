@@ -34,6 +34,10 @@ struct Session {
 
 impl Session {
     fn find(&self, number: u64) -> Result<usize, usize> {
+        // Most commands are new, and then only the last one is read from memory.
+        if self.writes.back().is_none_or(|last| last.id[1] < number) {
+            return Err(self.writes.len());
+        }
         self.writes
             .binary_search_by_key(&number, |write| write.id[1])
     }
