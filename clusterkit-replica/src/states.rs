@@ -8,7 +8,6 @@ use std::time::Duration;
 use clusterkit::Options;
 use clusterkit::error::{ConfigError, StartError};
 use clusterkit::internal::Pool;
-use clusterkit_base::codec::value;
 use clusterkit_core::health::RETIRED;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -22,7 +21,7 @@ use crate::machine::retired::Retired;
 use crate::machine::{DEFAULT, Machine, NamedState, check_name, store_file};
 use crate::replica::Replica;
 use crate::rt::calls::Calls;
-use crate::store::{Store, name_panicking_entries};
+use crate::store::{Store, name_panicking_entries, scratch};
 use crate::typed::{CallRegistry, Handler, Service};
 
 /// Twice the time for which the clients retry.
@@ -47,7 +46,7 @@ impl<S: Store> fmt::Debug for ReplicaBuilder<S> {
 }
 
 fn encode_answer<A: Serialize>() -> Option<EncodeAnswer<A>> {
-    Some(|answer| value::encode("answer", answer))
+    Some(|answer| scratch::encode("answer", answer))
 }
 
 impl<S: Store> ReplicaBuilder<S> {

@@ -5,12 +5,15 @@ pub mod buffer;
 mod error;
 pub(crate) mod in_memory;
 pub(crate) mod internals;
+mod journal;
+mod per_partition;
 mod savepoint;
+pub(crate) mod scratch;
 
 use std::cell::Cell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Mutex, Once, PoisonError, RwLock};
+use std::sync::Once;
 
 use bytes::Bytes;
 use clusterkit::cluster::UnixMillis;
@@ -25,6 +28,7 @@ use crate::position::{Position, Write};
 use crate::store::buffer::WriteBuffer;
 pub use crate::store::error::StoreError;
 use crate::store::internals::StoreInternals;
+pub(crate) use crate::store::per_partition::PerPartition;
 
 /// The size of a page of a snapshot, in bytes.
 pub(crate) const PAGE_BYTES: usize = 1 << 20;
@@ -477,50 +481,4 @@ pub(crate) fn catch_apply<A>(
     let answer = catch_unwind(AssertUnwindSafe(apply)).ok();
     APPLYING.set(None);
     answer
-}
-
-/// A value for each partition, with a lock of its own.
-pub(crate) struct PerPartition<T>(RwLock<BTreeMap<PartitionId, Arc<Mutex<T>>>>);
-
-impl<T> Default for PerPartition<T> {
-    fn default() -> Self {
-        Self(RwLock::default())
-    }
-}
-
-impl<T: Default> PerPartition<T> {
-    fn get(&self, partition: PartitionId) -> Option<Arc<Mutex<T>>> {
-        let all = self.0.read().unwrap_or_else(PoisonError::into_inner);
-        all.get(&partition).cloned()
-    }
-
-    /// Calls `work` with the value of `partition`, which begins as the default.
-    pub(crate) fn with<R>(&self, partition: PartitionId, work: impl FnOnce(&mut T) -> R) -> R {
-        let value = self.get(partition).unwrap_or_else(|| {
-            let mut all = self.0.write().unwrap_or_else(PoisonError::into_inner);
-            Arc::clone(all.entry(partition).or_default())
-        });
-        work(&mut value.lock().unwrap_or_else(PoisonError::into_inner))
-    }
-
-    pub(crate) fn with_existing<R>(
-        &self,
-        partition: PartitionId,
-        work: impl FnOnce(&mut T) -> R,
-    ) -> Option<R> {
-        let value = self.get(partition)?;
-        Some(work(
-            &mut value.lock().unwrap_or_else(PoisonError::into_inner),
-        ))
-    }
-
-    pub(crate) fn partitions(&self) -> Vec<PartitionId> {
-        let all = self.0.read().unwrap_or_else(PoisonError::into_inner);
-        all.keys().copied().collect()
-    }
-
-    pub(crate) fn remove(&self, partition: PartitionId) {
-        let mut all = self.0.write().unwrap_or_else(PoisonError::into_inner);
-        all.remove(&partition);
-    }
 }

@@ -12,7 +12,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::reader::{Reader, Token};
 use super::writer::Writer;
-use super::{CodecError, RECORD, read_strictly};
+use super::{CodecError, RECORD, RECORD_BYTES, read_strictly};
 
 /// The version byte in front of a record with a marked `Some`.
 pub const MARKED: u8 = 5;
@@ -30,9 +30,10 @@ pub struct Digest {
 fn write<T: Serialize + ?Sized>(
     what: &'static str,
     value: &T,
+    out: Vec<u8>,
     is_digest: bool,
 ) -> Result<Writer, CodecError> {
-    let mut writer = Writer::new(is_digest);
+    let mut writer = Writer::new(out, is_digest);
     writer.bytes().push(RECORD);
     match value.serialize(&mut writer) {
         Ok(()) => Ok(writer),
@@ -48,9 +49,22 @@ fn write<T: Serialize + ?Sized>(
 /// # Errors
 /// [`CodecError::Encode`] if the value cannot be serialized.
 pub fn encode<T: Serialize + ?Sized>(what: &'static str, value: &T) -> Result<Vec<u8>, CodecError> {
-    let mut writer = write(what, value, false)?;
+    append(what, value, Vec::with_capacity(RECORD_BYTES))
+}
+
+/// Returns `records`, followed by the record of `value`.
+///
+/// # Errors
+/// As [`encode`].
+pub fn append<T: Serialize + ?Sized>(
+    what: &'static str,
+    value: &T,
+    records: Vec<u8>,
+) -> Result<Vec<u8>, CodecError> {
+    let start = records.len();
+    let mut writer = write(what, value, records, false)?;
     if writer.has_marks {
-        writer.bytes()[0] = MARKED;
+        writer.bytes()[start] = MARKED;
     }
     Ok(std::mem::take(writer.bytes()))
 }
@@ -72,7 +86,7 @@ pub fn decode<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T
 /// # Errors
 /// As [`encode`].
 pub fn digest<T: Serialize + ?Sized>(what: &'static str, value: &T) -> Result<Digest, CodecError> {
-    let mut writer = write(what, value, true)?;
+    let mut writer = write(what, value, Vec::with_capacity(RECORD_BYTES), true)?;
     Ok(Digest {
         hash: xxh3_128(writer.bytes()),
         bytes: writer.bytes().len() + writer.hashed_bytes,
@@ -81,7 +95,7 @@ pub fn digest<T: Serialize + ?Sized>(what: &'static str, value: &T) -> Result<Di
 
 /// Returns a float in `value` that JSON cannot represent.
 pub fn non_finite<T: Serialize + ?Sized>(value: &T) -> Option<f64> {
-    write("value", value, false).ok()?.non_finite
+    write("value", value, Vec::new(), false).ok()?.non_finite
 }
 
 /// Returns the names of the variants of `T`, or none unless it is an enum in serde's default representation.

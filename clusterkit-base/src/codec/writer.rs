@@ -10,7 +10,6 @@ use serde::de::value::Error;
 use serde::ser::{self, Error as _, Serialize, Serializer};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::RECORD_BYTES;
 use super::reader::{NIL, SOME};
 
 const EMPTY_MAP: u8 = 0x80;
@@ -77,9 +76,10 @@ fn length(count: usize) -> Result<u32> {
 }
 
 impl Writer {
-    pub(super) fn new(is_digest: bool) -> Self {
+    /// Begins to write after the bytes in `out`.
+    pub(super) fn new(out: Vec<u8>, is_digest: bool) -> Self {
         Self {
-            out: ByteBuf::with_capacity(RECORD_BYTES),
+            out: ByteBuf::from_vec(out),
             is_digest,
             hashed_bytes: 0,
             has_marks: false,

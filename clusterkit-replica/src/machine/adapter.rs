@@ -19,10 +19,10 @@ use super::results::hash_answer;
 use crate::error::Error;
 use crate::position::{Position, Write};
 use crate::rt::calls::Calls;
-use crate::store::answer::{is_rejection, typed_record};
+use crate::store::answer::{copy_record, is_rejection, typed_record};
 use crate::store::buffer::WriteBuffer;
 use crate::store::internals::{self, StoreInternals};
-use crate::store::{Snapshot, Store, StoreError, catch_apply, ignored_field};
+use crate::store::{Snapshot, Store, StoreError, catch_apply, ignored_field, scratch};
 
 /// The most timers of a state that fire in one commit. Other writes of the partition wait behind them.
 const TIMER_BATCH_MAX: usize = 128;
@@ -101,7 +101,7 @@ pub(crate) struct Rejected {
     pub(super) source: StoreError,
 }
 
-pub(crate) type EncodeAnswer<A> = fn(&A) -> Result<Vec<u8>, CodecError>;
+pub(crate) type EncodeAnswer<A> = fn(&A) -> Result<scratch::Record, CodecError>;
 
 pub(crate) struct Adapter<S: Store> {
     store: S,
@@ -179,7 +179,7 @@ impl<S: Store> Adapter<S> {
         let op = value::decode("operation", record)
             .map_err(|error| Unreadable::Other(describe(&error)))?;
         let Some((removed, Ok(again))) =
-            removed.map(|removed| (removed, value::encode("operation", &op)))
+            removed.map(|removed| (removed, scratch::encode("operation", &op)))
         else {
             return Ok((op, false));
         };
@@ -212,23 +212,22 @@ impl<S: Store> Adapter<S> {
             due.result = None;
             return;
         };
-        let encoded = self.encode_answer.map(|encode| {
-            let encoded = encode(&answer).inspect_err(|error| {
+        let record = self.encode_answer.map(|encode| {
+            encode(&answer).inspect_err(|error| {
                 tracing::error!(position = %due.position, %error, "cannot encode an answer");
-            });
-            encoded.unwrap_or_default()
+            })
         });
-        due.result = Some(encoded.as_deref().map_or(0, hash_answer));
-        if let Some(record) = typed_record(&answer).or(encoded.as_deref()) {
+        let encoded = record
+            .as_ref()
+            .map(|record| record.as_deref().unwrap_or_default());
+        due.result = Some(encoded.map_or(0, hash_answer));
+        if let Some(record) = typed_record(&answer).or(encoded) {
             match codec::fingerprint(record).filter(|_| !is_rejection(&answer)) {
                 Some(fingerprint) => due.fingerprint = fingerprint,
                 None => due.fingerprint.values = xxh3_64(record),
             }
         }
-        due.encoded = encoded
-            .filter(|_| due.needs_encoded)
-            .as_deref()
-            .map(Bytes::copy_from_slice);
+        due.encoded = encoded.filter(|_| due.needs_encoded).map(copy_record);
         due.answer = due.writer.is_some().then(|| Box::new(answer) as _);
     }
 

@@ -8,8 +8,13 @@ use clusterkit_base::codec::{CodecError, value};
 use clusterkit_http::calls::CallRefusal;
 use serde::{Deserialize, Serialize};
 
+use crate::store::scratch;
+
 /// The record of `()`.
 const UNIT: &[u8] = b"\x02\xc0";
+
+/// The record of a [`TypedAnswer`] with [`UNIT`].
+const TYPED_UNIT: &[u8] = b"\x02\xc4\x02\x02\xc0";
 
 /// The first byte of a rejection, which no record has. Its reason follows.
 const REJECTED: u8 = 0xff;
@@ -79,11 +84,17 @@ impl TypedAnswer {
     }
 
     /// The caller of a command whose answer cannot be encoded gets an error for the empty record.
-    fn from_record(record: Result<Vec<u8>, CodecError>) -> Self {
-        match record {
-            Ok(record) if record == UNIT => Self::default(),
-            record => Self(record.unwrap_or_default().into()),
-        }
+    fn from_record(record: Result<scratch::Record, CodecError>) -> Self {
+        Self(copy_record(record.as_deref().unwrap_or_default()))
+    }
+}
+
+/// Copies the record of an answer. Many commands answer `()`, which needs no allocation.
+pub(crate) fn copy_record(record: &[u8]) -> Bytes {
+    match record {
+        UNIT => Bytes::from_static(UNIT),
+        TYPED_UNIT => Bytes::from_static(TYPED_UNIT),
+        record => Bytes::copy_from_slice(record),
     }
 }
 
@@ -98,7 +109,7 @@ pub(crate) fn is_rejection(answer: &dyn Any) -> bool {
 
 /// Applies `command` with `apply`, which must return the answer type of that command.
 pub fn answer<C: TypedCommand>(command: C, apply: impl FnOnce(C) -> C::Answer) -> TypedAnswer {
-    TypedAnswer::from_record(value::encode("answer", &apply(command)))
+    TypedAnswer::from_record(scratch::encode("answer", &apply(command)))
 }
 
 /// As [`answer`], for an `apply` that can fail.
@@ -109,6 +120,6 @@ pub fn try_answer<C: TypedCommand, E>(
     command: C,
     apply: impl FnOnce(C) -> Result<C::Answer, E>,
 ) -> Result<TypedAnswer, E> {
-    let record = value::encode("answer", &apply(command)?);
+    let record = scratch::encode("answer", &apply(command)?);
     Ok(TypedAnswer::from_record(record))
 }

@@ -14,9 +14,10 @@ use clusterkit_core::planted;
 use crate::position::Write;
 use crate::store::State;
 use crate::store::answer::is_rejection;
+use crate::store::journal::Journal;
 
-/// A journal may grow to the size of its state, or to this. So each byte of an operation pays for the copy of one byte.
-const JOURNAL_MIN_BYTES: usize = 16 << 10;
+/// A journal may grow to the size of its state, or to this. So each byte of an operation pays for the copy of one byte at most.
+const JOURNAL_MIN_BYTES: usize = 32 << 10;
 
 /// For how long after a failure savepoints are kept, in milliseconds.
 const KEEP_MS: u64 = 10 * 60 * 1_000;
@@ -31,13 +32,19 @@ pub(super) struct Slot<T> {
     pub(super) bytes: usize,
     /// The timestamps of the last two operations.
     pub(super) times: [u64; 2],
-    savepoint: Option<Box<Savepoint<T>>>,
+    savepoint: Option<Savepoint<T>>,
 }
 
 struct Savepoint<T> {
-    state: T,
-    journal: Vec<Write<Box<[u8]>>>,
-    journal_bytes: usize,
+    state: Saved<T>,
+    journal: Journal,
+}
+
+enum Saved<T> {
+    /// Unlike a clone, it keeps no replaced value alive, and so costs the operations that succeed less.
+    Encoded(Vec<u8>),
+    /// After a failure, because the next one may follow soon.
+    Cloned(Box<T>),
 }
 
 /// What has become of the changes of an operation.
@@ -105,24 +112,14 @@ impl<T: State> Slot<T> {
         }
         let is_atomic = write.is_atomic;
         planted!(FailureKeepsChanges => let is_atomic = false);
-        let record = (is_guarded && is_atomic).then(|| value::encode("operation", &write.op));
-        let logged = record
-            .and_then(Result::ok)
-            .map(|record| write.with_op(record.into_boxed_slice()));
-        let is_usable =
-            |savepoint: &Savepoint<T>| savepoint.journal_bytes <= self.bytes.max(JOURNAL_MIN_BYTES);
-        if logged.is_none() {
+        if is_guarded && is_atomic {
+            self.log(&write);
+        } else {
             self.savepoint = None;
-        } else if !self.savepoint.as_deref().is_some_and(is_usable) {
-            self.save();
         }
         let answer = catch_unwind(AssertUnwindSafe(|| self.state.apply(write)));
         if is_atomic && !answer.as_ref().is_ok_and(|answer| !is_rejection(answer)) {
             return (answer, self.roll_back());
-        }
-        if let Some((savepoint, logged)) = self.savepoint.as_mut().zip(logged) {
-            savepoint.journal_bytes += size_of_val(&logged) + logged.op.len();
-            savepoint.journal.push(logged);
         }
         (answer, Changes::Kept)
     }
@@ -132,34 +129,55 @@ impl<T: State> Slot<T> {
         self.state.upgrade(from, to);
     }
 
-    pub(super) fn save(&mut self) {
-        // First, so that there are never three copies.
-        self.savepoint = None;
-        self.bytes = value::digest("state", &self.state).map_or(0, |digest| digest.bytes);
-        self.savepoint = Some(Box::new(Savepoint {
-            state: self.state.clone(),
-            journal: Vec::new(),
-            journal_bytes: 0,
-        }));
+    /// Adds `write` to the journal. One that cannot be encoded ends the savepoint.
+    fn log(&mut self, write: &Write<T::Op>) {
+        let has_room = |savepoint: &Savepoint<T>| savepoint.journal.bytes() <= self.journal_max();
+        if !self.savepoint.as_ref().is_some_and(has_room) {
+            self.save();
+        }
+        self.savepoint
+            .take_if(|savepoint| savepoint.journal.push(write).is_err());
     }
 
+    fn journal_max(&self) -> usize {
+        self.bytes.max(JOURNAL_MIN_BYTES)
+    }
+
+    pub(super) fn save(&mut self) {
+        // The old state is dropped first, so that there are never three copies.
+        let old = self.savepoint.take();
+        let mut journal = old.map(|old| old.journal).unwrap_or_default();
+        let buffer = Vec::with_capacity(self.bytes + self.bytes / 8);
+        let encoding = || value::append("state", &self.state, buffer);
+        if let Ok(Ok(encoded)) = catch_unwind(AssertUnwindSafe(encoding)) {
+            self.bytes = encoded.len();
+            journal.clear(self.journal_max());
+            let state = Saved::Encoded(encoded);
+            self.savepoint = Some(Savepoint { state, journal });
+        }
+    }
+
+    /// Returns to the state before the last operation of the journal.
     fn roll_back(&mut self) -> Changes {
-        let Some(mut savepoint) = self.savepoint.take() else {
+        let Some(Savepoint { state, mut journal }) = self.savepoint.take() else {
             return Changes::Torn;
         };
         let repeating = || {
-            for logged in std::mem::take(&mut savepoint.journal) {
-                let op = value::decode("operation", &logged.op).ok()?;
-                savepoint.state.apply(logged.with_op(op));
+            let mut state: Box<T> = match state {
+                Saved::Encoded(record) => Box::new(value::decode("state", &record).ok()?),
+                Saved::Cloned(state) => state,
+            };
+            for write in journal.all_but_last() {
+                state.apply(write.with_op(value::decode("operation", write.op).ok()?));
             }
-            self.state.clone_from(&savepoint.state);
-            Some(())
+            self.state.clone_from(&state);
+            Some(Saved::Cloned(state))
         };
-        if !matches!(catch_unwind(AssertUnwindSafe(repeating)), Ok(Some(()))) {
+        let Ok(Some(state)) = catch_unwind(AssertUnwindSafe(repeating)) else {
             return Changes::Torn;
-        }
-        savepoint.journal_bytes = 0;
-        self.savepoint = Some(savepoint);
+        };
+        journal.clear(self.journal_max());
+        self.savepoint = Some(Savepoint { state, journal });
         Changes::Undone
     }
 }

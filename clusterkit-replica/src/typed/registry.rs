@@ -22,7 +22,7 @@ use crate::machine::AnyAnswer;
 use crate::machine::adapter::Adapter;
 use crate::machine::operation::InputHash;
 use crate::store::answer::{Rejection, TypedAnswer};
-use crate::store::{Store, StoreError, ignored_field};
+use crate::store::{Store, StoreError, ignored_field, scratch};
 
 /// The commands and queries of the store `S`: see [`ReplicaBuilder::calls`](crate::states::ReplicaBuilder::calls).
 #[must_use = "the builder needs the registry back"]
@@ -191,7 +191,7 @@ fn decode_input<T: Serialize + DeserializeOwned>(input: &[u8]) -> Result<T, Call
             located.as_ref().map(serde_path_to_error::Error::path),
         )
     })?;
-    let again = value::encode("the input", &decoded).map_err(|error| failed(400, &error))?;
+    let again = scratch::encode("the input", &decoded).map_err(|error| failed(400, &error))?;
     match ignored_field::<T>(input, &again, &[]) {
         Ok(None) => Ok(decoded),
         Ok(Some(field)) => {
