@@ -80,6 +80,8 @@ const GATHER_UNKNOWN: Duration = Duration::from_millis(64);
 #[derive(Clone, Debug)]
 struct Reported {
     incarnation: Incarnation,
+    /// The number of the heartbeat within its process.
+    number: u64,
     report: HealthReport,
     /// When the node last reported that its own loops were late.
     late_at: Option<Instant>,

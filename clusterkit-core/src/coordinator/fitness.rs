@@ -11,7 +11,8 @@ use core::time::Duration;
 use super::{Coordinator, LeaderDecision, Reported, failover};
 use crate::command::Command;
 use crate::health::{Health, HealthReport};
-use crate::id::{Incarnation, PartitionId, RaftId};
+use crate::id::{PartitionId, RaftId};
+use crate::lease::LeaseRequest;
 use crate::state::ClusterState;
 use crate::time::{Instant, UnixMillis};
 
@@ -19,13 +20,17 @@ use crate::time::{Instant, UnixMillis};
 const LATE_LEASES: u32 = 3;
 
 impl Coordinator {
-    /// Records the health report of `node`, and whether its event loops were `late`. Returns `false`
+    /// Records the health report in the heartbeat with this lease request, and whether its event loops were `late`. Returns `false`
     /// if the node reports itself down: the caller must then not pass its heartbeat to
     /// [`Self::handle_heartbeat`].
     pub(crate) fn handle_health(
         &mut self,
-        node: RaftId,
-        incarnation: Incarnation,
+        LeaseRequest {
+            node,
+            incarnation,
+            number,
+            ..
+        }: LeaseRequest,
         report: &HealthReport,
         late: bool,
         now: Instant,
@@ -35,9 +40,14 @@ impl Coordinator {
         if !incarnation.may_follow(last) {
             return true;
         }
+        // Heartbeats can overtake each other. An outdated one would mark a node down that has just recovered.
+        if let Some(newer) = before.filter(|before| last == incarnation && before.number > number) {
+            return report.health != Health::Down && newer.report.health != Health::Down;
+        }
         let late_at = before.and_then(|before| before.late_at);
         let reported = Reported {
             incarnation,
+            number,
             report: report.clone(),
             late_at: if late { Some(now) } else { late_at },
         };
@@ -132,5 +142,39 @@ impl Coordinator {
     fn is_majority_late(&self, now: Instant) -> bool {
         let late = self.reports.keys().filter(|&&node| self.doubts(node, now));
         late.count() * 2 > self.reports.len()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::detector::DetectorConfig;
+    use crate::id::{Epoch, Incarnation};
+
+    #[test]
+    fn a_heartbeat_that_was_overtaken_does_not_change_the_health() {
+        let mut coordinator = Coordinator::new(DetectorConfig::default()).unwrap();
+        for (number, sent, counts, known) in [
+            (2, Health::Healthy, true, Health::Healthy),
+            (1, Health::Down, false, Health::Healthy),
+            (4, Health::Down, false, Health::Down),
+            (3, Health::Healthy, false, Health::Down),
+        ] {
+            let request = LeaseRequest {
+                node: RaftId(1),
+                incarnation: Incarnation {
+                    count: 1,
+                    random: 0,
+                },
+                number,
+                released: Epoch::default(),
+            };
+            let report = HealthReport::new(sent, "").unwrap();
+            assert_eq!(
+                coordinator.handle_health(request, &report, false, Instant::ZERO),
+                counts
+            );
+            assert_eq!(coordinator.reports[&RaftId(1)].report.health, known);
+        }
     }
 }

@@ -29,7 +29,7 @@ impl Coordinator {
             };
         };
         let (node, process, now) = (heartbeat.node, heartbeat.incarnation, time.now);
-        let counts = self.handle_health(node, process, &heartbeat.health, heartbeat.late, now);
+        let counts = self.handle_health(heartbeat.lease, &heartbeat.health, heartbeat.late, now);
         let is_own = self.detector.leading() == Some(node);
         let heard = match counts && !is_own {
             true => self.handle_heartbeat(node, process, heartbeat.applied, now),
