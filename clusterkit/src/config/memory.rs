@@ -67,15 +67,31 @@ fn cgroup_limit(read: impl Fn(&Path) -> Option<String>) -> Option<usize> {
     let groups = read(Path::new("/proc/self/cgroup"))?;
     let limit_of = |line: &str| {
         let (controllers, group) = line.split_once(':')?.1.split_once(':')?;
-        let (root, file) = match controllers {
-            "" => ("/sys/fs/cgroup", "memory.max"),
-            "memory" => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes"),
+        // On Fargate, only `memory.stat` has the limit of the task.
+        let (root, files) = match controllers {
+            "" => ("/sys/fs/cgroup", ["memory.max", "memory.high"]),
+            "memory" => (
+                "/sys/fs/cgroup/memory",
+                ["memory.limit_in_bytes", "memory.stat"],
+            ),
             _ => return None,
         };
         // A container may see its own group as the root, whatever the line says.
         let groups = Path::new(group.trim_start_matches('/')).ancestors();
-        let limits = groups.filter_map(|group| read(&Path::new(root).join(group).join(file)));
-        limits.filter_map(|text| text.trim().parse().ok()).min()
+        let paths =
+            groups.flat_map(|group| files.map(|file| Path::new(root).join(group).join(file)));
+        let limit_in = |text: String| {
+            let mut lines = text.lines();
+            lines.find_map(|line| {
+                line.trim_prefix("hierarchical_memory_limit ")
+                    .parse::<usize>()
+                    .ok()
+            })
+        };
+        paths
+            .filter_map(|path| read(&path))
+            .filter_map(limit_in)
+            .min()
     };
     groups.lines().filter_map(limit_of).min()
 }
@@ -103,6 +119,16 @@ mod tests {
         assert_eq!(limit("0::/\n", &[("memory.max", "max\n")]), None);
         let service = [("a/memory.max", "7"), ("a/b/memory.max", "9")];
         assert_eq!(limit("0::/a/b\n", &service), Some(7));
+        let throttled = [("memory.max", "9\n"), ("memory.high", "6\n")];
+        assert_eq!(limit("0::/\n", &throttled), Some(6));
+        let fargate = [
+            ("memory/memory.limit_in_bytes", "9223372036854771712\n"),
+            (
+                "memory/memory.stat",
+                "cache 1\nhierarchical_memory_limit 512\n",
+            ),
+        ];
+        assert_eq!(limit("2:memory:/ecs/1\n", &fargate), Some(512));
         let version_1 = [("memory/memory.limit_in_bytes", "5")];
         assert_eq!(limit("3:cpu:/x\n2:memory:/docker/1\n", &version_1), Some(5));
     }
