@@ -44,6 +44,21 @@ pub fn value(text: &str) -> Result<&str, &'static str> {
     Ok(value)
 }
 
+/// Returns a name, as [`value`] does.
+///
+/// # Errors
+/// As [`value`]. Also if it ends with a comment, which systemd and Docker pass on from a file of variables.
+pub fn name(text: &str) -> Result<&str, &'static str> {
+    let name = value(text)?;
+    let mut later_words = name.split(is_blank).skip(1);
+    if name.starts_with("# ") || later_words.any(|word| word.starts_with(['#', ';'])) {
+        return Err(
+            "written without a comment: in a file of variables, give the comment a line of its own",
+        );
+    }
+    Ok(name)
+}
+
 /// Returns whether `text` is the keyword `name`, regardless of letter case, `-` and `_`.
 #[must_use]
 pub fn is_keyword(text: &str, name: &str) -> bool {
@@ -308,6 +323,22 @@ mod tests {
             "“a” or “b”",
         ] {
             assert_eq!(value(kept), Ok(kept));
+        }
+    }
+
+    #[test]
+    fn a_name_has_no_comment() {
+        for typed in [
+            "east # rack 1",
+            "east\t#rack",
+            "\"east\" # 1",
+            " # rack",
+            "east ; rack",
+        ] {
+            assert!(name(typed).unwrap_err().contains("comment"), "{typed}");
+        }
+        for kept in ["east#1", "US East", "#1", "a;b"] {
+            assert_eq!(name(kept), Ok(kept));
         }
     }
 

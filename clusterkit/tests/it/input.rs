@@ -28,6 +28,22 @@ async fn a_seed_with_another_cluster_name_is_reported_with_both_names() {
     cluster.stop().await;
 }
 
+#[test]
+fn a_name_with_a_comment_is_refused() {
+    let options = || Options::new("node-1", "127.0.0.1:0");
+    for (field, options) in [
+        ("zone", options().zone("east # rack 1")),
+        ("cluster_name", options().cluster_name("prod ; live")),
+        ("node_id", Options::new("node-1 #first", "127.0.0.1:0")),
+    ] {
+        let refused = options.validate().unwrap_err().to_string();
+        assert!(
+            refused.starts_with(field) && refused.contains("comment"),
+            "{refused}"
+        );
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_are_read_as_typed() {
     let cluster = Nodes::form(1, 4).await;

@@ -55,7 +55,6 @@ impl Options {
             ("node_id", &*self.id),
             ("zone", &*self.zone),
             ("cluster_name", &*self.config.name),
-            ("name", self.name.as_deref().unwrap_or_default()),
             (
                 "machine",
                 self.application.machine.as_deref().unwrap_or_default(),
@@ -64,8 +63,16 @@ impl Options {
         let zones = self.requested.policy.primary_zones.iter().flatten();
         let zones = zones.map(|zone| ("primary_zones", zone.as_str()));
         for (field, name) in names.into_iter().chain(zones) {
-            input::value(name).map_err(|limit| ConfigError::new(field, name, limit))?;
+            input::name(name).map_err(|limit| ConfigError::new(field, name, limit))?;
         }
+        // `Server #7` is a usual display name.
+        let name = self.name.as_deref().unwrap_or_default();
+        let checked = if name.contains("# ") {
+            input::name(name)
+        } else {
+            input::value(name)
+        };
+        checked.map_err(|limit| ConfigError::new("name", name, limit))?;
         Ok(())
     }
 

@@ -101,6 +101,9 @@ impl<'a> Value<'a> {
             let limit = "a path without `~`, white space or quotes at its ends: rename the directory that has exactly this name, and give its new name";
             return Err(ConfigError::new(self.name, self.raw, limit));
         }
+        if !has_files(self.raw) {
+            self.parse(input::name)?;
+        }
         path.map_err(|limit| self.refuse(limit))
     }
 
