@@ -196,8 +196,10 @@ async fn a_node_without_keys_does_not_listen_for_other_machines() {
     guarded.shutdown().await;
     let late = Options::new("node-1", "127.0.0.1:0")
         .data_dir(dir.path())
+        .join("127.0.0.1:1")
         .secure();
     let refused = ClusterKit::start(late).await.unwrap_err();
+    assert!(refused.to_string().contains("`clusterkit restore`"));
     assert_matches!(
         refused,
         StartError::OtherSecurity {

@@ -125,7 +125,7 @@ impl Options {
         directory: &Arc<dyn Directory>,
         reads_directory: bool,
     ) -> Result<(Protection, bool), ConfigError> {
-        Ok(match self.protection()? {
+        Ok(match self.protection(directory)? {
             Protection::Unset if !reads_directory => (Protection::Unset, true),
             Protection::Unset => match self.is_stored_as_secured(directory) {
                 Ok(true) => (Protection::Secured(None), true),
@@ -139,14 +139,31 @@ impl Options {
     }
 
     fn is_stored_as_secured(&self, directory: &Arc<dyn Directory>) -> Result<bool, StorageError> {
-        let read = |storage: &dyn Storage| has_keys(storage, Identity::load(storage)?.as_ref());
+        self.read_storage(directory, |storage| {
+            has_keys(storage, Identity::load(storage)?.as_ref())
+        })
+    }
+
+    /// Returns false for an empty directory.
+    fn read_storage(
+        &self,
+        directory: &Arc<dyn Directory>,
+        read: fn(&dyn Storage) -> Result<bool, StorageError>,
+    ) -> Result<bool, StorageError> {
         match &self.storage {
             Some(storage) => read(&**storage),
             None => RedbStorage::peek(Arc::clone(directory))?.map_or(Ok(false), |it| read(&it)),
         }
     }
 
-    fn protection(&self) -> Result<Protection, ConfigError> {
+    fn is_member(&self, directory: &Arc<dyn Directory>) -> bool {
+        let found = self.read_storage(directory, |storage| {
+            Ok(Identity::load(storage)?.is_some_and(|identity| identity.raft_id.is_some()))
+        });
+        found.unwrap_or(false)
+    }
+
+    fn protection(&self, directory: &Arc<dyn Directory>) -> Result<Protection, ConfigError> {
         let token = self.token.as_ref().map(|text| text.parse::<Token>());
         // The error must not show the token.
         let token = token.transpose().map_err(|error| {
@@ -166,7 +183,9 @@ impl Options {
             let limit = "left out on a secured node";
             return Err(ConfigError::new("insecure_network", true, limit));
         }
-        if self.is_secure && token.is_none() && !self.seeds.is_empty() {
+        // A member needs no token. If its cluster is not secured, its start says what to do.
+        if self.is_secure && token.is_none() && !self.seeds.is_empty() && !self.is_member(directory)
+        {
             let limit = "set on a secured node with seeds: `Token::generate` makes one for all nodes, and the file `join-token` of a member has it";
             return Err(ConfigError::new("token", "", limit));
         }
