@@ -161,9 +161,15 @@ async fn run(Cli { common, command }: Cli) -> Result<Answer, Failure> {
         }
         Command::Acknowledge => commands::change::acknowledge(&cluster).await,
         Command::ResetTime => commands::change::reset_time(&cluster).await,
-        Command::Backup { dir, keep } => match keep {
-            Some(keep) => commands::backup::backup_in_series(&cluster, &dir, keep).await,
-            None => commands::backup::backup(&cluster, &dir).await,
+        Command::Backup {
+            dir,
+            keep,
+            cluster_only,
+        } => match keep {
+            Some(keep) => {
+                commands::backup::backup_in_series(&cluster, &dir, keep, cluster_only).await
+            }
+            None => commands::backup::backup(&cluster, &dir, cluster_only).await,
         },
         Command::Restore {
             dir,

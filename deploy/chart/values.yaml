@@ -71,6 +71,8 @@ backup:
   enabled: false
   schedule: "0 3 * * *"
   keep: 14
+  # For an application with its own storage, whose backups have only the settings and the custom data.
+  clusterOnly: false
   size: 100Gi
   # Otherwise the chart creates the claim RELEASE-backups, and keeps it.
   existingClaim: ""

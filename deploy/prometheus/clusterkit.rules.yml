@@ -139,12 +139,17 @@ groups:
           description: To see which one, run `clusterkit status`. Make another with `clusterkit token create`.
           runbook: docs/guides/operations/alerts.md#clusterkittokenends
       - alert: ClusterKitBackupOverdue
-        # For daily backups. A cluster that has never had one has no such metric.
-        expr: time() - max by (cluster) (clusterkit_last_backup_timestamp_seconds) > 26 * 3600
+        # For daily backups. A cluster that has never had one has no such metric, and has a day from its first scrape.
+        expr: |
+          time() - max by (cluster) (clusterkit_last_backup_timestamp_seconds) > 26 * 3600
+          or (
+            group by (cluster) (clusterkit_quorum_ok) and group by (cluster) (clusterkit_quorum_ok offset 26h)
+            unless group by (cluster) (clusterkit_last_backup_timestamp_seconds)
+          )
         for: 10m
         labels: { severity: ticket }
         annotations:
-          summary: The last complete backup is more than a day old.
+          summary: No backup has been completed for more than a day.
           description: Check the job that runs `clusterkit backup`. To see the cluster, run `clusterkit status`.
           runbook: docs/guides/operations/alerts.md#clusterkitbackupoverdue
       - alert: ClusterKitDataLoss

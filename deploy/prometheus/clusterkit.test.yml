@@ -272,7 +272,22 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket, cluster: main }
             exp_annotations:
-              summary: The last complete backup is more than a day old.
+              summary: No backup has been completed for more than a day.
+              description: Check the job that runs `clusterkit backup`. To see the cluster, run `clusterkit status`.
+              runbook: docs/guides/operations/alerts.md#clusterkitbackupoverdue
+
+  - name: there has never been a backup
+    interval: 1m
+    input_series:
+      - { series: 'clusterkit_quorum_ok{cluster="main", instance="a"}', values: 1x1700 }
+    alert_rule_test:
+      - { eval_time: 25h, alertname: ClusterKitBackupOverdue }
+      - eval_time: 27h
+        alertname: ClusterKitBackupOverdue
+        exp_alerts:
+          - exp_labels: { severity: ticket, cluster: main }
+            exp_annotations:
+              summary: No backup has been completed for more than a day.
               description: Check the job that runs `clusterkit backup`. To see the cluster, run `clusterkit status`.
               runbook: docs/guides/operations/alerts.md#clusterkitbackupoverdue
 

@@ -174,6 +174,9 @@ pub(crate) enum Command {
         /// Put the backup into a new directory in DIR, and then delete all but the newest COUNT backups of this cluster there.
         #[arg(long, value_name = "COUNT", value_parser = Lenient(str::parse::<NonZeroUsize>))]
         keep: Option<NonZeroUsize>,
+        /// Accept a backup of only the settings and the custom data, because the application has its own storage.
+        #[arg(long)]
+        cluster_only: bool,
     },
     /// Fill a new cluster from a backup. If it is interrupted, run it again.
     Restore {

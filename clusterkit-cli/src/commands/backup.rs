@@ -25,8 +25,12 @@ use crate::output::{say, say_json, tell};
 /// How often the progress is printed if there is no terminal for a bar.
 const LINE_INTERVAL: Duration = Duration::from_secs(5);
 
-pub(crate) async fn backup(cluster: &Cluster, directory: &Path) -> Result<Answer, Failure> {
-    let (client, bar) = with_progress(cluster.backups());
+pub(crate) async fn backup(
+    cluster: &Cluster,
+    directory: &Path,
+    cluster_only: bool,
+) -> Result<Answer, Failure> {
+    let (client, bar) = with_progress(cluster.backups().cluster_only(cluster_only));
     let result = client.backup(directory).await;
     bar.finish_and_clear();
     let summary = result.map_err(|error| failure(cluster, error))?;
@@ -44,6 +48,7 @@ pub(crate) async fn backup_in_series(
     cluster: &Cluster,
     place: &Path,
     keep: NonZeroUsize,
+    cluster_only: bool,
 ) -> Result<Answer, Failure> {
     if series::is_complete(place) {
         return Err(Failure::Refused(format!(
@@ -56,7 +61,7 @@ pub(crate) async fn backup_in_series(
     series::claim(place, &directory).map_err(|error| {
         Failure::Refused(format!("cannot create {}: {error}", directory.display()))
     })?;
-    if let Err(failure) = backup(cluster, &directory).await {
+    if let Err(failure) = backup(cluster, &directory, cluster_only).await {
         // It would take the space that the next attempt needs. If this fails too, the backup expires like any other.
         drop(std::fs::remove_dir_all(&directory));
         return Err(failure);
@@ -238,6 +243,9 @@ fn failure(cluster: &Cluster, error: BackupError) -> Failure {
         },
         BackupError::NotEmpty { .. } => Failure::Refused(format!(
             "{text}. Restore into a new cluster, or delete this one's data with --overwrite"
+        )),
+        BackupError::NoApplicationData => Failure::Refused(format!(
+            "{text}. Back that data up with its own tools, and add --cluster-only for the settings and the custom data"
         )),
         BackupError::OtherRestore => {
             Failure::Refused(format!("{text}. Finish that first. {give_up}"))

@@ -134,10 +134,12 @@ async fn a_backup_says_what_it_has_and_a_restore_what_it_refuses() {
     let path = dir.path().join("a backup");
     let [backup, restore] = ["backup", "restore"].map(|it| format!("{it}|{}", path.display()));
     let overwrite = format!("{restore}|--overwrite|--format|json");
+    let cluster_only = format!("{backup}|--cluster-only");
     for (node, args, code, expected) in [
         (&new, &restore, 1, "cannot access"),
-        (&old, &backup, 0, "its own data is not included"),
-        (&old, &backup, 1, "each backup needs a new directory"),
+        (&old, &backup, 1, "add --cluster-only"),
+        (&old, &cluster_only, 0, "its own data is not included"),
+        (&old, &cluster_only, 1, "each backup needs a new directory"),
         (&new, &restore, 1, "data with --overwrite"),
         (&new, &overwrite, 0, r#""data_keys":1"#),
         (&new, &restore, 0, "is restored"),

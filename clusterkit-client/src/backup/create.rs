@@ -14,10 +14,14 @@ use super::requests::{CONCURRENCY, Nodes, chunk_path};
 pub(super) async fn create(
     nodes: &Nodes<'_>,
     directory: &Path,
+    cluster_only: bool,
     tracker: &Tracker,
 ) -> Result<BackupSummary, BackupError> {
     // First, so that a wrong address or token leaves no files.
     let (manifest, manifest_file) = nodes.manifest().await?;
+    if !manifest.replicated && !cluster_only {
+        return Err(BackupError::NoApplicationData);
+    }
     let (data, data_file) = nodes.custom_data().await?;
     if data.contains_key(RESTORE_KEY) {
         return Err(BackupError::OtherRestore);

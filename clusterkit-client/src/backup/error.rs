@@ -15,6 +15,11 @@ pub enum BackupError {
         /// The directory.
         path: PathBuf,
     },
+    /// The application keeps its own storage: see [`cluster_only`](crate::BackupClient::cluster_only).
+    #[error(
+        "the backup would have none of the application's data, because the cluster has no replicated partitions"
+    )]
+    NoApplicationData,
     /// A file of the backup cannot be written or read.
     #[error("cannot access {}", .path.display())]
     Io {

@@ -47,6 +47,7 @@ pub struct BackupClient {
     operator: Option<String>,
     retry_timeout: Duration,
     overwrite: bool,
+    cluster_only: bool,
     on_progress: OnProgress,
 }
 
@@ -69,6 +70,7 @@ impl BackupClient {
             operator: None,
             retry_timeout: Duration::from_secs(60),
             overwrite: false,
+            cluster_only: false,
             on_progress: Arc::new(|_| ()),
         }
     }
@@ -98,6 +100,13 @@ impl BackupClient {
         self
     }
 
+    /// Sets whether a backup may have only the settings and the custom data, because the application does not use
+    /// `clusterkit-replica`. By default such a backup is refused.
+    pub const fn cluster_only(mut self, cluster_only: bool) -> Self {
+        self.cluster_only = cluster_only;
+        self
+    }
+
     /// Calls `report` whenever there is progress. It must not block.
     pub fn on_progress(mut self, report: impl Fn(BackupProgress) + Send + Sync + 'static) -> Self {
         self.on_progress = Arc::new(report);
@@ -114,7 +123,13 @@ impl BackupClient {
     /// Dropping the future has the same effect as an error.
     pub async fn backup(&self, directory: impl AsRef<Path>) -> Result<BackupSummary, BackupError> {
         let (nodes, tracker) = (self.nodes(), Tracker::new(&self.on_progress));
-        Box::pin(create::create(&nodes, directory.as_ref(), &tracker)).await
+        Box::pin(create::create(
+            &nodes,
+            directory.as_ref(),
+            self.cluster_only,
+            &tracker,
+        ))
+        .await
     }
 
     /// Verifies the backup in `directory`, and fills the cluster from it. Replicated partitions serve no requests

@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use clusterkit_base::codec::{CodecError, value};
 use clusterkit_core::config::ConfigError;
-use clusterkit_core::id::PartitionId;
+use clusterkit_core::id::{PartitionId, RaftId};
 use clusterkit_core::node::Node;
 use clusterkit_core::text::describe;
 use clusterkit_http::calls::{
     CALLS_MAX, CallHead, CallMode, CallRefusal, INPUT_MAX_BYTES, put_call,
 };
+use clusterkit_http::net;
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::{self, BoxStream, FuturesUnordered};
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
@@ -22,6 +23,7 @@ use tokio::time::{Instant, timeout_at};
 use tracing::Instrument as _;
 
 use super::send::{Kind, Replied, Request, receive};
+use super::sender::Tunnels;
 use super::{TypedCallError, TypedCommand, TypedQuery};
 use crate::request_id::DEDUPLICATED_MAX;
 use crate::{Client, clock};
@@ -40,11 +42,22 @@ pub struct TypedCall<'a> {
     deadline: Duration,
     partition: Option<PartitionId>,
     request_id: Option<&'a str>,
-    input_hash: Option<u32>,
+    origin: Option<(u32, &'a str)>,
     max_age: Option<Duration>,
 }
 
 impl Client {
+    /// Sets what connects to a node whose proxy refuses upgrades. Only the first call has an effect.
+    #[doc(hidden)] // for clusterkit-replica
+    pub fn set_tunnels(
+        &self,
+        open: impl Fn(RaftId) -> Option<net::BoxStream> + Send + Sync + 'static,
+    ) {
+        self.sender()
+            .tunnels
+            .get_or_init(|| Tunnels(Arc::new(open)));
+    }
+
     /// Starts a typed call with settings of its own.
     pub fn typed(&self) -> TypedCall<'_> {
         TypedCall {
@@ -52,7 +65,7 @@ impl Client {
             deadline: self.defaults().deadline,
             partition: None,
             request_id: None,
-            input_hash: None,
+            origin: None,
             max_age: None,
         }
     }
@@ -115,10 +128,11 @@ impl<'a> TypedCall<'a> {
         self
     }
 
-    /// Adds to the request id a hash of the bytes from which a node has parsed the command. It needs feature level 13.
+    /// Adds to the request id a hash of the bytes from which a node has parsed the command, and the name of their sender, which
+    /// may be empty. It needs feature level 13.
     #[doc(hidden)]
-    pub const fn input_hash(mut self, hash: u32) -> Self {
-        self.input_hash = Some(hash);
+    pub const fn on_behalf(mut self, input_hash: u32, caller: &'a str) -> Self {
+        self.origin = Some((input_hash, caller));
         self
     }
 
@@ -222,7 +236,7 @@ impl<'a> TypedCall<'a> {
     ) -> Prepared {
         let routed = self.route(key.map(AsRef::as_ref));
         let partition = routed.map_err(|refusal| (None, refusal))?;
-        let call = encode_call(value::encode("the input", input), id, self.input_hash);
+        let call = encode_call(value::encode("the input", input), id, self.origin);
         Ok((
             partition,
             call.map_err(|refusal| (Some(partition), refusal))?,
@@ -461,7 +475,7 @@ type Scattered = (PartitionId, Result<Replied, TypedCallError>);
 fn encode_call(
     input: Result<Vec<u8>, CodecError>,
     id: Option<&str>,
-    input_hash: Option<u32>,
+    origin: Option<(u32, &str)>,
 ) -> Result<Vec<u8>, CallRefusal> {
     let input = input.map_err(|error| CallRefusal::new(400, describe(&error)))?;
     if input.len() > INPUT_MAX_BYTES {
@@ -478,8 +492,8 @@ fn encode_call(
             ConfigError::new("request id", id, limit),
         ));
     }
-    let hashed = id.zip(input_hash);
-    let hashed = hashed.map(|(id, hash)| format!("{}\0{hash}", id.trim()));
+    let hashed = id.zip(origin);
+    let hashed = hashed.map(|(id, (hash, caller))| format!("{}\0{hash}\0{caller}", id.trim()));
     let id = hashed.as_deref().or(id).unwrap_or_default().trim();
     let mut call = Vec::with_capacity(8 + id.len() + input.len());
     put_call(&mut call, id, &input);

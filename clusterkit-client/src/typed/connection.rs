@@ -13,12 +13,13 @@ use clusterkit_core::node::Node;
 use clusterkit_http::calls::{
     CallChannel, CallFrame, CallHead, CallMode, CallOutbox, CallReply, REPLY_MAX_BYTES,
 };
-use clusterkit_http::client::HttpClient;
+use clusterkit_http::client::{HttpClient, HttpError};
 use tokio::sync::{Notify, SetOnce, oneshot};
 use tokio::time::{Instant, sleep_until};
 
 use super::error::Failure;
 use super::lanes::CLIENT_MAX_BYTES;
+use super::sender::Tunnels;
 use crate::clock;
 use crate::shared::Shared;
 use crate::tasks::OwnedTask;
@@ -74,6 +75,7 @@ struct Waiting {
 impl Connection {
     pub(super) fn open(
         http: &HttpClient,
+        tunnels: Option<Tunnels>,
         shared: &Arc<Shared>,
         node: Arc<Node>,
         attempt_timeout: Duration,
@@ -96,7 +98,7 @@ impl Connection {
             state: Arc::clone(&state),
             failure: Failure::unknown("the runtime of the connection has ended"),
         };
-        let _task = OwnedTask::spawn(driver.run(http.clone(), Arc::clone(shared)));
+        let _task = OwnedTask::spawn(driver.run(http.clone(), tunnels, Arc::clone(shared)));
         Self { state, _task }
     }
 
@@ -287,12 +289,19 @@ struct Driver {
 }
 
 impl Driver {
-    async fn run(mut self, http: HttpClient, shared: Arc<Shared>) {
+    async fn run(mut self, http: HttpClient, tunnels: Option<Tunnels>, shared: Arc<Shared>) {
         let state = Arc::clone(&self.state);
         let (address, cluster) = (&state.node.address, shared.topology().cluster());
         // Opening takes several round trips.
         let within = state.attempt_timeout.saturating_mul(2);
-        let stream = match http.open_calls(address, cluster, within).await {
+        let opened = http.open_calls(address, cluster, within).await;
+        let opened = opened.or_else(|error| {
+            let tunnels = tunnels.filter(|_| matches!(error, HttpError::Protocol { .. }));
+            tunnels
+                .and_then(|open| open.0(state.node.raft_id))
+                .ok_or(error)
+        });
+        let stream = match opened {
             Ok(stream) => stream,
             Err(error) => {
                 state.requests().is_closing = true;

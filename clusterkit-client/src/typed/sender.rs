@@ -1,22 +1,35 @@
 //! [`Sender`]: the connections and the lanes of one client. `send` uses them.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::fmt;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use clusterkit_core::id::{PartitionId, RaftId};
 use clusterkit_core::node::Node;
 use clusterkit_http::client::HttpClient;
+use clusterkit_http::net::BoxStream;
 
 use super::connection::Connection;
 use super::lanes::Lanes;
 use crate::request_id::request_id;
 use crate::shared::Shared;
 
+/// Opens a connection to a node behind a proxy that refuses upgrades.
+#[derive(Clone)]
+pub(crate) struct Tunnels(pub(crate) Arc<dyn Fn(RaftId) -> Option<BoxStream> + Send + Sync>);
+
+impl fmt::Debug for Tunnels {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Tunnels")
+    }
+}
+
 /// What the typed calls of one client share.
 #[derive(Debug)]
 pub(crate) struct Sender {
     pub(crate) http: HttpClient,
+    pub(super) tunnels: OnceLock<Tunnels>,
     shared: Arc<Shared>,
     attempt_timeout: Duration,
     pub(super) lanes: Lanes,
@@ -29,6 +42,7 @@ impl Sender {
         let client = request_id() as u64;
         Self {
             http,
+            tunnels: OnceLock::new(),
             lanes: Lanes::new(client, shared.topology().partition_count()),
             shared,
             attempt_timeout,
@@ -54,6 +68,7 @@ impl Sender {
         connections.retain(|_, known| !known.is_closing());
         let opening = Connection::open(
             &self.http,
+            self.tunnels.get().cloned(),
             &self.shared,
             Arc::clone(node),
             self.attempt_timeout,

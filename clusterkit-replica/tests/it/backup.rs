@@ -691,7 +691,10 @@ async fn a_node_without_replication_prevents_a_restore_before_it_changes_anythin
     let client = client.retry_timeout(std::time::Duration::from_secs(1));
     let refused = client.restore(&backup).await;
     assert_matches!(refused, Err(BackupError::Request(_)));
-    other.admin().backups().backup(&bare).await.unwrap();
+    let refused = other.admin().backups().backup(&bare).await;
+    assert!(matches!(refused, Err(BackupError::NoApplicationData)));
+    let backups_of_other = other.admin().backups().cluster_only(true);
+    backups_of_other.backup(&bare).await.unwrap();
     let refused = client.restore(&bare).await.unwrap_err().to_string();
     assert!(
         refused.starts_with("the backup has no partitions"),

@@ -21,7 +21,7 @@ impl Admin<'_> {
     /// # let options = Options::new("node-1", "127.0.0.1:0").data_dir(dir.path().join("node"));
     /// # let node = ClusterKit::start(options).await?;
     /// node.set_data("motd", &b"hello"[..]).await?;
-    /// let summary = node.admin().backups().backup(dir.path().join("monday")).await?;
+    /// let summary = node.admin().backups().cluster_only(true).backup(dir.path().join("monday")).await?;
     /// assert_eq!(summary.data_keys, 1);
     /// # node.shutdown().await;
     /// # Ok(())

@@ -29,6 +29,7 @@ spec:
       backoffLimit: 2
       template:
         {{- $command := list "backup" "/backups" (printf "--keep=%d" (int $backup.keep)) }}
+        {{- if $backup.clusterOnly }}{{ $command = append $command "--cluster-only" }}{{ end }}
         {{- include "clusterkit.backupPod" (dict "root" . "command" $command) | nindent 8 }}
 {{- end }}
 {{- with .Values.restore.backup }}
