@@ -1,4 +1,4 @@
-# Two nodes on an etcd of three members, all on one machine. docs/guides/operations/deploy.md shows how to use it.
+# Three nodes on an etcd of three members, all on one machine. docs/guides/operations/deploy.md shows how to use it.
 #
 #   echo "TOKEN=$(clusterkit token generate)" > .env   # keep it: a node needs it after losing its disk
 #   docker-compose --file compose.etcd.yml up --detach
@@ -35,10 +35,8 @@ x-environment: &environment
   TOKEN: ${TOKEN:?set it to the output of "clusterkit token generate"}
   # The nodes find each other in etcd, and need no seeds.
   CLUSTERKIT_ETCD: http://etcd-1:2379,http://etcd-2:2379,http://etcd-3:2379
-  EXPECT: "2"
-  # A node accepts writes while the other one is down. Those are then on one disk only.
-  CLUSTERKIT_REPLICATION_FACTOR: "2"
-  CLUSTERKIT_MIN_IN_SYNC: "1"
+  CLUSTERKIT_CLUSTER_NAME: ${CLUSTER_NAME:-clusterkit-cluster}
+  EXPECT: "3"
   # The application's port.
   PORT: "7301"
 
@@ -80,7 +78,13 @@ services:
     environment: { <<: *environment, NODE_ID: node-2, ADVERTISE_ADDR: "node-2:7300" }
     volumes: ["node-2-on-etcd:/data"]
     ports: ["127.0.0.1:7302:7301"]
+  node-3:
+    <<: *node
+    hostname: node-3
+    environment: { <<: *environment, NODE_ID: node-3, ADVERTISE_ADDR: "node-3:7300" }
+    volumes: ["node-3-on-etcd:/data"]
+    ports: ["127.0.0.1:7303:7301"]
 
 networks: { etcd: { internal: true } }
 # Not the names of compose.yml: both files are one Compose project, and a node refuses a directory of the other control plane.
-volumes: { etcd-1: , etcd-2: , etcd-3: , node-1-on-etcd: , node-2-on-etcd: }
+volumes: { etcd-1: , etcd-2: , etcd-3: , node-1-on-etcd: , node-2-on-etcd: , node-3-on-etcd: }

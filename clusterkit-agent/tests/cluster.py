@@ -171,6 +171,7 @@ class Cluster(ExitStack):
                 node.environment["ADVERTISE_ADDR"] = f"127.0.0.1:{self._relay(node.port, node)}"
             if self._etcd:
                 node.environment["CLUSTERKIT_ETCD"] = f"http://127.0.0.1:{self._relay(self._etcd, None)}"
+                node.environment["CLUSTERKIT_CLUSTER_NAME"] = "agents"
             else:
                 node.environment["JOIN_ADDR"] = ",".join(it.environment["HTTP_ADDR"] for it in self.nodes)
             node.environment |= {"EXPECT": str(len(self.nodes)), **self.variables}

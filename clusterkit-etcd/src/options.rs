@@ -126,6 +126,10 @@ impl Etcd {
         self.client().map(drop)
     }
 
+    pub(crate) const fn has_prefix(&self) -> bool {
+        self.prefix.is_some()
+    }
+
     /// Returns the prefix of the keys of the cluster `name`. It ends with `/`.
     pub(crate) fn prefix_of(&self, name: &str) -> String {
         let mut prefix = self.prefix.clone().unwrap_or_else(|| {

@@ -69,7 +69,9 @@ impl Setup {
             options = options.token(token);
         }
         if let Some(etcd) = &self.etcd {
-            options = options.control_plane(Etcd::new(etcd.clone()));
+            options = options
+                .cluster_name("run")
+                .control_plane(Etcd::new(etcd.clone()));
         } else if node > 0 {
             options = options.join(&self.addresses[0]).bootstrap(false);
         }

@@ -45,6 +45,10 @@ impl ControlEngine for Etcd {
         "etcd"
     }
 
+    fn needs_cluster_name(&self) -> bool {
+        !self.has_prefix()
+    }
+
     async fn open(&self, context: EngineContext) -> Result<Arc<dyn ExternalLog>, EngineError> {
         let client = self.client().map_err(|it| EngineError::Fatal(it.into()))?;
         let prefix = self.prefix_of(&context.cluster_name);

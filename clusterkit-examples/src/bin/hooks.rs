@@ -23,7 +23,7 @@ async fn main() -> anyhow::Result<()> {
             tracing::info!(rejoined = %rejoined.node.id, "hook");
             Ok(())
         });
-    let node = ClusterKit::start(Options::from_env()?.hooks(hooks)).await?;
+    let node = ClusterKit::start(Options::from_env()?.hooks(hooks).stateless()).await?;
     node.run_until_signal().await?;
     Ok(())
 }

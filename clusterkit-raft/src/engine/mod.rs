@@ -42,6 +42,12 @@ pub trait ControlEngine: Debug + Send + Sync + 'static {
     /// Returns a short name, such as `etcd`. The status shows it, and the data directory records it.
     fn name(&self) -> &str;
 
+    /// Returns whether only their names keep the clusters on this control plane apart. A new node then does not start with the
+    /// default name.
+    fn needs_cluster_name(&self) -> bool {
+        false
+    }
+
     /// Opens the log of the cluster, which may be empty. On success, `context.state` has every entry that was
     /// committed before the call. The log only follows until [`ExternalLog::belongs`].
     ///

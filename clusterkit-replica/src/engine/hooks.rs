@@ -29,7 +29,6 @@ impl Engine {
         // The engine owns the node. With a strong handle in the node, the store would never be dropped.
         let engine = Arc::downgrade(self);
         let options = options
-            .default_min_in_sync(|replicas| if replicas >= 3 { 2 } else { 1 })
             .wrap_hooks(|application| ReplicationHooks {
                 engine,
                 application,

@@ -135,7 +135,7 @@ impl Seen {
 impl Program for Scheduler {
     async fn node(&self, process: Process) -> Result<(), ProgramError> {
         let hooks = process.watched(self.hooks(&process));
-        let options = process.options().partitions(JOBS).hooks(hooks);
+        let options = process.options().partitions(JOBS).hooks(hooks).stateless();
         let cluster = ClusterKit::start(options).await?;
         process.started(&cluster);
         loop {

@@ -81,7 +81,7 @@ impl Program for Mover {
             .replication_factor(1)
             .expect(3)
             .handover_deadline(DEADLINE);
-        let node = ClusterKit::start(options.hooks(self.clone())).await?;
+        let node = ClusterKit::start(options.stateless().hooks(self.clone())).await?;
         process.started(&node);
         let work = async |number| loop {
             if self.has_jobs {

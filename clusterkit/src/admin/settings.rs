@@ -68,7 +68,7 @@ impl Inner {
             ));
         };
         let mut change = requested.config;
-        // A library may derive its default from the replication factor.
+        // Its default depends on the replication factor.
         let derived = change
             .replication_factor
             .map(|_| self.settings.config.min_in_sync);

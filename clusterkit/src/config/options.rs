@@ -151,6 +151,7 @@ pub struct Options {
     strategy: Arc<dyn PlacementStrategy>,
     storage: Option<Arc<dyn Storage>>,
     store: Option<Arc<dyn ProgramStore>>,
+    is_stateless: bool,
     answerers: Answerers,
     pub(crate) program: Option<Program>,
     environment: Environment,

@@ -4,6 +4,7 @@
 //! Order matters: the node writes nothing before its options are validated and its port is bound, and proposes nothing
 //! before it knows which member its data directory belongs to.
 
+mod checks;
 mod external;
 mod floor;
 mod membership;
@@ -15,7 +16,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clusterkit_core::collections::CollectTree as _;
-use clusterkit_core::hooks::HookKind;
 use clusterkit_core::id::{DiskId, Incarnation, NodeId};
 use clusterkit_core::member::joining::{ClusterSearch, Peer, Rules};
 use clusterkit_core::node::NodeSpec;
@@ -42,6 +42,7 @@ use crate::security::credentials::Credentials;
 use crate::security::external_cert;
 use crate::service::{bind, server};
 
+use checks::{check_cluster_is_named, check_store_is_declared, check_store_is_moved};
 use membership::{bootstrap_or_join, resume};
 use outcome::Aborted;
 use settle::settle;
@@ -52,6 +53,7 @@ type Started = (Arc<Inner>, RunningServer, Task<()>);
 /// Opens the storage, binds the port, and makes the node a member.
 pub(crate) async fn start(settings: Settings, runtimes: Runtimes) -> Result<Started, StartError> {
     settings.check_directory()?;
+    check_store_is_declared(&settings)?;
     let storage = open_storage(&settings).await?;
     let started = start_on(&storage, &settings, &runtimes).await;
     if started.is_err() {
@@ -132,6 +134,12 @@ async fn open(
             .check(&*storage, &settings.id, None)
             .map_err(at_storage)?;
     }
+    if identity
+        .as_ref()
+        .is_none_or(|identity| identity.cluster.is_none())
+    {
+        check_cluster_is_named(&settings)?;
+    }
     let clock = Arc::new(ClusterClock::new(settings.environment.clock));
     settings.environment.clock = Arc::clone(&clock) as _;
     let credentials = Credentials::of(&settings, &storage, identity.as_ref())?;
@@ -160,6 +168,7 @@ async fn open(
     let mut spec = spec(&settings, &identity, server.local_addr().port())?;
     let server = bind::add_inbox(server, &settings.peer_transport, spec.peer_address()).await?;
     spec.store = store;
+    check_store_is_moved(&settings, store)?;
     spec.key = credentials.as_ref().map(|it| it.key().id());
     let is_self = |peer: &&Peer| peer.disk == identity.disk;
     let original = identity.members.iter().find(is_self).cloned();
@@ -227,21 +236,11 @@ async fn open(
     }
 }
 
-/// Puts the settings into the status with which a healthy cluster can lose data, or stop serving.
+/// Puts the settings into the status with which a healthy cluster can stop serving.
 fn warn_of_unsafe_settings(inner: &Inner) {
     let settings = &inner.settings;
-    let copies = settings.hooks.handles(HookKind::PartitionChange);
-    if copies && settings.store.is_none() {
-        inner.notices.warn("the application declares no store, so a node that has lost its data counts as in sync: set `Options::store`");
-    }
-    if !copies && inner.local.spec.has_durable_store() {
-        inner.notices.warn("the application has a store, but no hook `on_partition_change`: partitions move without their data");
-    }
     if settings.engine.is_some() && settings.timing.leases == Profile::Fast.timing().leases {
         inner.notices.warn("the profile `fast` has leases that are shorter than an election of the control plane, so each election stops all primaries: set CLUSTERKIT_PROFILE=lan");
-    }
-    if settings.engine.is_some() && settings.fixed.cluster_name.is_none() {
-        inner.notices.warn("the cluster has the default name: a second deployment with the same control plane and prefix joins it, unless that one sets CLUSTERKIT_CLUSTER_NAME");
     }
 }
 

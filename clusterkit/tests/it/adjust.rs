@@ -38,7 +38,7 @@ async fn form(count: usize, partitions: u32, copies: u32) -> (Nodes, Copies) {
         let hooks = counting(&made);
         let change = |options: clusterkit::Options| {
             let options = options.partitions(partitions).replication_factor(copies);
-            options.expect(count).hooks(hooks)
+            options.expect(count).stateless().hooks(hooks)
         };
         cluster.add(&format!("node-{i}"), change).await.unwrap();
     }

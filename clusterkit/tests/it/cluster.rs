@@ -186,7 +186,7 @@ async fn rule_02_hooks_copy_before_a_node_serves_and_fire_everywhere() {
         }
     });
     cluster
-        .add("node-2", |options| options.hooks(hooks))
+        .add("node-2", |options| options.stateless().hooks(hooks))
         .await
         .unwrap();
     cluster.settled().await;

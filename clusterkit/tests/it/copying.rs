@@ -59,7 +59,7 @@ async fn every_node_shows_progress_and_a_copy_that_advances_is_not_overdue() {
         };
         let change = |it: clusterkit::Options| {
             let short = it.copy_deadline(Duration::from_secs(3));
-            short.partitions(1).hooks(hooks)
+            short.partitions(1).stateless().hooks(hooks)
         };
         cluster.add(id, change).await.unwrap();
     }
@@ -99,7 +99,7 @@ async fn a_copy_without_progress_is_cancelled_and_its_late_answer_is_refused() {
     cluster.add("node-1", short).await.unwrap();
     cluster.settled().await;
     let mut events = cluster.nodes[0].events();
-    let copying = |it| short(it).hooks(hooks);
+    let copying = |it| short(it).stateless().hooks(hooks);
     cluster.add("node-2", copying).await.unwrap();
     let late = copies.recv().await.unwrap();
     late.ended().await;
@@ -138,7 +138,7 @@ async fn a_copy_without_progress_is_cancelled_and_its_late_answer_is_refused() {
 async fn a_restarted_target_is_asked_to_copy_again_and_a_new_leader_receives_its_progress() {
     let (hooks, mut copies) = handing_out();
     let mut cluster = Nodes::form(3, 1).await;
-    let change = |it: clusterkit::Options| it.hooks(hooks.clone());
+    let change = |it: clusterkit::Options| it.stateless().hooks(hooks.clone());
     cluster.add("node-4", change).await.unwrap();
     // Four nodes, three replicas: the fourth gets one when another is drained.
     let drained = cluster.nodes[2].topology();
@@ -160,7 +160,9 @@ async fn a_restarted_target_is_asked_to_copy_again_and_a_new_leader_receives_its
     let refused = before.synced().await.unwrap_err();
     assert_matches!(refused, CopyError::Ended { .. }, "{refused}");
 
-    let mut again = options("node-4", cluster.dir(3)).hooks(hooks.clone());
+    let mut again = options("node-4", cluster.dir(3))
+        .stateless()
+        .hooks(hooks.clone());
     for node in &cluster.nodes {
         again = again.join(node.address());
     }

@@ -29,7 +29,8 @@ fn etcd() -> (EtcdServer, Etcd) {
 
 /// Returns the options of a node without seeds.
 fn on(etcd: &Etcd, id: &str, dir: &Path) -> Options {
-    options(id, dir).partitions(8).control_plane(etcd.clone())
+    let options = options(id, dir).cluster_name("clusterkit-cluster");
+    options.partitions(8).control_plane(etcd.clone())
 }
 
 async fn status(node: &ClusterKit) -> StatusDocument {
@@ -66,12 +67,21 @@ async fn ten_nodes_that_start_at_once_without_seeds_form_one_cluster() {
     join_all(nodes.iter().map(ClusterKit::shutdown)).await;
 }
 
+#[tokio::test]
+async fn a_new_node_needs_the_name_of_its_cluster() {
+    let ((_server, etcd), dir) = (etcd(), tempdir().unwrap());
+    let refused = ClusterKit::start(options("node-1", dir.path()).control_plane(etcd)).await;
+    assert!(describe(&refused.unwrap_err()).contains("CLUSTERKIT_CLUSTER_NAME"));
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_of_two_nodes_takes_over_from_the_leader() {
     let (_server, etcd) = etcd();
     let on_etcd = move |_, options: Options| {
         let options = options.partitions(8).profile(Profile::Lan);
-        options.control_plane(etcd.clone())
+        options
+            .cluster_name("clusterkit-cluster")
+            .control_plane(etcd.clone())
     };
     let mut cluster = TestCluster::start_with(2, on_etcd).await.unwrap();
     let victim = 1 + usize::from(cluster.node(2).log_view().leadership.is_leader);
@@ -124,7 +134,10 @@ impl Volume {
     }
 
     fn of(&self, etcd: &Etcd, id: &str) -> Options {
-        on(etcd, id, self.0.path()).store(self.1.clone())
+        let hooks = Hooks::new().on_partition_change(async |_| Ok(()));
+        on(etcd, id, self.0.path())
+            .store(self.1.clone())
+            .hooks(hooks)
     }
 }
 
@@ -213,7 +226,7 @@ async fn a_recovery_continues_from_intact_directories_after_a_takeover() {
     // The application has not declared a store, so nothing protects it.
     let options = |dir: &tempfile::TempDir| {
         let hooks = Hooks::new().on_partition_change(async |_| Ok(()));
-        on(&etcd, "node-1", dir.path()).hooks(hooks)
+        on(&etcd, "node-1", dir.path()).stateless().hooks(hooks)
     };
     for (dir, key) in [(&intact, "before"), (&empty, "after")] {
         let node = ClusterKit::start(options(dir)).await.unwrap();

@@ -27,7 +27,7 @@ async fn form(copies: &Arc<AtomicUsize>) -> Nodes {
     let mut cluster = Nodes::none();
     for i in 1..=3 {
         let hooks = counting(copies);
-        let change = |options: Options| options.partitions(12).expect(3).hooks(hooks);
+        let change = |options: Options| options.partitions(12).expect(3).stateless().hooks(hooks);
         cluster.add(&format!("node-{i}"), change).await.unwrap();
     }
     cluster.settled().await;

@@ -98,7 +98,9 @@ async fn join_and_rejoin_hooks_fire_on_every_node() {
         let hooks = notes.clone();
         let id = format!("node-{}", i + 1);
         cluster
-            .add(&id, |options| options.partitions(8).hooks(hooks))
+            .add(&id, |options| {
+                options.partitions(8).stateless().hooks(hooks)
+            })
             .await
             .unwrap();
     }
@@ -126,7 +128,7 @@ async fn join_and_rejoin_hooks_fire_on_every_node() {
     .await;
     let again = Notes::default();
     let hooks = again.clone();
-    start_again(&mut cluster, 2, |options| options.hooks(hooks)).await;
+    start_again(&mut cluster, 2, |options| options.stateless().hooks(hooks)).await;
     cluster.settled().await;
     for notes in [&notes[0], &notes[1], &again] {
         wait_until("the rejoin is noted", || {
@@ -154,7 +156,9 @@ async fn events_are_not_replayed_from_the_log_at_every_restart() {
     let mut cluster = Nodes::none();
     let hooks = notes.clone();
     cluster
-        .add("node-1", |options| options.partitions(4).hooks(hooks))
+        .add("node-1", |options| {
+            options.partitions(4).stateless().hooks(hooks)
+        })
         .await
         .unwrap();
     cluster.settled().await;
@@ -162,7 +166,7 @@ async fn events_are_not_replayed_from_the_log_at_every_restart() {
     for turn in 1..=3 {
         let again = Notes::default();
         let hooks = again.clone();
-        start_again(&mut cluster, 0, |options| options.hooks(hooks)).await;
+        start_again(&mut cluster, 0, |options| options.stateless().hooks(hooks)).await;
         cluster.settled().await;
         // The start of this process, and then the changes that follow from it. What is not noted before the stop would
         // come after the next start.
@@ -220,7 +224,7 @@ async fn rule_01_a_node_serves_nothing_that_its_hook_has_not_copied() {
     let copies = Copies::default();
     let hooks = copies.clone();
     cluster
-        .add("node-2", |options| options.hooks(hooks))
+        .add("node-2", |options| options.stateless().hooks(hooks))
         .await
         .unwrap();
     wait_until("every copy has failed in both ways", || {
@@ -277,7 +281,10 @@ impl Subscriber for Hangs {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_hook_that_hangs_does_not_keep_a_node_from_stopping() {
     let dir = tempfile::tempdir().unwrap();
-    let options = options("node-1", dir.path()).partitions(100).hooks(Hangs);
+    let options = options("node-1", dir.path())
+        .partitions(100)
+        .stateless()
+        .hooks(Hangs);
     let options = options
         .hooks_at_once(10)
         .stop_limit(Duration::from_millis(500));
@@ -309,7 +316,7 @@ async fn the_hook_of_every_partition_runs_when_16384_are_placed_at_once() {
             async { noted }
         });
     let mut cluster = Nodes::none();
-    let change = |options: Options| options.partitions(PARTITIONS).hooks(hooks);
+    let change = |options: Options| options.partitions(PARTITIONS).stateless().hooks(hooks);
     cluster.add("node-1", change).await.unwrap();
     wait_until("the hook has run for every partition", || {
         told.lock().unwrap().len() == PARTITIONS as usize

@@ -61,7 +61,10 @@ async fn run_node(dir: &Path) {
         }
     });
     let options = options("node-2", &dir.join("data"));
-    let options = options.join(std::env::var(SEED).unwrap()).hooks(hooks);
+    let options = options
+        .join(std::env::var(SEED).unwrap())
+        .stateless()
+        .hooks(hooks);
     let node = ClusterKit::start(options).await.unwrap();
     // This ends when the parent process does.
     let _ = io::stdin().read_to_end(&mut Vec::new());

@@ -24,7 +24,7 @@ struct Empty;
 impl Subscriber for Empty {}
 
 fn quick(options: Options) -> Options {
-    let options = options.partitions(PARTITIONS).hooks(Empty);
+    let options = options.partitions(PARTITIONS).stateless().hooks(Empty);
     options.load_interval(Duration::from_millis(100))
 }
 

@@ -140,7 +140,7 @@ impl Subscriber for Empty {}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn copies_are_counted_and_the_share_of_a_node_follows_the_topology() {
-    let hooks = |options: Options| options.partitions(16).hooks(Empty);
+    let hooks = |options: Options| options.partitions(16).stateless().hooks(Empty);
     let mut cluster = steady_cluster(3, hooks).await;
     let share = "clusterkit_share_copies{bound=\"ceiling\"}";
     assert_eq!(total(&metrics(&cluster, 1).await, share), 16.0);

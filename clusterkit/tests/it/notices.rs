@@ -31,7 +31,9 @@ async fn a_failing_hook_a_refused_join_and_a_waiting_stop_are_shown_by_every_nod
         Ok(())
     });
     cluster
-        .add("node-2", |options| single_copy(options).hooks(hooks))
+        .add("node-2", |options| {
+            single_copy(options).stateless().hooks(hooks)
+        })
         .await
         .unwrap();
     let (nodes, directory) = (&cluster.nodes, tempfile::tempdir().unwrap());

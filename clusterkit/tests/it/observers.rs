@@ -24,7 +24,7 @@ fn telling(told: &Told, options: Options) -> Options {
         told.lock().unwrap().insert(change.partition);
         async { Ok(()) }
     });
-    small_log(options).hooks(hooks)
+    small_log(options).stateless().hooks(hooks)
 }
 
 fn role(node: &ClusterKit) -> String {

@@ -38,7 +38,7 @@ fn migrations(node: &ClusterKit) -> Vec<Operation> {
 async fn a_copy_that_does_not_end_is_shown_with_its_blockers_and_cancelled_over_http() {
     let (open, gate) = watch::channel(false);
     let mut cluster = Nodes::form(1, 4).await;
-    let change = |options: clusterkit::Options| options.hooks(gated(&gate));
+    let change = |options: clusterkit::Options| options.stateless().hooks(gated(&gate));
     cluster.add("node-2", change).await.unwrap();
     let [one, two] = &cluster.nodes[..] else {
         panic!("two nodes")

@@ -180,7 +180,7 @@ impl Subscriber for NoServer {
 async fn rule_16_a_program_that_stops_its_own_server_first_does_not_hang() {
     let mut cluster = Nodes::form(2, 16).await;
     cluster
-        .add("node-3", |options| options.hooks(NoServer))
+        .add("node-3", |options| options.stateless().hooks(NoServer))
         .await
         .unwrap();
     let three = cluster.nodes.pop().unwrap();
@@ -267,7 +267,7 @@ async fn a_signal_stops_the_node_and_a_second_one_does_not_wait_for_the_stop() {
     assert_eq!(running.await.unwrap(), StopCause::Signal);
     drop(one);
 
-    let options = options("node-1", dir.path()).hooks(NoServer);
+    let options = options("node-1", dir.path()).stateless().hooks(NoServer);
     let one = ClusterKit::start(options.stop_limit(LIMIT)).await.unwrap();
     let partition = one.partition(b"key");
     wait_until("it has a token", || one.ownership(partition).is_ok()).await;

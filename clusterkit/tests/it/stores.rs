@@ -4,6 +4,7 @@
 use std::io;
 use std::sync::{Arc, Mutex};
 
+use clusterkit::error::describe;
 use clusterkit::event::{ChangeStage, EventKind};
 use clusterkit::hooks::ClusterEvent;
 use clusterkit::id::PartitionId;
@@ -50,7 +51,14 @@ async fn a_node_whose_store_is_lost_or_old_copies_all_its_partitions_again() {
     let mut cluster = Nodes::none();
     let stores: Vec<Labelled> = (0..3).map(|_| Labelled::default()).collect();
     for (number, store) in (1..).zip(&stores) {
-        let told = |options: Options| options.partitions(8).expect(3).store(store.clone());
+        let told = |options: Options| {
+            let hooks = noting(&Arc::default(), &Arc::default());
+            options
+                .partitions(8)
+                .expect(3)
+                .store(store.clone())
+                .hooks(hooks)
+        };
         cluster.add(&format!("node-{number}"), told).await.unwrap();
     }
     cluster.settled().await;
@@ -91,7 +99,13 @@ async fn a_program_that_reports_a_damaged_copy_is_asked_to_copy_it_again() {
     let mut cluster = Nodes::none();
     let (asked, gate) = (Arc::default(), Arc::<RwLock<()>>::default());
     for number in 1..=3 {
-        let noted = |options: Options| options.partitions(8).expect(3).hooks(noting(&asked, &gate));
+        let noted = |options: Options| {
+            options
+                .partitions(8)
+                .expect(3)
+                .stateless()
+                .hooks(noting(&asked, &gate))
+        };
         cluster.add(&format!("node-{number}"), noted).await.unwrap();
     }
     cluster.settled().await;
@@ -130,5 +144,21 @@ async fn a_program_that_reports_a_damaged_copy_is_asked_to_copy_it_again() {
     })
     .await;
     assert!(asked.lock().unwrap().contains(&(partition, false)));
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_and_its_hook_start_only_together_and_keep_two_copies() {
+    let hooks = || noting(&Arc::default(), &Arc::default());
+    let mut cluster = Nodes::none();
+    let refused = cluster.add("a", |options| options.hooks(hooks())).await;
+    assert!(describe(&refused.unwrap_err()).contains("call `Options::store`"));
+    let refused = cluster
+        .add("a", |options| options.store(Labelled::default()))
+        .await;
+    assert!(describe(&refused.unwrap_err()).contains("move without their data"));
+    let both = |options: Options| options.store(Labelled::default()).hooks(hooks());
+    cluster.add("a", both).await.unwrap();
+    assert_eq!(cluster.nodes[0].log_view().state.config().min_in_sync, 2);
     cluster.stop().await;
 }

@@ -367,6 +367,11 @@ impl Cluster {
         }
         if let Some(urls) = etcd {
             env.push(("CLUSTERKIT_ETCD", urls));
+            // The samples of the releases have the default name.
+            env.push((
+                "CLUSTERKIT_CLUSTER_NAME",
+                String::from("clusterkit-cluster"),
+            ));
         } else if !member.seeds.is_empty() {
             env.push(("JOIN_ADDR", member.seeds.join(",")));
         }

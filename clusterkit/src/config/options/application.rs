@@ -45,10 +45,17 @@ impl Options {
     }
 
     /// Sets the application's own store. The cluster then detects if the store is missing, belongs to
-    /// another node, or is stale: see [`ProgramStore`]. Default none: the cluster assumes
-    /// that a node has its data whenever it has its data directory.
+    /// another node, or is stale: see [`ProgramStore`]. A node with the hook `on_partition_change` starts only with a store
+    /// or with [`stateless`](Self::stateless), and one with a durable store only with that hook.
     pub fn store(mut self, store: impl ProgramStore) -> Self {
         self.store = Some(Arc::new(store));
+        self
+    }
+
+    /// Declares that the hook `on_partition_change` moves no data, for example because all data is in a shared database. The
+    /// node then needs no [`store`](Self::store).
+    pub const fn stateless(mut self) -> Self {
+        self.is_stateless = true;
         self
     }
 

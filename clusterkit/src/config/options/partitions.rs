@@ -27,19 +27,11 @@ impl Options {
     /// without waiting for [`repair_delay`](Self::repair_delay), and `clusterkit-replica` rejects writes.
     ///
     /// With 2, every acknowledged write is on two disks. Where a partition has fewer members, all of them are enough.
-    /// Default 1, with which repair always waits; `clusterkit-replica` defaults to 2 from a replication factor of 3 on.
+    /// Default 2 for an application with a [`store`](Self::store) and three or more replicas; otherwise 1, with which repair always waits.
     /// 1 to the replication factor. Applies when the cluster is formed; [`Admin::configure`](crate::admin::Admin::configure)
     /// changes it later.
     pub fn min_in_sync(mut self, copies: u32) -> Self {
         self.requested.config.min_in_sync = Some(copies);
-        self
-    }
-
-    /// Replaces the default of [`min_in_sync`](Self::min_in_sync), for a library that starts an application's node.
-    /// `default` gets the replication factor. A value that the application has set stays.
-    pub fn default_min_in_sync(mut self, default: impl FnOnce(u32) -> u32) -> Self {
-        let factor = self.requested.config.replication_factor;
-        self.config.min_in_sync = default(factor.unwrap_or(self.config.replication_factor));
         self
     }
 

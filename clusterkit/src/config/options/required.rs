@@ -25,7 +25,7 @@ use crate::hooks::{HookSettings, Hooks};
 impl Options {
     /// Returns the options of the node `id`, which listens on `address` (`host:port`, or `:port`
     /// for every interface). With an empty data directory and without [`join`](Self::join), the
-    /// node bootstraps a new cluster.
+    /// node bootstraps a new cluster, unless one that has lost this node greets it within 0.6 s.
     pub fn new(id: impl Into<String>, address: impl Into<String>) -> Self {
         Self {
             id: id.into(),
@@ -78,6 +78,7 @@ impl Options {
             strategy: Arc::new(MinimalMove::default()),
             storage: None,
             store: None,
+            is_stateless: false,
             answerers: Answerers::default(),
             program: None,
             environment: Environment::default(),

@@ -83,6 +83,7 @@ pub struct Settings {
     pub(crate) strategy: Arc<dyn PlacementStrategy>,
     pub(crate) storage: Option<Arc<dyn Storage>>,
     pub(crate) store: Option<Arc<dyn ProgramStore>>,
+    pub(crate) is_stateless: bool,
     pub(crate) answerers: Answerers,
     pub(crate) program: Option<Program>,
     pub(crate) environment: Environment,

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use clusterkit_core::config::{ConfigError, NODES_MAX};
+use clusterkit_core::hooks::HookKind;
 use clusterkit_core::id::NodeId;
 use clusterkit_core::level::{FEATURE_LEVEL, FLOOR};
 use clusterkit_core::text::clean;
@@ -163,6 +164,12 @@ impl Options {
         let mut fixed = self.fixed.clone();
         fixed.hash = self.chosen_hash()?;
         config.hash.algorithm = fixed.hash.unwrap_or(config.hash.algorithm);
+        // An application with a store and this hook replicates its data, so one disk must not hold the only copy.
+        let replicas = self.requested.config.replication_factor;
+        let replicates = self.store.is_some() && self.hooks.handles(HookKind::PartitionChange);
+        if replicates && replicas.unwrap_or(config.replication_factor) >= 3 {
+            config.min_in_sync = 2;
+        }
         let config = self.requested.config.apply_to(&config)?;
         let timing = self.profile.timing();
         let timing = self.lease.map_or(timing, |lease| timing.with_lease(lease));
@@ -229,6 +236,7 @@ impl Options {
             strategy: Arc::clone(&self.strategy),
             storage: self.storage.clone(),
             store: self.store.clone(),
+            is_stateless: self.is_stateless,
             answerers: self.answerers.clone(),
             program: self.program.clone(),
             open_network: Arc::clone(&environment.network),

@@ -196,7 +196,7 @@ variables! {
             .ok_or_else(|| value.refuse("xxh3_64, md5, fnv1a_32 or sha256"))?);
     "CLUSTERKIT_KEY_GROUPS" "true|false" "Whether keys with the same `{tag}` belong to the same partition",
         |it, value| it.key_groups(value.is_true()?);
-    "CLUSTERKIT_MIN_IN_SYNC" "NUMBER" "Minimum of in-sync replicas: below it, repair starts at once, and clusterkit-replica rejects writes. Default: 1; with clusterkit-replica, 2 from three replicas on",
+    "CLUSTERKIT_MIN_IN_SYNC" "NUMBER" "Minimum of in-sync replicas: below it, repair starts at once, and clusterkit-replica rejects writes. Default: 2 for an application with a store and three or more replicas, otherwise 1",
         |it, value| it.min_in_sync(value.number()?);
     "CLUSTERKIT_STRICT_LEASE" "true|false" "Whether a primary stops serving when its lease expires. Default: true",
         |it, value| it.strict_lease(value.is_true()?);
