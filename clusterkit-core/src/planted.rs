@@ -193,6 +193,12 @@ bugs! {
         EligibleStaysBehind = "eligible-stays-behind",
         /// After a crash, a primary waits for another replica without a limit.
         AwaitReplicaForever = "await-replica-forever",
+        /// After a crash, a primary gives another replica up, although no node has chosen that.
+        GivesUpReplicaUnasked = "gives-up-replica-unasked",
+        /// A node without seeds bootstraps before its cluster can greet it.
+        BootstrapsUnheard = "bootstraps-unheard",
+        /// Nodes without `expect` bootstrap although a seed is unreachable.
+        BootstrapsWithoutSeed = "bootstraps-without-seed",
         /// A leader ignores that other members reach a node that is down.
         DownNodeIsNotSighted = "down-node-is-not-sighted",
         /// `may_stop` counts a replica on a full disk.

@@ -32,3 +32,6 @@ pub(super) const FINDINGS: u32 = 11;
 
 /// From this level on, the state records when `ack=quorum` has ended.
 pub(super) const QUORUM_END: u32 = 12;
+
+/// From this level on, primaries wait for a missing replica by default. So it no longer matters at which level a cluster has begun.
+pub(super) const AWAITS_BY_DEFAULT: u32 = 13;

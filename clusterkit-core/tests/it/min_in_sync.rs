@@ -6,7 +6,7 @@ use clusterkit_core::alarm::AlarmKind;
 use clusterkit_core::command::Command;
 use clusterkit_core::config::{ClusterConfig, ConfigChange};
 use clusterkit_core::health::{ApplicationReport, Health, HealthReport};
-use clusterkit_core::id::{LogIndex, PartitionId, RaftId};
+use clusterkit_core::id::{PartitionId, RaftId};
 use clusterkit_core::state::ClusterState;
 use clusterkit_core::status::{Status, Verdict, Votes};
 
@@ -117,22 +117,23 @@ fn a_replica_is_given_up_once_with_an_alarm_unless_any_node_forbids_that() {
 }
 
 #[test]
-fn an_upgraded_cluster_keeps_waiting_for_replicas_without_a_limit() {
-    for (level, is_limited) in [(9, false), (10, true)] {
-        let (mut state, mut first) = (ClusterState::new(), crate::world::bootstrap(1, 3));
-        if let Command::Bootstrap { node, .. } = &mut first {
-            node.feature_level = level;
-        }
-        state.apply(LogIndex(1), &first).unwrap();
-        let upgrade = Command::Announce {
-            node: RaftId(1),
-            spec: spec(1),
-            at: AT,
-        };
-        state.apply(LogIndex(2), &upgrade).unwrap();
-        assert!(state.feature_level() >= 10);
-        assert_eq!(state.replica_wait_limit().is_some(), is_limited);
-    }
+fn a_replica_is_awaited_without_a_limit_unless_it_is_ephemeral_or_a_node_prefers_availability() {
+    let mut world = enforcing();
+    let limit = |world: &World, missing: &[u64]| world.state.replica_wait_limit(&ids(missing));
+    assert_eq!(limit(&world, &[2]), None);
+    let (node, mut report) = (RaftId(2), ApplicationReport::default());
+    report.is_ephemeral = true;
+    let incarnation = world.state.node(node).unwrap().incarnation;
+    world.ok(Command::ReportApplication {
+        node,
+        incarnation,
+        report,
+        at: AT,
+    });
+    assert_eq!(limit(&world, &[2]).map(|limit| limit.as_secs()), Some(10));
+    assert_eq!(limit(&world, &[2, 3]), None);
+    set_awaits_replicas(&mut world, 1, Some(false));
+    assert_eq!(limit(&world, &[3]).map(|limit| limit.as_secs()), Some(300));
 }
 
 #[test]

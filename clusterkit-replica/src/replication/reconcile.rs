@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clusterkit::alarm::AlarmKind;
+use clusterkit::cluster::Instant;
 use clusterkit::id::{Epoch, PartitionId, RaftId};
 use clusterkit::internal::LocalFinding;
 use clusterkit_core::collections::CollectTree as _;
@@ -134,8 +135,8 @@ impl Replication {
     /// Reconciles partitions whenever that is due.
     pub(crate) async fn reconcile_logs(self: Arc<Self>) {
         let (mut deadline, mut alarm_at) = (None, None);
-        // Since when each partition has had only peers that are down.
-        let mut alone_since = BTreeMap::new();
+        // The partitions whose peers are all down, and may be given up: since when, and after how long.
+        let mut limited: BTreeMap<(PartitionId, Epoch), (Instant, Duration)> = BTreeMap::new();
         loop {
             self.partitions.unreconciled().filled().await;
             let due = self.partitions.unreconciled().take(usize::MAX);
@@ -154,7 +155,7 @@ impl Replication {
             let due: Vec<Reconciliation> = due.collect();
             let responses = self.query_members(&due).await;
             let (mut pending, mut without_quorum, mut lost) = (Vec::new(), Vec::new(), Vec::new());
-            let (mut awaited, mut alone) = (BTreeSet::new(), BTreeMap::new());
+            let (mut awaited, mut still_limited) = (BTreeSet::new(), BTreeMap::new());
             for reconciliation in due {
                 let partition = reconciliation.partition;
                 let response = |node: &RaftId| Some((*responses.get(&(partition, *node))?, *node));
@@ -172,20 +173,15 @@ impl Replication {
                 // Wait for a member that is down only if no other one is live.
                 let is_alone = reconciliation.live.is_empty() && reconciliation.is_awaited;
                 if let Some(Obstacle::Awaits { members, are_down }) = obstacle {
-                    if are_down {
-                        alone.insert(
-                            key,
-                            alone_since
-                                .get(&key)
-                                .copied()
-                                .unwrap_or_else(|| self.host.now()),
-                        );
+                    let is_missing = |node: &RaftId| Some(*node) != me && !has_responded(node);
+                    let missing = Vec::from_iter(members.into_iter().filter(is_missing));
+                    // The limit counts from when it applies: a member that restarts needs a moment to report its setting again.
+                    if are_down && let Some(limit) = self.wait_limit(partition, &missing, &found) {
+                        let since = limited.get(&key).map(|(since, _)| *since);
+                        still_limited
+                            .insert(key, (since.unwrap_or_else(|| self.host.now()), limit));
                     }
-                    awaited.extend(
-                        members
-                            .into_iter()
-                            .filter(|node| Some(*node) != me && !has_responded(node)),
-                    );
+                    awaited.extend(missing);
                     without_quorum.push(partition);
                 } else if matches!(obstacle, Some(Obstacle::Loss)) {
                     lost.push(key);
@@ -200,38 +196,14 @@ impl Replication {
                 }
             }
             let (node, now) = (self.host.node(), self.host.now());
-            // Nodes that start together need a moment, whatever the repair delay is.
-            let limit = self
-                .host
-                .handle()
-                .replica_wait_limit()
-                .map(|limit| limit.max(STARTUP_GRACE));
-            // The limit counts from when it applies: a member that restarts needs a moment to report its setting again.
-            alone_since = limit.map(|_| alone).unwrap_or_default();
-            let limit_of = |partition: PartitionId| {
-                // Without the bypass, the response of the slow node would have ended the wait, unless that is for
-                // the holders of quorum writes.
-                let slow = view
-                    .partition(partition)
-                    .and_then(PartitionView::slow_follower);
-                let was_bypassed = slow
-                    .is_some_and(|slow| responses.contains_key(&(partition, slow)))
-                    && self
-                        .partitions
-                        .peek(partition, |local| local.replica.may_lack())
-                        == Some(0);
-                limit.map(|limit| if was_bypassed { STARTUP_GRACE } else { limit })
-            };
+            limited = still_limited;
             if awaited.is_empty() {
                 alarm_at = None;
                 self.host.handle().report("reconciliation", []);
             } else if now >= *alarm_at.get_or_insert(now + ALARM_DELAY) {
                 let names = Vec::from_iter(awaited.iter().map(|node| view.name_of(*node)));
-                let limits = alone_since
-                    .keys()
-                    .map(|(partition, _)| limit_of(*partition));
-                let end = limits.max().flatten();
-                let end = end.filter(|_| alone_since.len() == without_quorum.len());
+                let end = limited.values().map(|(_, limit)| *limit).max();
+                let end = end.filter(|_| limited.len() == without_quorum.len());
                 let end = end.map_or_else(
                     || String::from("without a limit"),
                     |limit| format!("for at most {} s", limit.as_secs()),
@@ -246,9 +218,9 @@ impl Replication {
                     LocalFinding::alarm(AlarmKind::AwaitsReplica, text, without_quorum.len());
                 self.host.handle().report("reconciliation", [alarm]);
             }
-            let overdue = alone_since.iter().filter(|((partition, _), since)| {
-                limit_of(*partition).is_some_and(|limit| now >= **since + limit)
-            });
+            let overdue = limited
+                .iter()
+                .filter(|(_, (since, limit))| now >= *since + *limit);
             let overdue = Vec::from_iter(overdue.map(|(partition, _)| *partition));
             if !overdue.is_empty() {
                 tracing::warn!(
@@ -266,6 +238,32 @@ impl Replication {
                 tokio::time::sleep(RETRY_BACKOFF).await;
             }
         }
+    }
+
+    /// Returns how long `partition` waits for the `missing` members, after the responses `found`.
+    fn wait_limit(
+        &self,
+        partition: PartitionId,
+        missing: &[RaftId],
+        found: &[(LogStatus, RaftId)],
+    ) -> Option<Duration> {
+        let limit = self.host.handle().replica_wait_limit(missing)?;
+        let view = self.host.view();
+        let slow = view
+            .partition(partition)
+            .and_then(PartitionView::slow_follower);
+        // Without the bypass, the response of the slow node would have ended the wait, unless that is for the holders of
+        // quorum writes.
+        let was_bypassed = found.iter().any(|(_, node)| Some(*node) == slow)
+            && self
+                .partitions
+                .peek(partition, |local| local.replica.may_lack())
+                == Some(0);
+        if was_bypassed && self.host.handle().prefers_availability() {
+            return Some(STARTUP_GRACE);
+        }
+        // Nodes that start together need a moment, whatever the repair delay is.
+        Some(limit.max(STARTUP_GRACE))
     }
 
     /// Asks each member once for the last positions of its logs.

@@ -165,8 +165,12 @@ impl Program for Kv {
             .repair_delay(self.shape.repair_delay)
             .scrub_interval(self.shape.scrub_interval)
             .store_memory(self.shape.store_memory)
-            .lock_grace(LOCK_TTL)
-            .expect(self.shape.expect);
+            .lock_grace(LOCK_TTL);
+        let options = if process.has_default_bootstrap() {
+            options
+        } else {
+            options.expect(self.shape.expect)
+        };
         let options = match self.shape.balance {
             BalanceMode::Off => options,
             mode => tenants::balanced(options, mode),

@@ -144,7 +144,7 @@ impl World {
         if let Some(state) = self
             .oracle
             .newest()
-            .filter(|_| self.shared.has_lasting_faults || self.shared.has_slow_node)
+            .filter(|_| self.shared.has_lasting_faults)
         {
             self.lasting.was_awaited |= state
                 .alarms()

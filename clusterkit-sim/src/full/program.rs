@@ -15,11 +15,13 @@ use clusterkit::disk::Directory;
 use clusterkit::hooks::Subscriber;
 use clusterkit::options::{Entropy, Environment, Execution, Profile};
 use clusterkit::{ClusterKit, Options};
+use clusterkit_core::config::ClusterConfig;
 use clusterkit_core::id::PartitionId;
 use clusterkit_core::node::Node;
 use clusterkit_http::net::Network;
 use tokio::sync::watch;
 
+use super::bootstraps::Seeding;
 use super::clock::{SimClock, TaskTrap, WallShift};
 use super::durability::Excuses;
 use super::fabric::Fabric;
@@ -152,6 +154,8 @@ pub(super) struct Shared {
     pub(super) has_lasting_faults: bool,
     /// Whether the run begins with a node that the cluster must bypass.
     pub(super) has_slow_node: bool,
+    /// See [`Fault::DefaultBootstrap`](crate::Fault::DefaultBootstrap).
+    pub(super) seeding: Option<Seeding>,
     /// Whether the machines are distant from each other for a while.
     pub(super) has_latency: bool,
     /// Whether a disk is full for a while.
@@ -342,7 +346,7 @@ impl Process {
             .ephemeral(self.shared.platform == Some(Platform::Deployment))
             .check_every_write(true)
             .join_timeout(JOIN_TIMEOUT);
-        if !self.may_form {
+        if !self.may_form && self.shared.seeding.is_none() {
             options = options.bootstrap(false);
         }
         if self.shared.platform.is_some() {
@@ -354,10 +358,15 @@ impl Process {
             options = options.machine(format!("machine-{machine}"));
         }
         if self.shared.is_on_etcd {
-            options = options.control_plane(super::etcd::control_plane(self.network()));
+            let etcd = super::etcd::control_plane(self.network());
+            options = options
+                .control_plane(etcd)
+                .cluster_name(ClusterConfig::default().name);
         }
-        // The guarantee that one bad disk costs no write needs this setting.
-        if !self.shared.has_lasting_faults && !self.shared.has_slow_node {
+        if self.shared.has_lasting_faults {
+            // No operator gives up the nodes that stay down.
+            options = options.await_replicas(false);
+        } else if self.shared.platform == Some(Platform::Deployment) && !self.shared.has_slow_node {
             options = options.await_replicas(true);
         }
         if self.shared.uses_names {
@@ -372,6 +381,9 @@ impl Process {
         let seeds = match self.lists {
             // The log in etcd names the members, so users give no seeds.
             _ if self.shared.is_on_etcd => Vec::new(),
+            _ if self.shared.seeding == Some(Seeding::FirstHasNone) && self.number == 1 => {
+                Vec::new()
+            }
             SeedLists::OneName => vec![format!("{CLUSTER_NAME}:{HTTP_PORT}")],
             lists => lists.written(&self.seeds, &self.address(HTTP_PORT)),
         };
@@ -397,6 +409,11 @@ impl Process {
     /// As [`SimClient::is_closing`].
     pub(super) fn is_closing(&self) -> bool {
         self.shared.closing.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether the nodes have neither `expect` nor `bootstrap(false)`.
+    pub(super) fn has_default_bootstrap(&self) -> bool {
+        self.shared.seeding.is_some()
     }
 
     /// Returns whether the run has a secured cluster.

@@ -17,14 +17,11 @@ const BEGIN: Duration = Duration::from_millis(2_500);
 /// For so long, no other fault begins.
 const UNDISTURBED: Duration = Duration::from_secs(11);
 
-/// The nodes of such a run give up the wait for a replica, so a disk that goes back in time could cost writes.
-const UNSUITABLE: [FaultKind; 2] = [FaultKind::LoseWalEnd, FaultKind::MixedProfiles];
-
 /// Returns `drawn`, in some runs postponed until a node has been slow for a while.
 pub(super) fn draw(rng: &mut Rng, nodes: u32, drawn: FaultSchedule) -> FaultSchedule {
     let is_unsuitable = |scheduled: &ScheduledFault| {
         is_scripted(scheduled)
-            || UNSUITABLE.contains(&scheduled.fault.kind())
+            || scheduled.fault.kind() == FaultKind::MixedProfiles
             || matches!(scheduled.fault, Fault::Restart { older: true, .. })
     };
     if nodes < 3 || drawn.faults().iter().any(is_unsuitable) || !rng.chance(SLOW_PERMILLE) {

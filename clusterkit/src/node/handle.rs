@@ -93,16 +93,19 @@ impl NodeHandle {
         self.0.inner.delays.needs_fsync(self.0.now())
     }
 
-    /// Returns how long a primary waits for a replica to compare its log with, `None` if there is no limit.
+    /// Returns how long a primary waits for one of the `missing` replicas to compare its log with, `None` if there is no limit.
     #[must_use]
-    pub fn replica_wait_limit(&self) -> Option<Duration> {
+    pub fn replica_wait_limit(&self, missing: &[RaftId]) -> Option<Duration> {
         // The log may not have the setting of this process yet.
         let is_limited = self.0.inner.settings.application.awaits_replicas != Some(true);
-        self.0
-            .log_view()
-            .state
-            .replica_wait_limit()
-            .filter(|_| is_limited)
+        let limit = self.0.log_view().state.replica_wait_limit(missing);
+        limit.filter(|_| is_limited)
+    }
+
+    /// Returns whether that wait has a limit for every replica.
+    #[must_use]
+    pub fn prefers_availability(&self) -> bool {
+        self.0.log_view().state.prefers_availability()
     }
 
     /// Ends that wait for the primaries of these epochs. The state shows whether that has succeeded.

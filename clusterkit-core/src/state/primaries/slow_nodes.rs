@@ -84,9 +84,9 @@ impl ClusterState {
         if self.data(RESTORE_KEY).is_some() {
             return Some("a restore needs all replicas");
         }
-        // After a power failure, one of two in-sync replicas would wait for the other one without an end.
-        (self.replica_wait_limit().is_none() && self.has_durable_data())
-            .then_some("repair is paused, or CLUSTERKIT_AWAIT_REPLICAS is not false")
+        // After a power failure, one of two in-sync replicas could not give the other one up.
+        (!self.may_give_up_replicas() && self.has_durable_data())
+            .then_some("repair is paused, or CLUSTERKIT_AWAIT_REPLICAS is true")
     }
 
     /// Returns the live replicas of `id` that are in sync, or that return to the ISR as soon as they are needed.

@@ -1,9 +1,9 @@
 //! The end of the wait for a replica that is down.
 //!
 //! After a crash, a primary of `clusterkit-replica` compares its log with another complete one, because its disk may have
-//! lost the last writes. That is unlikely, while the outage is certain. So the primary may give the missing replicas up,
-//! which counts as a loss: the status has an alarm, and a replica that returns with more writes sets them aside.
-//! If all of them return with nothing more, the alarm ends.
+//! lost the last writes. By default it waits until that replica returns or is removed. If the replica is ephemeral, or a node
+//! has chosen availability, the primary gives it up, which counts as a loss:
+//! the status has an alarm, and a replica that returns with more writes sets them aside. If all of them return with nothing more, the alarm ends.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -15,18 +15,49 @@ use crate::pause::Work;
 use crate::planted;
 use crate::state::ClusterState;
 use crate::state::change::Change;
+use crate::state::replay::AWAITS_BY_DEFAULT;
+
+/// How long an ephemeral node is awaited at most, because its process may be restarted in place.
+const EPHEMERAL_WAIT: Duration = Duration::from_secs(10);
 
 impl ClusterState {
-    /// Returns how long a primary waits for such a replica, `None` if there is no limit. If the settings of the members
-    /// differ, the one that cannot lose a write applies.
+    /// Returns how long a primary waits for the replicas on the nodes `missing`, `None` if there is no limit.
     #[must_use]
-    pub fn replica_wait_limit(&self) -> Option<Duration> {
-        planted!(AwaitReplicaForever => return None);
+    pub fn replica_wait_limit(&self, missing: &[RaftId]) -> Option<Duration> {
+        if !self.may_give_up_replicas() {
+            return None;
+        }
+        let repair_delay = Duration::from_millis(self.config.repair_delay_ms);
+        planted!(GivesUpReplicaUnasked => return Some(repair_delay));
+        let is_ephemeral = |node: &RaftId| {
+            self.departure_of(*node)
+                .is_some_and(|departure| !departure.may_return())
+        };
+        if missing.iter().all(is_ephemeral) {
+            return Some(repair_delay.min(EPHEMERAL_WAIT));
+        }
+        self.prefers_availability().then_some(repair_delay)
+    }
+
+    /// Returns whether primaries give up every replica that stays down.
+    #[must_use]
+    pub fn prefers_availability(&self) -> bool {
+        self.awaits_replicas() == Some(false)
+    }
+
+    /// If the settings of the members differ, the one that cannot lose a write applies.
+    fn awaits_replicas(&self) -> Option<bool> {
         let reports = self.application.reports.values();
         let settings = reports.filter_map(|(_, report)| report.awaits_replicas);
-        let is_unlimited = settings.max().unwrap_or(!self.gives_up_replicas);
-        (!is_unlimited && !self.is_paused(Work::Repair))
-            .then(|| Duration::from_millis(self.config.repair_delay_ms))
+        settings.max()
+    }
+
+    /// Returns whether `apply` accepts that a primary gives replicas up.
+    pub(in crate::state) fn may_give_up_replicas(&self) -> bool {
+        planted!(AwaitReplicaForever => return false);
+        let is_default = self.gives_up_replicas || self.feature_level >= AWAITS_BY_DEFAULT;
+        let is_allowed = self.awaits_replicas().map_or(is_default, |awaits| !awaits);
+        is_allowed && !self.is_paused(Work::Repair)
     }
 
     /// Marks the replicas of `partitions` that are down as diverged, so that no primary waits for them.
@@ -35,7 +66,7 @@ impl ClusterState {
         partitions: &[(PartitionId, Epoch)],
         change: &mut Change,
     ) {
-        if self.replica_wait_limit().is_none() {
+        if !self.may_give_up_replicas() {
             return;
         }
         for &(id, epoch) in partitions {

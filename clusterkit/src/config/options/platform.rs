@@ -55,10 +55,12 @@ impl Options {
         })
     }
 
-    /// Sets whether a primary of `clusterkit-replica` waits without a limit for a replica that is down, when a crash may have
-    /// cost it the last writes. With `false`, it continues after the [repair delay](Self::repair_delay), and raises the alarm
-    /// `data_loss`. Default: `false` in a cluster that began at feature level 10 or later, otherwise `true`. The setting of
-    /// one member applies to the whole cluster, and `true` wins.
+    /// Sets how long a primary of `clusterkit-replica` waits for a replica that is down, when a crash may have cost it the last
+    /// writes. By default, it waits until that node returns or is removed, unless the node is [ephemeral](Self::ephemeral).
+    ///
+    /// With `false`, it continues after the [repair delay](Self::repair_delay), and raises the alarm `data_loss`. With `true`,
+    /// it also waits for an ephemeral node, and no slow node leaves the ISR. The setting of one member applies to the whole
+    /// cluster, and `true` wins.
     pub const fn await_replicas(mut self, is_unlimited: bool) -> Self {
         self.application.awaits_replicas = Some(is_unlimited);
         self

@@ -212,7 +212,7 @@ variables! {
         |options, value| options.kubernetes(value.is_true()?);
     "CLUSTERKIT_EPHEMERAL" "true|false" "Whether the node will not return: it leaves the cluster on SIGTERM, and is replaced at once after a crash",
         |options, value| options.ephemeral(value.is_true()?);
-    "CLUSTERKIT_AWAIT_REPLICAS" "true|false" "Whether a primary that may have lost writes in a crash waits for another replica beyond the repair delay. Default: false in a new cluster",
+    "CLUSTERKIT_AWAIT_REPLICAS" "true|false" "With false, a primary that may have lost writes in a crash waits for another replica only for the repair delay. With true, it also waits for an ephemeral node",
         |options, value| options.await_replicas(value.is_true()?);
     "CLUSTERKIT_FORGET_DELAY_MS" "MS" "How long a member without data may be down before the cluster forgets it. Default: 3600000",
         |options, value| options.forget_delay(value.millis()?);
