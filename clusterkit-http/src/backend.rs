@@ -274,6 +274,11 @@ pub trait Backend: Send + Sync + 'static {
     /// Returns whether this node is in contact with a quorum. Without one, the leader that it knows may be stale.
     fn has_quorum(&self) -> bool;
 
+    /// Returns whether the cluster of this node has formed beside an older one, which has the data.
+    fn is_in_second_cluster(&self) -> bool {
+        false
+    }
+
     /// Returns whether this node has had no contact with a quorum for longer than an election takes.
     fn is_cut_off(&self) -> bool {
         false

@@ -1,5 +1,6 @@
 //! Plants each bug of `table`, and searches for a seed in which its check finds it.
 
+mod defaults;
 mod isolation;
 mod mistakes;
 mod objects;

@@ -29,8 +29,12 @@ pub const IDENTIFY_LIMIT: Duration = Duration::from_secs(1);
 pub const RETURN_LIMIT: Duration = Duration::from_millis(300);
 
 /// How often a member that knows a leader contacts the addresses at which no live member is known. A node that knows no
-/// other node may have started there, also on an empty disk in place of a member.
+/// other node may have started there.
 pub const GREET_EVERY: Duration = Duration::from_secs(5);
+
+/// How often members greet the address of a member that is down or fails their requests. A node that has started there on an
+/// empty disk must hear of its cluster within [`LISTEN`](super::joining::LISTEN).
+pub const GREET_MISSING_EVERY: Duration = Duration::from_millis(150);
 
 /// How long a member may take to answer a report or a probe, in report intervals.
 pub(super) const ANSWER_INTERVALS: u32 = 3;

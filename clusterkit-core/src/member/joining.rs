@@ -18,7 +18,8 @@
 //! clusters are never both settled.
 //!
 //! More nodes than expected may start later, while the members of an existing cluster are stopped.
-//! So no cluster is bootstrapped while enough seeds are unreachable to have bootstrapped one.
+//! So no cluster is bootstrapped while enough seeds are unreachable to have bootstrapped one. Without a number of expected
+//! nodes, one unreachable seed is enough for that, and a node first waits for [`LISTEN`].
 
 mod bootstrap;
 mod greeting;
@@ -46,7 +47,11 @@ pub const HOLD: Duration = Duration::from_secs(8);
 /// The maximum age of a backer's response when a cluster is bootstrapped, counted from the request.
 pub const ANSWER_VALID: Duration = Duration::from_secs(4);
 
-/// How long a node without a number of expected nodes waits for unreachable seeds.
+/// How long a node waits before a bootstrap that no majority protects. A cluster that has lost this node greets its address
+/// several times meanwhile: see [`GREET_MISSING_EVERY`](super::GREET_MISSING_EVERY).
+pub const LISTEN: Duration = Duration::from_millis(600);
+
+/// How long a node that expects no other one waits for unreachable seeds.
 pub const LOOK_AROUND: Duration = Duration::from_secs(3);
 
 /// How long a silent node still counts after its last message.
@@ -65,8 +70,10 @@ pub const KNOWN_MAX: usize = 64;
     reason = "built by the driver, which knows every field"
 )]
 pub struct Rules {
-    /// The number of nodes expected in a new cluster. 0 and 1 set no expectation.
+    /// The number of nodes expected in a new cluster. With 0, all seeds must respond.
     pub expect: usize,
+    /// Whether the node waits for [`LISTEN`], because a cluster may know its address.
+    pub listens: bool,
     /// Whether the node must (`true`) or must not (`false`) bootstrap the cluster. `None` leaves it
     /// open.
     pub bootstrap: Option<bool>,
@@ -106,8 +113,6 @@ pub enum Next {
 pub struct ClusterSearch {
     me: Peer,
     rules: Rules,
-    /// See [`Self::needs_seed_majority`].
-    needs_seed_majority: bool,
     /// The previous process on this data directory.
     last: Incarnation,
     cluster: Option<ClusterId>,
@@ -191,7 +196,6 @@ impl ClusterSearch {
         Self {
             me,
             rules,
-            needs_seed_majority: false,
             last,
             cluster,
             settled,
@@ -221,13 +225,6 @@ impl ClusterSearch {
             is_partial: false,
             founders_asked: BTreeSet::new(),
         }
-    }
-
-    /// Sets whether more nodes must agree on a bootstrap than seeds are unreachable. By default, they need not.
-    #[must_use]
-    pub const fn needs_seed_majority(mut self, is_needed: bool) -> Self {
-        self.needs_seed_majority = is_needed;
-        self
     }
 
     /// Adds addresses of nodes that were known before this search. They are contacted besides the

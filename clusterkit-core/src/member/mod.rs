@@ -65,8 +65,9 @@ use stragglers::LAG_LEASES;
 pub use crate::model::clocks::Time;
 pub use addresses::Addresses;
 pub use io::{
-    CorrelationId, GREET_EVERY, IDENTIFY_LIMIT, Input, MemberSettings, MemberView, Note, Output,
-    Participation, PeerReply, PeerRequest, RETURN_LIMIT, Receiver, RequestId,
+    CorrelationId, GREET_EVERY, GREET_MISSING_EVERY, IDENTIFY_LIMIT, Input, MemberSettings,
+    MemberView, Note, Output, Participation, PeerReply, PeerRequest, RETURN_LIMIT, Receiver,
+    RequestId,
 };
 pub use join_client::{ANSWER_LIMIT, Admission, Ask, JoinClient, NoReply, ROUND_PAUSE};
 

@@ -562,5 +562,5 @@ async fn one_of_three_seeds_does_not_bootstrap_a_cluster_alone() {
         .fold(options, |options, seed| options.join(seed.address()));
     let refusal =
         clusterkit::error::describe(&clusterkit::ClusterKit::start(options).await.unwrap_err());
-    assert!(refusal.contains("EXPECT=1"), "{refusal}");
+    assert!(refusal.contains("set EXPECT"), "{refusal}");
 }

@@ -102,6 +102,8 @@ impl Default for ApiLimits {
 /// The `endpoint` label of all application paths in metrics.
 const APPLICATION_LABEL: &str = "program";
 
+const NOT_JOINED: &str = "this node has not joined a cluster yet";
+
 /// Paths below these belong to the cluster, also those that do not exist yet.
 const RESERVED: &[&str] = &["/v1/", PEER_PATH];
 
@@ -267,6 +269,13 @@ impl ClusterApi {
         if let Some(known) = known.or_else(|| is_new.then(|| endpoint.alias_parameters())) {
             params::check(request, known)?;
         }
+        let has_data = matches!(
+            endpoint,
+            Endpoint::Data(_) | Endpoint::DataList | Endpoint::AllData | Endpoint::Call(_)
+        );
+        if has_data {
+            self.refuse_in_second_cluster()?;
+        }
         match endpoint {
             Endpoint::Health => Ok(legacy::health()),
             Endpoint::Ready => self.ready(request),
@@ -353,10 +362,12 @@ impl ClusterApi {
     /// Returns the control plane and its current view. Fails while this node has no cluster.
     fn formed(&self) -> Result<Formed, Problem> {
         let refused = |what: &str| Problem::new(ProblemCode::NotReady, what);
-        let control = self
-            .backend
-            .control()
-            .ok_or_else(|| refused("this node has not joined a cluster yet"))?;
+        let control = self.backend.control().ok_or_else(|| {
+            // A starting node says for whom it waits.
+            let waits_for = self.backend.unready_because();
+            let waits_for = waits_for.filter(|reason| reason.starts_with(NOT_JOINED));
+            refused(waits_for.as_deref().unwrap_or(NOT_JOINED))
+        })?;
         let view = control.view();
         if view.state.cluster().is_none() {
             return Err(refused(
@@ -364,6 +375,14 @@ impl ClusterApi {
             ));
         }
         Ok(Formed { control, view })
+    }
+
+    fn refuse_in_second_cluster(&self) -> Result<(), Problem> {
+        if !self.backend.is_in_second_cluster() {
+            return Ok(());
+        }
+        let message = "this node is in a second cluster, and the data is in the first one: run `clusterkit status`";
+        Err(Problem::new(ProblemCode::NotReady, message))
     }
 
     /// Returns how many replicas each node should hold. Cached per topology, because it needs the input of a whole
@@ -546,7 +565,10 @@ impl Handler for ClusterApi {
                 .check_origin(head)
                 .and_then(|()| self.check_access(head, Some(&Endpoint::Manifest)))
                 .map(|()| 0),
-            Some(_) => self.check_access(head, None).map(|()| 0),
+            Some(_) => self
+                .check_access(head, None)
+                .and_then(|()| self.refuse_in_second_cluster())
+                .map(|()| 0),
             None => self.admit(head),
         };
         let limit = admitted.map_err(|problem| {

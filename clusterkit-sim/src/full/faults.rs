@@ -381,6 +381,7 @@ impl World {
             | Fault::MemoryLimit { .. }
             | Fault::Bulk { .. }
             | Fault::DefaultProfile {}
+            | Fault::DefaultBootstrap { .. }
             | Fault::MixedBuilds {}
             | Fault::Mistake { .. }
             | Fault::RestoreMajority {}

@@ -27,6 +27,7 @@
 mod accidents;
 mod answers;
 mod availability;
+mod bootstraps;
 mod builds;
 mod bulk;
 mod clock;

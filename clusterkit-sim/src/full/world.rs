@@ -15,6 +15,7 @@ use clusterkit_core::event::Event;
 use clusterkit_core::id::{Incarnation, RaftId};
 use clusterkit_core::lease::LeaseTerms;
 
+use super::bootstraps::{self, Seeding};
 use super::clock::WallShift;
 use super::durability::{DESTROY_DATA, Damage, Durability};
 use super::etcd;
@@ -195,6 +196,10 @@ impl World {
         if !cast.has_store {
             unwanted.extend(STORES.iter().chain(&[FaultKind::Damage]));
         }
+        let faults = faults.or_else(|| {
+            let is_suitable = cast.serves_records && cast.has_store && !cast.is_on_etcd;
+            bootstraps::draw(&mut root.split("bootstraps"), count).filter(|_| is_suitable)
+        });
         let faults = faults.unwrap_or_else(|| {
             let mut drawn = draw_faults(&root, count, zones, &unwanted);
             if cast.has_accidents {
@@ -245,6 +250,7 @@ impl World {
             cast
         };
         let platform = Platform::of(&faults).filter(|_| count >= 3);
+        let seeding = Seeding::of(&faults);
         let fabric = Arc::new(Fabric::new(root.split("network")));
         let clocks_are_kept = faults.faults().iter().all(|scheduled| {
             !matches!(scheduled.fault, Fault::Drift { ppm, .. } if ppm.unsigned_abs() > LeaseTerms::SLEW_PPM)
@@ -276,6 +282,7 @@ impl World {
             has_lasting_faults: cast.serves_records && faults.has(FaultKind::Stay),
             has_slow_node: cast.serves_records
                 && super::slow_nodes::SlowFault::of(&faults).is_some(),
+            seeding,
             uses_names: faults.has(FaultKind::DnsOutage),
             notes: Mutex::default(),
         });
@@ -316,9 +323,10 @@ impl World {
             has_cancelled: false,
             moves: 0,
             formed: false,
-            lists: match platform {
-                Some(_) => SeedLists::OneName,
-                None => SeedLists::ALL[root.split("seeds").index(SeedLists::ALL.len())],
+            lists: match (platform, seeding) {
+                (Some(_), _) => SeedLists::OneName,
+                (None, Some(seeding)) => seeding.lists(),
+                (None, None) => SeedLists::ALL[root.split("seeds").index(SeedLists::ALL.len())],
             },
         };
         for number in 1..=count {

@@ -7,7 +7,7 @@
 use clusterkit_sim::Checker;
 
 use super::row::{Row, core, etcd, full};
-use super::{isolation, mistakes, objects, scenes, status};
+use super::{defaults, isolation, mistakes, objects, scenes, status};
 
 /// Returns all rows.
 pub(super) fn rows() -> impl Iterator<Item = &'static Row> {
@@ -17,6 +17,7 @@ pub(super) fn rows() -> impl Iterator<Item = &'static Row> {
         status::TABLE,
         isolation::TABLE,
         mistakes::TABLE,
+        defaults::TABLE,
     ]
     .into_iter()
     .flatten()

@@ -565,6 +565,11 @@ faults! {
     }
     /// The nodes have the default profile, `lan`, in place of `fast`, from the start of the run. Only at the level `full`.
     DefaultProfile = "default-profile" {}
+    /// The nodes have neither `expect` nor `bootstrap(false)`, from the start of the run. Only at the level `full`, with `kv`.
+    DefaultBootstrap = "default-bootstrap" {
+        /// Whether the first node has no seeds, and the others have only that one. Otherwise all nodes have all seeds.
+        seedless: bool,
+    }
     /// The current faults stay until every partition serves, except for those of a quorum that has the data. So do the
     /// settings of the operator. Only at the level `full`, with `kv`.
     Stay = "stay" {}

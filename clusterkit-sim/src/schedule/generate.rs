@@ -81,7 +81,7 @@ const RESTORES_PERMILLE: u32 = 40;
 /// Damaged files and reset connections, each with their own source of randomness.
 const DAMAGES: &[FaultKind] = &[FaultKind::Damage];
 /// The kinds that only the scenes of the full level draw.
-const STAGED: [FaultKind; 17] = [
+const STAGED: [FaultKind; 18] = [
     FaultKind::Bulk,
     FaultKind::TaskDies,
     FaultKind::DeleteDirectory,
@@ -90,6 +90,7 @@ const STAGED: [FaultKind; 17] = [
     FaultKind::Policy,
     FaultKind::Stay,
     FaultKind::DefaultProfile,
+    FaultKind::DefaultBootstrap,
     FaultKind::Platform,
     FaultKind::Latency,
     FaultKind::MixedBuilds,
@@ -422,6 +423,7 @@ impl Drawing<'_> {
             | FaultKind::WrongClock
             | FaultKind::MixedProfiles
             | FaultKind::DefaultProfile
+            | FaultKind::DefaultBootstrap
             | FaultKind::Stay
             | FaultKind::SlowLink
             | FaultKind::Policy

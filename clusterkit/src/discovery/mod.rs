@@ -4,6 +4,7 @@
 //! node repeats the search while it knows no leader, so that members find each other even if all their addresses have
 //! changed.
 
+mod missing;
 mod rejoin;
 mod second_cluster;
 
@@ -68,6 +69,7 @@ pub(crate) struct Discovery {
 pub(crate) async fn run(discovery: Arc<Discovery>) {
     tokio::select! {
         () = discovery.maintain_contact() => {}
+        () = discovery.greet_missing() => {}
         () = discovery.refresh_names() => {}
         () = discovery.local.stop.cancelled() => {}
     }
@@ -305,7 +307,6 @@ impl Discovery {
             let left = greets_at.saturating_since(self.clock.now());
             // The state may change all the time.
             if tokio::time::timeout(left, changed).await.is_err() || left.is_zero() {
-                // A node that has lost its disk may have no seed but itself. This greeting is how it finds the cluster.
                 let mut members: Vec<_> = view.state.nodes().collect();
                 members.order_by_key(|node| node.status.is_live());
                 let address = |node: &Arc<Node>| self.transport.peer(node).address;

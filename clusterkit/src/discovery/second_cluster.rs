@@ -1,6 +1,6 @@
 //! Notices that members of one cluster have started on empty directories, and have bootstrapped a second one.
 //!
-//! The younger cluster would report acknowledged data as missing, so it is not ready for as long as it hears of the older
+//! The younger cluster would report acknowledged data as missing, so it serves nothing for as long as it hears of the older
 //! one. Node ids alone prove nothing, because unrelated clusters often use the same ones: the addresses must match too.
 
 use std::sync::Arc;
@@ -101,6 +101,9 @@ impl Discovery {
                 .with_next(way_back)
         };
         self.show(notice);
+        if is_younger {
+            self.local.set_in_second_cluster(true);
+        }
         true
     }
 

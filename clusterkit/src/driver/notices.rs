@@ -100,6 +100,11 @@ impl Inner {
             starved_since = self.is_starved().then(|| starved_since.unwrap_or(now));
             self.show_starvation(now.saturating_since(starved_since.unwrap_or(now)));
             let notices = self.own_notices(&view.state);
+            let reported = view.state.notices().map(|(_, notice)| notice);
+            let is_unready = reported
+                .chain(&notices)
+                .any(|notice| notice.impact == Impact::Unready);
+            self.local.set_in_second_cluster(is_unready);
             let refresh = REFRESH.max(Duration::from_secs(view.state.nodes().len() as u64));
             self.alarms.notices.send_if_modified(|released| {
                 let kind = |notice: &Notice| (Arc::clone(&notice.kind), notice.impact);

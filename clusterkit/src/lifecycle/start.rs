@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::id::{DiskId, Incarnation, NodeId};
-use clusterkit_core::member::joining::{ClusterSearch, Peer, Rules};
+use clusterkit_core::member::joining::{ClusterSearch, LISTEN, Peer, Rules};
 use clusterkit_core::node::NodeSpec;
 use clusterkit_core::text::{canonical_name, shell_word};
 use clusterkit_http::server::RunningServer;
@@ -277,13 +277,17 @@ fn search(
         raft_id: identity.raft_id,
         address: Arc::from(spec.peer_address()),
     };
+    // No cluster knows a port that the system has just chosen.
+    let has_known_address = settings.listen.port != 0
+        || settings.advertise.is_some()
+        || settings.peer_address.is_some();
     let rules = Rules {
         expect: settings.expect,
+        listens: has_known_address && settings.join_timeout > 2 * LISTEN,
         bootstrap: settings.bootstrap,
         cluster_name: settings.fixed.cluster_name.clone(),
     };
     ClusterSearch::new(me, last, identity.cluster, identity.settled, rules, now)
-        .needs_seed_majority(settings.expect == 0)
 }
 
 async fn open_storage(settings: &Settings) -> Result<Arc<dyn Storage>, StartError> {

@@ -22,6 +22,7 @@ pub(crate) struct LocalNode {
     pub(crate) phase: watch::Sender<Phase>,
     /// Whether this process is no longer a member.
     is_over: AtomicBool,
+    is_in_second_cluster: AtomicBool,
     /// Cancelled when the application can no longer hand its data over, so that a shutdown must not wait for that.
     pub(crate) cannot_leave: CancellationToken,
     /// Cancelled when this node begins to stop: it is no longer ready.
@@ -65,6 +66,7 @@ impl LocalNode {
             started,
             phase: watch::Sender::new(Phase::Starting),
             is_over: AtomicBool::new(false),
+            is_in_second_cluster: AtomicBool::new(false),
             cannot_leave: CancellationToken::new(),
             stopping: CancellationToken::new(),
             handed_over: CancellationToken::new(),
@@ -94,6 +96,15 @@ impl LocalNode {
 
     fn identity_lock(&self) -> MutexGuard<'_, Identity> {
         self.identity.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns whether a member has met an older cluster with the same members. This node then serves nothing.
+    pub(crate) fn is_in_second_cluster(&self) -> bool {
+        self.is_in_second_cluster.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn set_in_second_cluster(&self, is_in: bool) {
+        self.is_in_second_cluster.store(is_in, Ordering::SeqCst);
     }
 
     pub(crate) fn set_phase(&self, phase: Phase) {

@@ -3,7 +3,8 @@
 //! `clusterkit_core::member::Addresses` has the rules. Every request to a member goes through [`Routes`],
 //! which uses the newer address until the Raft log contains it, and the transport that the options select.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -26,6 +27,8 @@ use non_structural_derive::non_structural_derive;
 pub(crate) struct Routes {
     sender: Sender,
     found: RwLock<Addresses>,
+    /// The members that have failed a request since [`Self::take_failed`].
+    failed: Mutex<BTreeSet<RaftId>>,
 }
 
 #[derive(Debug)]
@@ -51,6 +54,7 @@ impl Routes {
         Self {
             sender,
             found: RwLock::default(),
+            failed: Mutex::default(),
         }
     }
 
@@ -97,6 +101,10 @@ impl Routes {
         found.catch_up(state);
     }
 
+    pub(crate) fn take_failed(&self) -> BTreeSet<RaftId> {
+        std::mem::take(&mut self.failed.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
     /// Returns the current process of `node` and where peers reach it, as far as known.
     pub(crate) fn peer(&self, node: &Node) -> Peer {
         let found = self.found.read().unwrap_or_else(PoisonError::into_inner);
@@ -122,8 +130,10 @@ impl Transport for Routes {
             Sender::Grpc(grpc) => grpc,
             Sender::Custom(custom) => custom,
         };
-        transport
-            .send(found.as_ref().unwrap_or(to), kind, body)
-            .await
+        let sent = transport.send(found.as_ref().unwrap_or(to), kind, body);
+        sent.await.inspect_err(|_| {
+            let mut failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
+            failed.extend(to.raft_id);
+        })
     }
 }

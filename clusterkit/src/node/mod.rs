@@ -250,7 +250,8 @@ impl ClusterKit {
     #[must_use]
     pub fn is_primary(&self, partition: PartitionId) -> bool {
         let view = self.view();
-        let needs_lease = view.state.config().strict_lease;
+        let needs_lease =
+            view.state.config().strict_lease || self.inner.local.is_in_second_cluster();
         view.topology.is_primary(partition) && (!needs_lease || self.ownership(partition).is_ok())
     }
 

@@ -197,7 +197,10 @@ impl OwnershipManager {
         proof: impl Fn(&LeaseView, &ClusterState, Instant) -> Result<T, NoToken>,
     ) -> Result<T, NoToken> {
         // An owner stamps and expires data, so it must have compared its clock.
-        if self.is_down.load(Ordering::SeqCst) || !self.clock.is_checked() {
+        if self.is_down.load(Ordering::SeqCst)
+            || !self.clock.is_checked()
+            || self.local.is_in_second_cluster()
+        {
             return Err(NoToken::LeaseExpired);
         }
         loop {
@@ -309,7 +312,8 @@ impl OwnershipManager {
             return false;
         };
         let is_down = self.is_down.load(Ordering::SeqCst);
-        let may_serve = self.local.phase() <= Phase::Member && !is_down;
+        let may_serve =
+            self.local.phase() <= Phase::Member && !is_down && !self.local.is_in_second_cluster();
         may_serve
             && match record.primary {
                 Some(primary) => primary == me,

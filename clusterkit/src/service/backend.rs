@@ -183,6 +183,10 @@ impl Backend for NodeBackend {
         }
     }
 
+    fn is_in_second_cluster(&self) -> bool {
+        self.inner.local.is_in_second_cluster()
+    }
+
     fn unready_because(&self) -> Option<String> {
         // Not part of `is_ready`: an application may wait for that before it continues the restore.
         let restoring = || {

@@ -11,6 +11,7 @@ use clusterkit::cluster::NodeStatus;
 use clusterkit::error::StartError;
 use clusterkit::options::Environment;
 use clusterkit::{ClusterKit, Options};
+use clusterkit_http::client::{HttpClient, HttpRequest};
 use clusterkit_http::net::{BoxStream, Destination, Listener, Network, Proof, TcpNetwork};
 use futures_util::future::join_all;
 use tempfile::TempDir;
@@ -240,6 +241,50 @@ async fn the_only_seed_finds_its_cluster_again_after_it_lost_its_disk() {
     };
     assert_eq!(returned.cluster().id, second.cluster().id);
     join_all([&returned, &second, &third].map(ClusterKit::shutdown)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_first_node_without_seeds_rejoins_after_it_lost_its_disk() {
+    let mut cluster = Nodes::form(3, 8).await;
+    let first = cluster.nodes.remove(0);
+    first.shutdown().await;
+    let empty = tempfile::tempdir().unwrap();
+    let options = Options::new("node-1", first.address()).data_dir(empty.path());
+    let returned = ClusterKit::start(options).await.unwrap();
+    assert_eq!(returned.cluster().id, cluster.nodes[0].cluster().id);
+    cluster.nodes.push(returned);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn two_of_three_seeds_wait_for_the_third_and_say_so() {
+    let addresses = [(); 3].map(|()| format!("127.0.0.1:{}", free_port()));
+    let dirs = [(); 3].map(|()| tempfile::tempdir().unwrap());
+    let start = async |index: usize| {
+        let options = Options::new(format!("node-{index}"), &addresses[index]);
+        let options = options.data_dir(dirs[index].path()).partitions(8);
+        let options = addresses.iter().fold(options, Options::join);
+        ClusterKit::start(options).await.unwrap()
+    };
+    let third = async {
+        // Longer than a node ever looks around.
+        work_for(Duration::from_secs(4)).await;
+        let client = HttpClient::default();
+        for address in &addresses[..2] {
+            let response = client.send(address, HttpRequest::get("/v1/status")).await;
+            let message = response.unwrap().problem().unwrap().message;
+            assert!(message.contains(&addresses[2]), "{message}");
+        }
+        start(2).await
+    };
+    let nodes: [ClusterKit; 3] =
+        tokio::join!(Box::pin(start(0)), Box::pin(start(1)), Box::pin(third)).into();
+    assert!(
+        nodes
+            .iter()
+            .all(|node| node.cluster().id == nodes[0].cluster().id)
+    );
+    join_all(nodes.iter().map(ClusterKit::shutdown)).await;
 }
 
 /// The network of `node-1`, whose hosts file maps that name to a loopback address. It reaches no other machine.

@@ -5,7 +5,7 @@
 use alloc::format;
 use alloc::vec::Vec;
 
-use super::{ANSWER_VALID, ClusterSearch, Contact, LOOK_AROUND, Next, SEEN, SearchState};
+use super::{ANSWER_VALID, ClusterSearch, Contact, LISTEN, LOOK_AROUND, Next, SEEN, SearchState};
 use crate::id::DiskId;
 use crate::planted;
 use crate::time::Instant;
@@ -41,6 +41,24 @@ impl ClusterSearch {
             return Next::Wait(format!(
                 "the cluster of node `{node}` has stopped; if it is permanently gone, restart this node"
             ));
+        }
+        let silent = || {
+            let seeds = self.seeds.iter().filter(|(_, answered)| !**answered);
+            seeds.map(|(address, _)| &**address)
+        };
+        let needs_all_seeds = self.rules.expect == 0 && !self.insists();
+        planted!(TwoBootstraps => let needs_all_seeds = false);
+        planted!(BootstrapsWithoutSeed => let needs_all_seeds = false);
+        if needs_all_seeds && silent().next().is_some() {
+            return Next::Wait(format!(
+                "the seeds {} are unreachable and may have the cluster's data: start them, or set EXPECT to go on without them",
+                Vec::from_iter(silent()).join(", ")
+            ));
+        }
+        let listens = self.rules.listens && self.majority() == 1 && !self.insists();
+        planted!(BootstrapsUnheard => let listens = false);
+        if listens && now.saturating_since(self.begun) < LISTEN {
+            return Next::Wait("a cluster that has lost this node may still greet it".into());
         }
         let is_first = self.is_first();
         planted!(TwoBootstraps => let is_first = true);
@@ -85,10 +103,6 @@ impl ClusterSearch {
                 "{here} of {expect} expected nodes agree on the bootstrap node, {needed} are needed"
             ));
         }
-        let silent = || {
-            let seeds = self.seeds.iter().filter(|(_, answered)| !**answered);
-            seeds.map(|(address, _)| &**address)
-        };
         if needed > 1 && silent().count() >= needed {
             let silent: Vec<&str> = silent().collect();
             return Next::Wait(format!(
@@ -97,16 +111,6 @@ impl ClusterSearch {
             ));
         }
         if needed == 1 {
-            let unreachable = Vec::from_iter(silent());
-            let is_minority =
-                self.needs_seed_majority && !self.insists() && unreachable.len() >= here;
-            planted!(TwoBootstraps => let is_minority = false);
-            if is_minority {
-                return Next::Wait(format!(
-                    "the seeds {} are unreachable and may bootstrap a cluster of their own: start them, or set EXPECT=1 to go on without them",
-                    unreachable.join(", ")
-                ));
-            }
             if let Some(other) = others.iter().find(|contact| is_recent(contact.answered_at)) {
                 let other = &other.greeting.from;
                 return Next::Wait(format!(

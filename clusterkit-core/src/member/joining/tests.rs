@@ -232,8 +232,7 @@ impl Lab {
             ..Rules::default()
         };
         let cluster = disk.member.map(|(cluster, _)| cluster);
-        let joining = ClusterSearch::new(me, last, cluster, disk.settled, rules, self.now)
-            .needs_seed_majority(self.plan.expect == 0);
+        let joining = ClusterSearch::new(me, last, cluster, disk.settled, rules, self.now);
         self.nodes[node].joining = Some(joining.knowing(known));
         self.nodes[node].life += 1;
         let life = self.nodes[node].life;
@@ -757,8 +756,8 @@ fn a_node_forms_a_new_cluster_when_all_disks_of_the_one_that_it_has_met_were_rep
     assert!(end.len() == 1 && !end.contains(&None), "{:?}", lab.notes);
 }
 
-#[test]
-fn an_unreachable_seed_prevents_a_bootstrap_only_if_the_driver_asks_for_that() {
+/// Returns after how many milliseconds the node at the first address bootstraps, if no other node responds.
+fn bootstraps_alone(rules: Rules, seeds: &[Arc<str>]) -> Option<u64> {
     let me = Peer {
         node: NodeId::new("n0").unwrap(),
         disk: DiskId::from_bytes([1; 16]),
@@ -766,17 +765,58 @@ fn an_unreachable_seed_prevents_a_bootstrap_only_if_the_driver_asks_for_that() {
         raft_id: None,
         address: address(0),
     };
-    let (last, seeds) = (Incarnation::default(), [address(0), address(1)]);
-    let search = ClusterSearch::new(me, last, None, false, Rules::default(), Instant::ZERO);
-    let bootstraps = |mut search: ClusterSearch| {
-        (0..60).any(|second| {
-            let now = Instant::ZERO + Duration::from_secs(second);
-            search.begin_round(&seeds, false, now);
-            let own = search.greet(None, now);
-            search.handle_answer(&seeds[0], &own, now, now);
-            search.decide(false, now) == Next::Bootstrap
-        })
+    let last = Incarnation::default();
+    let mut search = ClusterSearch::new(me, last, None, false, rules, Instant::ZERO);
+    (0..60_000).step_by(100).find(|millis| {
+        let now = Instant::from_millis(*millis);
+        search.begin_round(seeds, false, now);
+        let own = search.greet(None, now);
+        search.handle_answer(&address(0), &own, now, now);
+        search.decide(false, now) == Next::Bootstrap
+    })
+}
+
+#[test]
+fn an_unreachable_seed_prevents_a_bootstrap_unless_one_node_is_expected() {
+    let seeds = [address(0), address(1)];
+    let expecting = |expect| Rules {
+        expect,
+        ..Rules::default()
     };
-    assert!(bootstraps(search.clone()));
-    assert!(!bootstraps(search.needs_seed_majority(true)));
+    assert_eq!(bootstraps_alone(expecting(0), &seeds), None);
+    assert_eq!(bootstraps_alone(expecting(1), &seeds), Some(3_000));
+}
+
+#[test]
+fn a_node_without_other_seeds_listens_before_it_bootstraps() {
+    let rules = Rules {
+        listens: true,
+        ..Rules::default()
+    };
+    assert_eq!(bootstraps_alone(rules.clone(), &[]), Some(600));
+    assert_eq!(bootstraps_alone(rules.clone(), &[address(0)]), Some(600));
+    let insisting = Rules {
+        bootstrap: Some(true),
+        ..rules
+    };
+    assert_eq!(bootstraps_alone(insisting, &[]), Some(0));
+}
+
+#[test]
+fn two_of_three_seeds_on_empty_disks_wait_for_the_third() {
+    let plan = Plan {
+        expect: 0,
+        ..QUIET_THREE
+    };
+    let mut lab = Lab::new(plan, &[Duration::ZERO; 3], 1);
+    let at = Duration::from_secs(10);
+    for node in 0..3 {
+        lab.plan_in(at, Event::Stop(node));
+    }
+    for node in 0..2 {
+        lab.plan_in(at, Event::Wipe(node));
+        lab.plan_in(at, Event::Start(node));
+    }
+    lab.run();
+    assert_eq!(lab.clusters.len(), 1, "{:?}", lab.notes);
 }

@@ -41,11 +41,10 @@ impl World {
         let rules = Rules {
             expect: self.settings.expected,
             bootstrap: (!disk.may_form).then_some(false),
-            cluster_name: None,
+            ..Rules::default()
         };
         let now = self.process(slot).clock.monotonic(self.now);
-        let joining = ClusterSearch::new(me, disk.active, disk.cluster, disk.settled, rules, now)
-            .needs_seed_majority(self.settings.expected == 0);
+        let joining = ClusterSearch::new(me, disk.active, disk.cluster, disk.settled, rules, now);
         Search {
             joining: joining
                 .used_by(disk.original.clone())

@@ -12,8 +12,7 @@ impl Options {
     /// nodes may have the same list, in any order, and the list may include the node itself.
     ///
     /// The node asks its seeds for a cluster to join. If no seed knows a cluster, the nodes that
-    /// have discovered each other agree on one node that bootstraps it: at once when all seeds have responded,
-    /// otherwise after 3 s, if they outnumber the unreachable seeds.
+    /// have discovered each other agree on one node that bootstraps it, when all seeds have responded.
     /// With [`expect`](Self::expect), they agree as soon as more than half of
     /// the expected nodes are present. A node that is in no seed list never bootstraps a cluster; it
     /// only joins one.
@@ -22,8 +21,8 @@ impl Options {
         self
     }
 
-    /// Sets the number of nodes that the cluster starts with. By default, the nodes that bootstrap it must outnumber
-    /// the unreachable seeds. With 1, a node ignores those after 3 s.
+    /// Sets the number of nodes that the cluster starts with. By default, nodes bootstrap only when all
+    /// seeds respond. With 1, a node ignores unreachable seeds after 3 s.
     ///
     /// With seeds, a cluster bootstraps only when more than half of these nodes agree, so a network partition cannot
     /// cause a split brain. A number below that of the starting nodes does not give this protection. Until enough nodes

@@ -346,6 +346,13 @@ async fn bootstrap(inner: &Inner) -> Result<(), StartError> {
 
 /// Records the application's versions and the write policy in the log of a new cluster. If it is secured, also the CA and the first token.
 pub(super) async fn record_bootstrap(inner: &Inner) -> Result<(), StartError> {
+    // A relative path may have led to another directory than at the last start.
+    let directory = inner.settings.directory.path();
+    let directory = std::path::absolute(&directory).unwrap_or(directory);
+    tracing::info!(
+        "bootstrapped a new cluster, because the data directory {} was empty",
+        directory.display()
+    );
     let mut report = inner.settings.application.clone();
     if !report.versions.is_empty() {
         // There is no earlier version to return to.

@@ -1,0 +1,62 @@
+//! Greets the addresses of missing members often.
+//!
+//! A node that has lost its disk may have no seed but itself. It waits for `LISTEN` before it bootstraps a cluster, and this
+//! greeting is how it finds its own one instead.
+
+use std::sync::Arc;
+
+use clusterkit_core::member::{GREET_MISSING_EVERY, IDENTIFY_LIMIT};
+use clusterkit_raft::transport::{PeerAddress, RpcKind};
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+
+use crate::discovery::Discovery;
+use crate::member::codec::encode;
+
+/// So many live members greet those that are down. One could be behind a broken link.
+const GREETERS: usize = 2;
+
+/// The most addresses in one round. The oldest members come first, because a node without seeds is usually the first one.
+const GREETED_MAX: usize = 8;
+
+impl Discovery {
+    /// Never returns.
+    pub(super) async fn greet_missing(&self) {
+        // A round does not wait for the one before it, whose request may have been lost while the machine was off.
+        let mut greetings = FuturesUnordered::new();
+        loop {
+            let pause = tokio::time::sleep(GREET_MISSING_EVERY);
+            let sending = async {
+                while greetings.next().await.is_some() {}
+                std::future::pending::<()>().await;
+            };
+            tokio::select! {
+                biased;
+                () = pause => {}
+                () = sending => {}
+            }
+            for address in self.missing_addresses() {
+                greetings.push(async move {
+                    let request = encode(RpcKind::Identify, &self.greeting(Some(&address), None));
+                    let peer = PeerAddress::seed(&*address);
+                    drop(self.identify_with(&peer, request, IDENTIFY_LIMIT).await);
+                });
+            }
+        }
+    }
+
+    /// A process may have been replaced before its node is marked down. Requests to that node then fail.
+    fn missing_addresses(&self) -> Vec<Arc<str>> {
+        let failed = self.transport.take_failed();
+        let view = self.raft.view();
+        let me = self.local.raft_id();
+        let live = view.state.nodes().filter(|node| node.status.is_live());
+        let is_greeter = live.take(GREETERS).any(|node| Some(node.raft_id) == me);
+        let missing = view.state.nodes().filter(|node| {
+            let is_down = is_greeter && !node.status.is_live();
+            Some(node.raft_id) != me && (is_down || failed.contains(&node.raft_id))
+        });
+        let addresses = missing.map(|node| self.transport.peer(node).address);
+        addresses.take(GREETED_MAX).collect()
+    }
+}
