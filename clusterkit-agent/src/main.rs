@@ -363,6 +363,7 @@ impl Agent {
         self.proxy.serve(proxy::start(
             &partitions,
             args,
+            self.proxy.address(),
             api::operator::router(Arc::clone(&partitions)),
         ));
         if let Some((api, token)) = self.api.clone() {

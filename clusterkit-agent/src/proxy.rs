@@ -62,6 +62,8 @@ struct Proxy {
     routes: Routes,
     sticky: Option<Sticky>,
     response_timeout: Option<Duration>,
+    /// Whether `--listen` is.
+    is_on_loopback: bool,
     layer: OwnerLayer,
     /// Upgraded connections. The layer closes each when its ownership ends.
     tunnels: TaskTracker,
@@ -71,6 +73,7 @@ struct Proxy {
 pub(crate) fn start(
     partitions: &Arc<Partitions>,
     args: &Args,
+    listen: SocketAddr,
     operator: Router,
 ) -> impl Fn(SocketAddr) -> Handler + use<> {
     let key = |head: &Parts| head.extensions.get::<Routed>()?.key.clone();
@@ -80,6 +83,7 @@ pub(crate) fn start(
         routes: args.routes(),
         sticky: args.sticky.clone(),
         response_timeout: args.response_timeout,
+        is_on_loopback: listen.ip().is_loopback(),
         layer: OwnerLayer::by(&partitions.node, key),
         tunnels: TaskTracker::new(),
     }));
@@ -126,6 +130,12 @@ impl Proxy {
         head: &mut Parts,
         client: Option<&Client>,
     ) -> Result<Option<HeaderValue>, Problem> {
+        if client.is_some()
+            && self.is_on_loopback
+            && let Some(reason) = self.partitions.node.foreign_origin(&head.headers)
+        {
+            return Err(Problem::forbidden(reason));
+        }
         rules::clean_request(&mut head.headers);
         if let Some(client) = client {
             client.adapt(head)?;

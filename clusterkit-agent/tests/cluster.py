@@ -90,6 +90,7 @@ class Node:
             "CLUSTERKIT_AGENT_API": f"127.0.0.1:{self.api_port}",
             "CLUSTERKIT_AGENT_TOKEN": API_TOKEN,
             "CLUSTERKIT_PARTITIONS": str(PARTITIONS),
+            "CLUSTERKIT_ALLOWED_ORIGINS": "http://shop",
         }
 
     def arguments(self):

@@ -78,10 +78,7 @@ fn router<S: KvStore>(replica: Replica<S>, limits: KvLimits) -> Result<Router, E
     let router = Router::new()
         .route("/kv/set", post(set_value).put(set_value))
         .route("/kv/get", get(get_value))
-        .route(
-            "/kv/delete",
-            get(delete_key).post(delete_key).delete(delete_key),
-        )
+        .route("/kv/delete", post(delete_key).delete(delete_key))
         .route("/kv/incr", post(increment))
         .route("/kv/stats", get(stats))
         .route("/kv/migrate", get(export_partition))
@@ -321,6 +318,18 @@ struct Document {
     key: String,
     value: String,
     ttl_ms: Option<Value>,
+}
+
+/// Any page in a browser on this machine could otherwise read and change the keys.
+async fn refuse_web_pages(
+    extract::State(cluster): extract::State<ClusterKit>,
+    request: Request,
+    next: Next,
+) -> Result<Response, Rejection> {
+    match cluster.foreign_origin(request.headers()) {
+        Some(reason) => Err((StatusCode::FORBIDDEN, reason + "\n")),
+        None => Ok(next.run(request).await),
+    }
 }
 
 /// Translates between the API of the clients and that of the handlers.
@@ -592,7 +601,17 @@ impl KvNode {
 
         // Forwarded requests arrive on the cluster port, which may be encrypted. So both ports serve the routes.
         replica.cluster().serve(replica.router(limits)?);
-        let handler = Arc::new(TowerHandler::new(replica.router(limits)?, BODY_MAX_BYTES));
+        let mut router = replica.router(limits)?;
+        if listener
+            .as_ref()
+            .is_some_and(|(bound, _)| bound.local_addr().ip().is_loopback())
+        {
+            router = router.layer(from_fn_with_state(
+                replica.cluster().clone(),
+                refuse_web_pages,
+            ));
+        }
+        let handler = Arc::new(TowerHandler::new(router, BODY_MAX_BYTES));
         let mut server_limits = ServerLimits::default();
         server_limits.connections = limits.connections_max;
         server_limits.body_budget = body_budget;

@@ -23,6 +23,10 @@ pub const STALE: &str = "x-clusterkit-stale";
 pub const NODE: &str = "x-clusterkit-node";
 /// The id of the node that forwarded a client's request.
 pub const FORWARDED: &str = "x-clusterkit-forwarded";
+/// Accompanies [`FORWARDED`]. No web page can send a header with the prefix `sec-`.
+pub const FROM_NODE: &str = "sec-clusterkit-forwarded";
+/// The escaped name of the token with which a client has sent a request for the application.
+pub const CALLER: &str = "x-clusterkit-caller";
 /// Asks the receiver of a forwarded request to pass it on, because the sender cannot reach the owner.
 pub const RELAY: &str = "x-clusterkit-relay";
 /// The address of the owner of the key, on responses with status 421, and on redirects to it.

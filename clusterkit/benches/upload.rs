@@ -51,7 +51,7 @@ async fn upload(address: &str, is_chunked: bool) {
         false => (format!("content-length: {UPLOAD_BYTES}"), "", "", ""),
     };
     let head =
-        format!("PUT /file HTTP/1.1\r\nhost: bench\r\nconnection: close\r\n{header}\r\n\r\n");
+        format!("PUT /file HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n{header}\r\n\r\n");
     let chunk = [before.as_bytes(), &CHUNK, after.as_bytes()].concat();
     let mut socket = TcpStream::connect(address).await.unwrap();
     socket.write_all(head.as_bytes()).await.unwrap();

@@ -11,8 +11,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use axum::Router;
 use axum::extract::ws::{CloseFrame, Message, WebSocket, WebSocketUpgrade, close_code};
 use axum::extract::{self, Path, Query};
+use axum::http::StatusCode;
+use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{Html, Response};
 use axum::routing::get;
+use clusterkit::ClusterKit;
 use clusterkit::id::PartitionId;
 use clusterkit_replica::{Fresh, InMemory, Options, OwnedKey, OwnerLayer, Replica, State, Write};
 use serde::{Deserialize, Serialize};
@@ -140,6 +143,18 @@ impl Chat {
     }
 }
 
+/// A page of another site could otherwise read and write the rooms.
+async fn refuse_other_sites(
+    extract::State(cluster): extract::State<ClusterKit>,
+    request: extract::Request,
+    next: Next,
+) -> Result<Response, (StatusCode, String)> {
+    match cluster.foreign_origin(request.headers()) {
+        Some(reason) => Err((StatusCode::FORBIDDEN, reason)),
+        None => Ok(next.run(request).await),
+    }
+}
+
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     clusterkit::net::raise_open_file_limit();
@@ -163,6 +178,7 @@ async fn main() -> anyhow::Result<()> {
     let users = TcpListener::bind(("127.0.0.1", port.trim().parse()?)).await?;
     // Otherwise a client that has vanished keeps its WebSocket.
     clusterkit::net::keep_alive(&users)?;
+    let app = app.layer(from_fn_with_state(cluster.clone(), refuse_other_sites));
     let server =
         axum::serve(users, app).with_graceful_shutdown(async move { cluster.left().await });
     tokio::try_join!(node.run_until_signal(), server.into_future())?;

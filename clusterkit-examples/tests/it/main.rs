@@ -178,7 +178,7 @@ async fn restart_alone(store: Medium) {
     let node = start(1, None, dir.path(), store).await;
     load(&[&node], "k", 20).await;
     assert_eq!(get(&node, "none").await, None);
-    let deleted = send(&node, HttpRequest::get("/kv/delete?key=k0")).await;
+    let deleted = send(&node, HttpRequest::post("/kv/delete?key=k0")).await;
     assert_eq!(deleted.status(), 200);
     node.shutdown().await;
     let node = start(1, None, dir.path(), store).await;
@@ -253,14 +253,18 @@ async fn the_answers_have_the_shapes_of_earlier_releases() {
         copy,
     );
     let deleted = serde_json::json!({"status": "deleted"});
-    fields(get("/kv/delete?key=user:1").await, deleted.clone());
-    fields(get("/kv/delete?key=user:1&local=1").await, deleted);
+    assert_eq!(get("/kv/delete?key=user:1").await.0, 405);
+    for path in ["/kv/delete?key=user:1", "/kv/delete?key=user:1&local=1"] {
+        let response = send(&node, HttpRequest::post(path)).await;
+        let text = String::from_utf8_lossy(response.body()).into_owned();
+        fields((response.status(), text), deleted.clone());
+    }
     let text = |text: &str| text.to_owned();
     assert_eq!(
         get("/kv/get?key=user:1").await,
         (404, text("key not found\n"))
     );
-    for path in ["/kv/get", "/kv/delete?key=", "/kv/get?key=&local=1"] {
+    for path in ["/kv/get", "/kv/get?key=&local=1"] {
         assert_eq!(get(path).await, (400, text("key required\n")), "{path}");
     }
     for path in ["/kv/get", "/kv/set", "/kv/delete"] {
@@ -278,6 +282,29 @@ async fn the_answers_have_the_shapes_of_earlier_releases() {
     assert!(String::from_utf8_lossy(refused.body()).contains("byte order mark"));
     assert_eq!(set(&node, "", "Jane").await.status(), 400);
     assert_eq!(set(&node, &"k".repeat(4_097), "Jane").await.status(), 400);
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pages_of_other_sites_are_refused_on_both_ports() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(1, None, dir.path(), Medium::Memory).await;
+    load(&[&node], "k", 1).await;
+    let requests = [
+        HttpRequest::post("/kv/set?key=k0").header("origin", "http://other.example"),
+        HttpRequest::post("/kv/delete?key=k0").header("origin", "null"),
+        HttpRequest::get("/kv/get?key=k0").header("sec-fetch-site", "cross-site"),
+    ];
+    let client = HttpClient::default();
+    for address in [node.address(), node.cluster().address()] {
+        for request in &requests {
+            let response = client.send(address, request.clone()).await.unwrap();
+            assert_eq!(response.status(), 403, "{request:?}");
+        }
+        let own = HttpRequest::get("/kv/get?key=k0").header("origin", format!("http://{address}"));
+        assert_eq!(client.send(address, own).await.unwrap().status(), 200);
+    }
+    verify(&[&node], "k", 1).await;
     node.shutdown().await;
 }
 

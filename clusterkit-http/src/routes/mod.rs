@@ -15,6 +15,7 @@ mod exposition;
 mod grpc;
 mod legacy;
 mod load;
+mod loopback;
 mod metrics;
 #[cfg(feature = "openapi")]
 mod openapi;
@@ -58,6 +59,7 @@ use crate::server::{EXEMPT_BODY_BYTES, Handler, Request, Response};
 use crate::transport::{PEER_PATH, SNAPSHOT_MAX_BYTES, uses_link};
 use crate::{DurationHistogram, Method, headers, input, trace};
 use endpoint::Endpoint;
+pub use loopback::LoopbackGuard;
 #[cfg(feature = "openapi")]
 pub use openapi::openapi;
 use permissions::Requirement;
@@ -118,6 +120,7 @@ pub struct ClusterApi {
     rendered: Arc<Rendered>,
     /// Further origins whose pages may change the cluster.
     origins: Vec<String>,
+    guard: Option<LoopbackGuard>,
     /// Whether the gRPC services for clients are served.
     #[cfg(feature = "grpc")]
     serves_grpc: bool,
@@ -158,6 +161,7 @@ impl ClusterApi {
             durations: DurationHistogram::of_requests(),
             rendered: Arc::default(),
             origins: Vec::new(),
+            guard: None,
             #[cfg(feature = "grpc")]
             serves_grpc: false,
             #[cfg(feature = "grpc")]
@@ -571,7 +575,7 @@ impl Handler for ClusterApi {
                 .map(|()| 0),
             None => self.admit(head),
         };
-        let limit = admitted.map_err(|problem| {
+        let limit = self.check_guard(head).and(admitted).map_err(|problem| {
             self.count(problem.status());
             Box::new(self.problem_response(head, problem))
         })?;

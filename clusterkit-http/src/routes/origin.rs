@@ -1,11 +1,12 @@
 //! CSRF protection: rejects changes sent by a web page of another origin.
 //!
 //! A browser lets every page send requests to `localhost` and to addresses in the local network. It names the page's
-//! site in the `Origin` header. Other clients do not set this header.
+//! site in the `Origin` header. Other clients do not set this header. `loopback` has a stricter rule for every route of an
+//! unsecured node on loopback.
 
 use std::net::IpAddr;
 
-use super::ClusterApi;
+use super::{ClusterApi, LoopbackGuard, is_peer_path};
 use crate::Method;
 use crate::api::{Problem, ProblemCode};
 use crate::server::Request;
@@ -17,6 +18,27 @@ impl ClusterApi {
     pub fn allow_origins(mut self, origins: Vec<String>) -> Self {
         self.origins = origins;
         self
+    }
+
+    /// Applies `guard` to all requests, also those for the application.
+    #[must_use]
+    pub fn guarded_by(mut self, guard: Option<LoopbackGuard>) -> Self {
+        self.guard = guard;
+        self
+    }
+
+    pub(super) fn check_guard(&self, head: &Request) -> Result<(), Problem> {
+        // Peers only post, and may know this node under any name. A browser's `POST` has an origin.
+        let is_peer = || {
+            head.method() == Method::Post
+                && is_peer_path(head.path())
+                && head.header("origin").is_none()
+        };
+        let guard = self.guard.as_ref().filter(|_| !is_peer());
+        let refusal = guard.and_then(|guard| guard.refusal(&head.headers));
+        refusal.map_or(Ok(()), |reason| {
+            Err(Problem::new(ProblemCode::Forbidden, reason))
+        })
     }
 
     /// Refuses a change from a page that this node has not served, unless its origin is allowed.
@@ -65,7 +87,7 @@ impl ClusterApi {
 }
 
 /// Returns the host of `host:port` or `host`, without brackets.
-fn host(authority: &str) -> &str {
+pub(super) fn host(authority: &str) -> &str {
     if let Some(inner) = authority.strip_prefix('[') {
         return inner.split(']').next().unwrap_or_default();
     }

@@ -250,6 +250,7 @@ impl Proxy {
         }
         let by = HeaderValue::try_from(by).unwrap_or(const { HeaderValue::from_static("unknown") });
         headers.insert(headers::FORWARDED, by);
+        headers.insert(headers::FROM_NODE, HeaderValue::from_static("1"));
         trace::inject(&mut headers);
         Ok(Outgoing {
             method: head.method,

@@ -10,7 +10,9 @@ use hyper::{Response, StatusCode};
 
 pub use super::event_source::EventSource;
 use super::fields;
-use crate::headers::{CLUSTER, EPOCH, FORWARDED, FROM, NO_EFFECT, OWNER, TO, UNSEEN, WIRE};
+use crate::headers::{
+    CLUSTER, EPOCH, FORWARDED, FROM, FROM_NODE, NO_EFFECT, OWNER, TO, UNSEEN, WIRE,
+};
 use crate::server::mark_refusal;
 use crate::server::tunnel::is_upgrade;
 use crate::{input, link};
@@ -38,7 +40,7 @@ pub struct FromNode;
 pub fn clean_request(headers: &mut HeaderMap) {
     fields::remove_connection_options(headers, is_upgrade(headers));
     remove_where(headers, |name| {
-        [CLUSTER, FROM, TO, WIRE, link::TICKET].contains(&name)
+        [CLUSTER, FROM, FROM_NODE, TO, WIRE, link::TICKET].contains(&name)
     });
 }
 

@@ -4,13 +4,14 @@
 //! readiness and shutdown. A part owns its state, and holds only the parts that it uses. It never sees `Inner`.
 
 use std::fmt;
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwapOption;
 use clusterkit_core::control::View;
 use clusterkit_core::member::joining::ClusterSearch;
 use clusterkit_core::node::NodeSpec;
+use clusterkit_http::routes::LoopbackGuard;
 use clusterkit_http::server::Handler;
 use clusterkit_raft::storage::{Identity, Storage};
 use non_structural_derive::non_structural_derive;
@@ -88,6 +89,8 @@ pub(crate) struct Inner {
     pub(crate) requests: Requests,
     /// Whether this process has had all its replicas in sync.
     pub(crate) was_synced: AtomicBool,
+    /// Set if the node is not secured, and its port is on loopback.
+    pub(crate) loopback_guard: OnceLock<LoopbackGuard>,
     pub(crate) run_queue: Arc<RunQueue>,
     pub(crate) signals: SignalGate,
     pub(crate) supervisor: Arc<Supervisor>,
@@ -202,6 +205,7 @@ impl Inner {
             requests: Requests::default(),
             reported: Reported::default(),
             was_synced: AtomicBool::new(false),
+            loopback_guard: OnceLock::new(),
             run_queue: Arc::default(),
             signals: SignalGate::default(),
             supervisor: Arc::default(),

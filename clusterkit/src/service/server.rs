@@ -19,7 +19,13 @@ use crate::service::backend::NodeBackend;
 /// Starts to serve the endpoints of the node.
 pub(crate) fn serve(server: Server, inner: &Arc<Inner>) -> RunningServer {
     let backend = Arc::new(NodeBackend::new(Arc::clone(inner)));
+    if inner.security.credentials.is_none() && server.local_addr().ip().is_loopback() {
+        inner
+            .loopback_guard
+            .get_or_init(|| inner.settings.loopback_guard());
+    }
     let api = ClusterApi::new(backend, ApiLimits::default())
+        .guarded_by(inner.loopback_guard.get().cloned())
         .allow_origins(inner.settings.reception.origins.clone());
     #[cfg(feature = "grpc")]
     let api = api.grpc(inner.settings.reception.grpc);

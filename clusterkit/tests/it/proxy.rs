@@ -89,6 +89,7 @@ impl Pair {
         let mut cluster = Nodes::none();
         let steady = |it: Options| {
             it.profile(Profile::Wan)
+                .allow_origin("http://shop.example")
                 .partitions(4)
                 .handover_deadline(4 * LIMIT)
         };

@@ -100,8 +100,9 @@ impl Options {
         self
     }
 
-    /// Lets web pages of `origin`, such as `https://ops.example.com`, change the cluster: for the dashboard behind a
-    /// reverse proxy. By default, only pages from the node's own address may. Call it once for each origin.
+    /// Lets web pages of `origin`, such as `https://ops.example.com`, use the node: for the dashboard behind a
+    /// reverse proxy, or a front end on another port. An unsecured node on loopback also accepts the origin's host name in the
+    /// header `Host`. By default, only pages from the node's own address may. Call it once for each origin.
     pub fn allow_origin(mut self, origin: impl Into<String>) -> Self {
         self.reception.origins.push(origin.into());
         self

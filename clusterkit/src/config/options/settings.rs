@@ -13,6 +13,7 @@ use clusterkit_core::id::NodeId;
 use clusterkit_core::load::Balancing;
 use clusterkit_core::placement::PlacementStrategy;
 use clusterkit_http::net::Network;
+use clusterkit_http::routes::LoopbackGuard;
 use clusterkit_http::transport::PeerTransport;
 use clusterkit_raft::Execution;
 use clusterkit_raft::disk::Directory;
@@ -191,6 +192,16 @@ impl Settings {
     #[must_use]
     pub fn execution(&self) -> Execution {
         self.environment.execution
+    }
+
+    /// Returns the guard that the ports of this node need if it is not secured and listens on loopback.
+    pub(crate) fn loopback_guard(&self) -> LoopbackGuard {
+        let addresses = [&self.advertise, &self.peer_address].into_iter().flatten();
+        let addresses = addresses
+            .chain([&self.listen])
+            .chain(self.services.values());
+        let hosts = addresses.map(|address| address.host.as_str());
+        LoopbackGuard::new(&self.reception.origins, hosts)
     }
 
     /// Returns the display name of the node.

@@ -288,7 +288,7 @@ variables! {
         |it, value| Options { is_guarded: value.is_true()?, ..it };
     "CLUSTERKIT_CERTIFICATE" "FILE,FILE" "Certificate for browsers and other clients of a secured node, and its key, in PEM",
         |it, value| value.pair().map(|(certificate, key)| it.certificate(certificate, key))?;
-    "CLUSTERKIT_ALLOWED_ORIGINS" "URL,.." "Origins under which a reverse proxy serves the dashboard",
+    "CLUSTERKIT_ALLOWED_ORIGINS" "URL,.." "Further origins whose web pages may use the node, and host names under which it is reached on loopback",
         |it, value| value.parse(input::words)?.into_iter().fold(it, Options::allow_origin);
     "CLUSTERKIT_OPEN_READS" "true|false" "Whether the state of a secured cluster can be read without a token",
         |it, value| if value.is_true()? { it.open_reads() } else { it };

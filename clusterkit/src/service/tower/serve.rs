@@ -12,7 +12,7 @@ use clusterkit_http::server::{Handler, Request as ServerRequest, Response as Ser
 use clusterkit_http::tower::{
     Body, BodyError, Endpoints, StreamedBody, StreamingHandler, TowerHandler,
 };
-use http::{Request, Response};
+use http::{HeaderMap, Request, Response};
 use http_body_util::Full;
 use tokio::runtime::Handle;
 use tower_service::Service;
@@ -57,7 +57,7 @@ impl ClusterKit {
     ///
     /// In a cluster that is not secured, every client that reaches this port can also remove nodes. So give a public
     /// service a port of its own, with [`Options::service`] and [`OwnerLayer::service`](crate::routing::OwnerLayer::service).
-    /// ClusterKit does not check the origin of requests to the service.
+    /// On loopback, such a node refuses the requests of [foreign web pages](Self::foreign_origin).
     ///
     /// Until this function is called, these requests go to the service of [`Options::serve`], or get status 503.
     ///
@@ -100,6 +100,16 @@ impl ClusterKit {
         R::Error: Into<BodyError>,
     {
         self.set_handler(StreamingHandler::new(OnClusterPort(service)), false);
+    }
+
+    /// Returns why a request with `headers` should get status 403: it comes from a web page of another origin, or names a host
+    /// that this node does not have. A port of the application needs this check if it is on loopback, and has no login.
+    ///
+    /// It is the check of the node's own port. So it accepts [`Options::allow_origin`], and returns `None` unless the node is
+    /// unsecured and on loopback.
+    #[must_use]
+    pub fn foreign_origin(&self, headers: &HeaderMap) -> Option<String> {
+        self.inner.loopback_guard.get()?.refusal(headers)
     }
 
     fn set_handler(&self, handler: impl Handler, limits_bodies: bool) {

@@ -199,6 +199,7 @@ async fn the_applications_503_has_no_effect_and_that_of_a_proxy_between_nodes_ma
         let options = |it: Options| {
             it.profile(Profile::Wan)
                 .partitions(4)
+                .allow_origin("http://shop.example")
                 .service("app", &proxy)
         };
         cluster.add(id, options).await.unwrap();

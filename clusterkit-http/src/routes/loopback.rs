@@ -1,0 +1,129 @@
+//! [`LoopbackGuard`]: keeps web pages away from a port that only its machine can reach, and that needs no token.
+//!
+//! A browser lets every page send requests to `localhost`, and names the page in `Origin` or `Sec-Fetch-Site`. A page can also
+//! point its own host name at loopback (DNS rebinding), which shows in `Host`. `origin` has the weaker rule of other ports.
+
+use std::net::IpAddr;
+
+use hyper::HeaderMap;
+
+use super::origin::host;
+use crate::headers::FROM_NODE;
+use crate::input::escaped;
+
+const ADVICE: &str = "to allow that, add the origin, such as http://NAME, to the option `allow_origin` (CLUSTERKIT_ALLOWED_ORIGINS)";
+
+/// The origins and host names that an unsecured port on loopback accepts.
+#[derive(Clone, Debug)]
+pub struct LoopbackGuard {
+    origins: Vec<String>,
+    names: Vec<String>,
+}
+
+impl LoopbackGuard {
+    /// Accepts the pages of `origins`, and the host names in these and in `addresses`.
+    pub fn new<'a>(origins: &'a [String], addresses: impl IntoIterator<Item = &'a str>) -> Self {
+        let sites = origins.iter().filter_map(|origin| site(origin));
+        Self {
+            origins: origins.to_vec(),
+            names: sites
+                .chain(addresses)
+                .map(|address| host(address).to_ascii_lowercase())
+                .collect(),
+        }
+    }
+
+    /// Returns why a request with `headers` is refused, if it is.
+    #[must_use]
+    pub fn refusal(&self, headers: &HeaderMap) -> Option<String> {
+        // The port that the client has reached has made its own decision.
+        if headers.contains_key(FROM_NODE) {
+            return None;
+        }
+        let header = |name: &str| {
+            let value = headers.get(name)?;
+            Some(value.to_str().unwrap_or("?"))
+        };
+        if let Some(authority) = header("host")
+            && !self.is_own_name(host(authority))
+        {
+            let authority = escaped(authority);
+            return Some(format!(
+                "this node does not have the name `{authority}`: {ADVICE}"
+            ));
+        }
+        if let Some(origin) = header("origin") {
+            let is_same = site(origin).zip(header("host"));
+            let is_same = is_same.is_some_and(|(site, host)| site.eq_ignore_ascii_case(host));
+            let mut allowed = self.origins.iter();
+            let is_allowed = is_same || allowed.any(|allowed| allowed.eq_ignore_ascii_case(origin));
+            return (!is_allowed).then(|| {
+                format!(
+                    "a web page of `{}` may not use this node: {ADVICE}",
+                    escaped(origin)
+                )
+            });
+        }
+        // An image or a script has no `Origin`. A link may be followed, because its page cannot read the response.
+        let is_foreign = matches!(header("sec-fetch-site"), Some("cross-site" | "same-site"));
+        (is_foreign && header("sec-fetch-dest") != Some("document")).then(|| {
+            String::from("a web page of another origin may not embed what this node serves")
+        })
+    }
+
+    fn is_own_name(&self, name: &str) -> bool {
+        if name.parse::<IpAddr>().is_ok() {
+            return true;
+        }
+        let name = name.trim_suffix('.').to_ascii_lowercase();
+        name.rsplit('.').next() == Some("localhost") || self.names.contains(&name)
+    }
+}
+
+fn site(origin: &str) -> Option<&str> {
+    origin.split_once("://").map(|(_, site)| site)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn is_refused(headers: &[(&'static str, &'static str)]) -> bool {
+        let origins = [String::from("https://ops.example.com")];
+        let headers = headers.iter();
+        let headers = headers.map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
+        let guard = LoopbackGuard::new(&origins, ["Laptop:7300"]);
+        guard.refusal(&headers.collect()).is_some()
+    }
+
+    #[test]
+    fn only_own_and_allowed_names_are_accepted() {
+        for own in [
+            "127.0.0.1:1",
+            "[::1]:1",
+            "LocalHost:1",
+            "a.localhost",
+            "laptop:1",
+            "ops.example.com",
+        ] {
+            assert!(!is_refused(&[("host", own)]), "{own}");
+        }
+        for foreign in [
+            "other.example:1",
+            "localhost.other.example",
+            "127.0.0.1.other.example",
+        ] {
+            assert!(is_refused(&[("host", foreign)]), "{foreign}");
+            assert!(!is_refused(&[("host", foreign), (FROM_NODE, "1")]));
+        }
+    }
+
+    #[test]
+    fn only_own_and_allowed_pages_are_accepted() {
+        let from = |origin| is_refused(&[("host", "localhost:1"), ("origin", origin)]);
+        assert!(!from("http://localhost:1") && !from("https://ops.example.com"));
+        assert!(from("http://localhost:2") && from("null") && from("http://ops.example.com"));
+        let as_a = |kind| is_refused(&[("sec-fetch-site", "cross-site"), ("sec-fetch-dest", kind)]);
+        assert!(as_a("image") && as_a("iframe") && !as_a("document"));
+    }
+}
