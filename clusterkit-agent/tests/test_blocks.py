@@ -138,7 +138,7 @@ def test_a_block_after_a_kept_response_is_no_replay(agent, serve):
     assert read(agent, "a") == 2
 
 
-def test_only_the_same_body_completes_a_request_and_a_new_cookie_replays_it(agent, serve):
+def test_only_the_same_body_completes_a_request_and_tracing_does_not_matter(agent, serve):
     def pay(body):
         write(agent, "a", body["amount"])
         if not attempts.pop():
@@ -148,7 +148,18 @@ def test_only_the_same_body_completes_a_request_and_a_new_cookie_replays_it(agen
 
     send, attempts = serve(pay), [True, True, False]
     assert [send({"amount": amount})[0] for amount in (5, 9, 5)] == [503, 422, 200]
-    assert (send({"amount": 5}, cookie="new"), read(agent, "b")) == ((200, {"amount": 5}), 5)
+    assert (send({"amount": 5}, traceparent="new"), read(agent, "b")) == ((200, {"amount": 5}), 5)
+
+
+@pytest.mark.parametrize("status", [201, 500], ids=["kept", "replayed"])
+@pytest.mark.parametrize("header", ["cookie", "x-tenant"])
+def test_a_key_is_not_replayed_for_other_headers(agent, serve, status, header):
+    send = serve(lambda _: (write(agent, "a", 1) or {}, status))
+    assert send(**{header: "ann"}) == (status, {})
+    for headers in ({header: "bob"}, {}):
+        refused, problem = send(**headers)
+        assert (refused, f"in the header {header}," in problem["message"]) == (409, True)
+    assert send(**{header: "ann"}) == (status, {})
 
 
 @pytest.mark.parametrize("status", [201, 500], ids=["kept", "replayed"])

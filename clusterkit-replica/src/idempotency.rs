@@ -15,11 +15,14 @@ const ID_MAX_BYTES: usize = 255;
 /// characters, and ignores spaces and one pair of double quotes around them.
 ///
 /// With the feature `axum`, a handler takes the header `Idempotency-Key` as an argument of type `Option<IdempotencyKey>`, or
-/// `IdempotencyKey` if the header is required. An invalid one gets status 400.
+/// `IdempotencyKey` if the header is required. An invalid one gets status 400. On the port of a secured cluster, that id
+/// belongs to the name of the caller's token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[doc(alias = "Idempotency-Key")]
 pub struct IdempotencyKey {
     pub(crate) id: IdHash,
+    /// The id without the name of a token, if `id` has one.
+    pub(crate) without_caller: Option<IdHash>,
     /// The hash of the bytes of [`Self::with_input`].
     pub(crate) sent: Option<u32>,
 }
@@ -34,18 +37,33 @@ impl IdempotencyKey {
             let limit = format_args!("1 to {ID_MAX_BYTES} printable ASCII characters");
             return Err(Error::invalid(field, String::from_utf8_lossy(text), limit));
         }
-        Ok(Self::of_bytes(id))
+        Ok(Self {
+            id: hash(id),
+            without_caller: None,
+            sent: None,
+        })
     }
 
     /// Returns this id within the scope of `client`, such as the name of the authenticated user. Equal ids of two clients
     /// then stand for two writes.
     #[must_use]
     pub fn scoped(self, client: impl AsRef<[u8]>) -> Self {
-        // No id without a scope has a zero byte.
-        let words = self.id.map(u64::to_be_bytes);
-        let scoped = Self::of_bytes(&[&[0], words.as_flattened(), client.as_ref()].concat());
+        let scoped = |id| within(id, 0, client.as_ref());
         Self {
-            id: scoped.id,
+            id: scoped(self.id),
+            without_caller: self.without_caller.map(scoped),
+            ..self
+        }
+    }
+
+    /// Returns this id for the holder of the token `name`, unless that is empty.
+    pub(crate) fn of_caller(self, name: &[u8]) -> Self {
+        if name.is_empty() {
+            return self;
+        }
+        Self {
+            id: within(self.id, 1, name),
+            without_caller: Some(self.id),
             ..self
         }
     }
@@ -57,13 +75,17 @@ impl IdempotencyKey {
         let sent = Some(InputHash::of_bytes("", input.as_ref()));
         Self { sent, ..self }
     }
+}
 
-    fn of_bytes(bytes: &[u8]) -> Self {
-        let hash = xxh3_128(bytes);
-        #[allow(clippy::cast_possible_truncation, reason = "it is split in halves")]
-        let id = [(hash >> 64) as u64, hash as u64];
-        Self { id, sent: None }
-    }
+/// Returns `id` within `scope`. No id without a scope begins with the control character `kind`.
+fn within(id: IdHash, kind: u8, scope: &[u8]) -> IdHash {
+    hash(&[&[kind], id.map(u64::to_be_bytes).as_flattened(), scope].concat())
+}
+
+#[allow(clippy::cast_possible_truncation, reason = "it is split in halves")]
+fn hash(bytes: &[u8]) -> IdHash {
+    let hash = xxh3_128(bytes);
+    [(hash >> 64) as u64, hash as u64]
 }
 
 impl FromStr for IdempotencyKey {
@@ -78,7 +100,7 @@ impl FromStr for IdempotencyKey {
 mod of_axum {
     use axum::extract::{FromRequestParts, OptionalFromRequestParts};
     use axum::http::request::Parts;
-    use clusterkit_http::headers::IDEMPOTENCY_KEY;
+    use clusterkit_http::headers::{CALLER, IDEMPOTENCY_KEY};
 
     use super::{Error, IdempotencyKey};
 
@@ -94,7 +116,15 @@ mod of_axum {
                 let other = String::from_utf8_lossy(other.as_bytes());
                 Err(Error::invalid(FIELD, other, "given only once"))
             }
-            None => IdempotencyKey::parse(FIELD, first.as_bytes()).map(Some),
+            None => {
+                let caller = head
+                    .headers
+                    .get(CALLER)
+                    .map_or(&[][..], |name| name.as_bytes());
+                Ok(Some(
+                    IdempotencyKey::parse(FIELD, first.as_bytes())?.of_caller(caller),
+                ))
+            }
         }
     }
 

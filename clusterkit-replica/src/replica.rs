@@ -163,7 +163,7 @@ impl<S: Store> Replica<S> {
             let needs = String::from("`write_once` needs a node from `Replica::builder`");
             return Err(Error::NotConfigured { needs });
         }
-        let op = self.encode(&op, id.into())?;
+        let op = self.encode(&op, id.into().map(|key| (partition, key)))?;
         let written = self
             .0
             .engine
@@ -206,15 +206,20 @@ impl<S: Store> Replica<S> {
         Ok(Written::new(position, answer))
     }
 
-    fn encode(&self, op: &S::Op, id: Option<IdempotencyKey>) -> Result<Encoded, Error> {
+    fn encode(
+        &self,
+        op: &S::Op,
+        id: Option<(PartitionId, IdempotencyKey)>,
+    ) -> Result<Encoded, Error> {
         let record = self
             .0
             .engine
             .require_version(self.0.state, S::needs_version(op))
             .and_then(|()| Adapter::<S>::encode(op).map_err(Error::Encode));
         let (machine, state) = (self.0.engine.machine(), self.0.state);
-        let dedup = id.map_or(Dedup::None, |key| {
-            Dedup::RequestId(key.id, InputHash::new(key.sent, op))
+        let dedup = id.map_or(Dedup::None, |(partition, key)| {
+            let id = self.0.engine.request_id(partition, key);
+            Dedup::RequestId(id, InputHash::new(key.sent, op))
         });
         let is_atomic = self.host().has_atomic_entries();
         let encoded = record

@@ -196,7 +196,10 @@ impl<S: Store> ReplicaBuilder<S> {
         let options = service
             .iter()
             .cloned()
-            .fold(self.options, Options::call_service);
+            .fold(self.options, |options, service| {
+                let options = options.answer(crate::typed::tunnel::PROTOCOL, service.clone());
+                options.call_service(service)
+            });
         let options = self.states.iter().fold(options, |options, state| {
             let options = options.lasting_file(store_file(&state.name));
             options.state_version(&state.name, state.versions.own)

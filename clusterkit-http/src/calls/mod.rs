@@ -16,6 +16,8 @@ pub use message::{
     NAME_MAX_BYTES, REPLY_MAX_BYTES, SequenceNumber, put_call,
 };
 #[cfg(feature = "server")]
+pub(crate) use service::OfCaller;
+#[cfg(feature = "server")]
 pub use service::{CallReplies, CallRequest, CallService, JsonCall};
 
 /// The path that opens a connection.

@@ -25,12 +25,36 @@ pub trait CallService: Send + Sync + 'static {
     fn call_json(&self, call: JsonCall) -> BoxFuture<'static, Result<Bytes, Problem>>;
 }
 
+/// The service for the holder of one token.
+pub(crate) struct OfCaller {
+    pub(crate) service: Arc<dyn CallService>,
+    pub(crate) caller: Arc<str>,
+}
+
+impl CallService for OfCaller {
+    fn names(&self) -> (Vec<&'static str>, Vec<&'static str>) {
+        self.service.names()
+    }
+
+    fn run(&self, requests: Vec<CallRequest>, mut replies: CallReplies) -> BoxFuture<'static, ()> {
+        replies.caller = Some(Arc::clone(&self.caller));
+        self.service.run(requests, replies)
+    }
+
+    fn call_json(&self, mut call: JsonCall) -> BoxFuture<'static, Result<Bytes, Problem>> {
+        call.caller = Some(Arc::clone(&self.caller));
+        self.service.call_json(call)
+    }
+}
+
 /// A request to the JSON route of a call.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct JsonCall {
     /// The name in the path.
     pub name: String,
+    /// The escaped name of the caller's token.
+    pub caller: Option<Arc<str>>,
     /// The JSON document.
     pub input: Bytes,
     /// The header `Idempotency-Key`.
@@ -135,9 +159,24 @@ pub struct CallReplies {
     pub(crate) outbox: Arc<CallOutbox>,
     /// No query runs while so many bytes are unsent.
     pub(crate) max_bytes: usize,
+    caller: Option<Arc<str>>,
 }
 
 impl CallReplies {
+    pub(crate) fn new(max_bytes: usize) -> Self {
+        Self {
+            outbox: Arc::default(),
+            max_bytes,
+            caller: None,
+        }
+    }
+
+    /// Returns the escaped name of the token with which the connection was opened.
+    #[must_use]
+    pub fn caller(&self) -> Option<&str> {
+        self.caller.as_deref()
+    }
+
     /// Sends the encoded answer or the error of each call of the request `id`. The client does not retry these errors.
     pub fn reply(&self, id: u32, results: &[Result<Bytes, CallRefusal>]) {
         self.outbox

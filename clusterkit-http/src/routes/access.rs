@@ -7,6 +7,7 @@ use clusterkit_core::command::BY_MAX_BYTES;
 use clusterkit_core::id::RaftId;
 use clusterkit_core::security::{Permission, Principal, Proof};
 use futures_util::StreamExt;
+use hyper::header::HeaderValue;
 
 use super::endpoint::Endpoint;
 use super::permissions::{READ, Requirement};
@@ -16,7 +17,8 @@ use crate::api::v1::{
 };
 use crate::api::{Problem, ProblemCode};
 use crate::backend::{Access, Backend};
-use crate::headers::{FROM, OPERATOR};
+use crate::headers::{CALLER, FROM, OPERATOR};
+use crate::query::escape;
 use crate::server::{Content, Handler, Request, Response};
 use crate::{Method, input};
 
@@ -52,6 +54,30 @@ impl ClusterApi {
             bounded => bounded,
         };
         response
+    }
+
+    /// Returns the escaped name of the caller's token. The token that a node writes for its own machine has none.
+    pub(super) fn caller_name(&self, head: &Request) -> Option<String> {
+        let Access::Known(Principal::Client(_, token)) = self.backend.access(head) else {
+            return None;
+        };
+        let view = self.backend.control()?.view();
+        let name = &view.state.security().token(&token)?.name;
+        Some(escape(name))
+    }
+
+    /// Tells the application who has sent `request`, because request ids belong to their caller. Only a member may name another one.
+    pub(super) fn name_caller(&self, request: &mut Request) {
+        if matches!(
+            self.backend.access(request),
+            Access::Known(Principal::Member(_))
+        ) {
+            return;
+        }
+        request.headers.remove(CALLER);
+        if let Some(Ok(name)) = self.caller_name(request).map(HeaderValue::try_from) {
+            request.headers.insert(CALLER, name);
+        }
     }
 
     /// Checks that the sender is authorised to make the request. `None` stands for the application's paths.

@@ -8,7 +8,7 @@ use clusterkit_core::id::PartitionId;
 
 use super::{ClusterApi, RouteResult, params};
 use crate::api::{Problem, ProblemCode};
-use crate::calls::{CallService, JsonCall};
+use crate::calls::{CallService, JsonCall, OfCaller};
 use crate::headers;
 use crate::server::{Request, Response};
 
@@ -26,7 +26,14 @@ impl ClusterApi {
             return Err(Problem::new(ProblemCode::WrongCluster, message));
         }
         let missing = || Problem::new(ProblemCode::NotFound, "this node has no typed calls");
-        self.backend.calls().ok_or_else(missing)
+        let service = self.backend.calls().ok_or_else(missing)?;
+        Ok(match self.caller_name(head) {
+            Some(caller) => Arc::new(OfCaller {
+                service,
+                caller: caller.into(),
+            }),
+            None => service,
+        })
     }
 
     /// `GET /v1/calls`, unless the server has upgraded the connection.
@@ -48,6 +55,7 @@ impl ClusterApi {
         let request_id = request.headers.get(headers::IDEMPOTENCY_KEY);
         let call = JsonCall {
             name,
+            caller: None,
             input: Bytes::copy_from_slice(params::json_body(request)?),
             request_id: request_id.map(|id| String::from_utf8_lossy(id.as_bytes()).into_owned()),
             partition: number("partition", count - 1)?.map(PartitionId),

@@ -591,7 +591,7 @@ impl Handler for ClusterApi {
         application.is_some_and(|application| application.streams_body(head))
     }
 
-    async fn handle(&self, request: Request) -> Response {
+    async fn handle(&self, mut request: Request) -> Response {
         let begun_at = clock::now();
         if let Some(application) = self.application(request.path()) {
             let span = tracing::info_span!("request", endpoint = APPLICATION_LABEL);
@@ -600,6 +600,7 @@ impl Handler for ClusterApi {
             let handling = if request.caller().proof == crate::net::Proof::Plain {
                 application.handle(request)
             } else {
+                self.name_caller(&mut request);
                 Box::pin(self.handle_while_authorised(&*application, request))
             };
             let response = handling.instrument(span).await;

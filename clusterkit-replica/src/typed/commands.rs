@@ -23,11 +23,12 @@ struct Taken {
     refusal: Option<CallRefusal>,
 }
 
-/// Returns the request id and the hash of the JSON body, if a node has parsed the command from one.
-fn split_input_hash(request_id: &[u8]) -> Option<(&[u8], u32)> {
-    let end = request_id.iter().position(|byte| *byte == 0)?;
-    let hash = str::from_utf8(&request_id[end + 1..]).ok()?.parse().ok()?;
-    Some((&request_id[..end], hash))
+/// Returns the request id, the hash of the JSON body and the name of its sender, if a node has parsed the command from one.
+fn split_origin(request_id: &[u8]) -> Option<(&[u8], u32, &[u8])> {
+    let mut parts = request_id.splitn(3, |byte| *byte == 0);
+    let id = parts.next()?;
+    let hash = str::from_utf8(parts.next()?).ok()?.parse().ok()?;
+    Some((id, hash, parts.next()?))
 }
 
 impl Batch {
@@ -103,10 +104,12 @@ impl Batch {
         // Each partition has its own numbers, and a restore into another layout hands a partition the ids of others.
         let client = sequence.client.wrapping_add(self.partition.0.into());
         for (number, (request_id, input)) in (sequence.number..).zip(known.request.calls()) {
-            let (request_id, sent) = match split_input_hash(request_id) {
-                Some((id, hash)) => (id, Some(hash)),
-                None => (request_id, None),
+            let (request_id, sent, named) = match split_origin(request_id) {
+                Some((id, hash, caller)) => (id, Some(hash), caller),
+                None => (request_id, None, &[][..]),
             };
+            // A client with a token cannot name another caller.
+            let caller = self.replies.caller().map_or(named, str::as_bytes);
             let sent = (!request_id.is_empty())
                 .then(|| sent.unwrap_or_else(|| InputHash::of_bytes(handler.name, input)));
             let Prepared {
@@ -120,7 +123,9 @@ impl Batch {
                 let dedup = match input {
                     None => Dedup::Sequence([client, number], NonZeroU64::new(sequence.floor)),
                     Some(input) => {
-                        Dedup::RequestId(IdempotencyKey::parse("request id", request_id)?.id, input)
+                        let key =
+                            IdempotencyKey::parse("request id", request_id)?.of_caller(caller);
+                        Dedup::RequestId(self.engine.request_id(self.partition, key), input)
                     }
                 };
                 let is_atomic = self.engine.host().has_atomic_entries();

@@ -128,7 +128,8 @@ impl Service {
             .as_deref()
             .map_or(call, |id| call.request_id(id));
         if json.request_id.is_some() && engine.host().has_atomic_entries() {
-            call = call.input_hash(InputHash::of_bytes(name, json.input.trim_ascii()));
+            let hash = InputHash::of_bytes(name, json.input.trim_ascii());
+            call = call.on_behalf(hash, json.caller.as_deref().unwrap_or_default());
         }
         let answer = (handler.call_json)(call, &json.input, json.partition.is_some())?.await?;
         let limit = engine.machine().memory.share(Pool::Bodies);

@@ -6,19 +6,20 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use clusterkit::Options;
-use clusterkit::admin::{Grant, Token};
+use clusterkit::admin::{Grant, Permission, Token};
+use clusterkit::id::PartitionId;
 use clusterkit::options::Environment;
 use clusterkit::policy::AckMode;
 use clusterkit_examples::kv::Medium;
 use clusterkit_http::api::v1::StatusDocument;
-use clusterkit_http::client::{HttpClient, HttpRequest};
+use clusterkit_http::client::{HttpClient, HttpRequest, HttpResponse};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use serde_json::{Value, json};
 
 use super::{Site, until};
-use crate::LIMIT;
 use crate::few_files::{FewFiles, OPEN_FILES};
+use crate::{LIMIT, eventually};
 
 impl Site {
     fn status_of(&self, index: usize) -> StatusDocument {
@@ -57,7 +58,7 @@ async fn two_nodes_serve_without_the_one_that_stopped_last_and_its_return_raises
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_primary_continues_alone_after_the_repair_delay_and_newer_data_is_set_aside() {
-    let mut site = Site::form(3, Medium::Disk, |options| options).await;
+    let mut site = Site::form(3, Medium::Disk, |options| options.await_replicas(false)).await;
     site.stop(&[2]).await;
     let earlier = fs::read(site.file(0, "replica.log")).unwrap();
     assert_eq!(site.post("/kv/set?key=a").await, 200);
@@ -92,7 +93,56 @@ async fn a_primary_continues_alone_after_the_repair_delay_and_newer_data_is_set_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_second_cluster_on_empty_volumes_is_not_ready_and_both_sides_say_why() {
+async fn by_default_a_primary_waits_beyond_the_repair_delay() {
+    let impatient = |options: Options| options.repair_delay(Duration::from_secs(1));
+    let mut site = Site::form(3, Medium::Disk, impatient).await;
+    site.stop(&[2]).await;
+    let earlier = fs::read(site.file(0, "replica.log")).unwrap();
+    assert_eq!(site.post("/kv/set?key=a").await, 200);
+    site.stop(&[1, 0]).await;
+    site.lose_wal_end_unnoticed(0, &earlier);
+    site.start(&[0, 2]).await;
+    let status = site
+        .status(|status| status.text.contains("waits for node-1"))
+        .await;
+    assert!(!status.text.contains("for at most"), "{}", status.text);
+    // A limited wait lasts at least 3 s.
+    let read = tokio::time::timeout(Duration::from_secs(5), site.has("a"));
+    assert_eq!(read.await.ok(), None);
+    site.start(&[1]).await;
+    assert!(site.has("a").await);
+    site.stop(&[0, 1, 2]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn two_tokens_do_not_share_a_request_id() {
+    let secured =
+        |options: Options| options.token(Token::from_seed(Grant::Join, [7; 32]).to_string());
+    let mut site = Site::form(3, Medium::Memory, secured).await;
+    let first = site.machines[0].node.as_ref().unwrap().cluster();
+    for (name, count) in [("ann", 1), ("bob", 2)] {
+        let admin = first.admin();
+        let token = admin.create_token(Grant::Use(Permission::Data), name).await;
+        let client = clusterkit::client::secured_http(&token.unwrap().to_string()).unwrap();
+        for machine in &site.machines {
+            let request = HttpRequest::post("/kv/incr?key=a").header("idempotency-key", "1");
+            let request = request.header("x-clusterkit-caller", "ann");
+            let response = eventually(LIMIT, "the token is known", async || {
+                let response = client.send(&machine.port.address(), request.clone()).await;
+                response.ok().filter(HttpResponse::is_success)
+            });
+            let document: Value = response.await.json("").unwrap();
+            assert_eq!(
+                document["value"].to_string().trim_matches('"'),
+                count.to_string()
+            );
+        }
+    }
+    site.stop(&[0, 1, 2]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_second_cluster_on_empty_volumes_serves_nothing_and_both_sides_say_why() {
     let secured: fn(Options) -> Options =
         |options| options.token(Token::from_seed(Grant::Join, [7; 32]).to_string());
     let run = async |adjust| {
@@ -114,6 +164,17 @@ async fn a_second_cluster_on_empty_volumes_is_not_ready_and_both_sides_say_why()
             waited.is_err_and(|error| error.to_string().contains("this is a second cluster"))
         })
         .await;
+        until("the second cluster owns nothing", async || {
+            let mut nodes = site.machines[..2].iter().flat_map(|machine| &machine.node);
+            nodes.all(|node| node.cluster().ownership(PartitionId(0)).is_err())
+        })
+        .await;
+        let second = site.node().cluster();
+        let client = second.client().connect().await.unwrap();
+        for path in ["/kv/get?key=a", "/v1/data/a"] {
+            let response = client.http().send(second.address(), HttpRequest::get(path));
+            assert_eq!(response.await.unwrap().status(), 503, "{path}");
+        }
         site.stop(&[0, 1]).await;
         for (machine, directory) in site.machines.iter_mut().zip(intact) {
             machine.directory = directory;

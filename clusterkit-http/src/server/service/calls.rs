@@ -79,10 +79,7 @@ pub(super) async fn serve(
     usage: Usage,
 ) -> io::Result<()> {
     let stream = TokioIo::new(pending.upgrade.await.map_err(io::Error::other)?);
-    let replies = CallReplies {
-        outbox: Arc::default(),
-        max_bytes: ANSWERS_MAX_BYTES.min(shared.limits.body_budget / 16).max(1),
-    };
+    let replies = CallReplies::new(ANSWERS_MAX_BYTES.min(shared.limits.body_budget / 16).max(1));
     let mut channel = CallChannel::new(Box::new(stream), Arc::clone(&replies.outbox));
     channel.unsent_max_bytes = replies.max_bytes;
     move_socket_here(channel.flush()).await?;

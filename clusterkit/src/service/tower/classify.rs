@@ -4,11 +4,13 @@
 use clusterkit_core::id::PartitionId;
 use clusterkit_core::time::Instant;
 use clusterkit_http::api::ProblemCode;
+use clusterkit_http::headers::CALLER;
 use clusterkit_http::tower::rules::{self, HEAD_MAX_BYTES};
 use clusterkit_http::tower::{Body, WholeBody, is_grpc, proxy};
 use http::request::Parts;
 use http::{Response, StatusCode};
 
+use super::origin::OnClusterPort;
 use super::{BODY_MAX_BYTES, FORWARDED_NAME, OwnerLayer, RELAY_NAME, client_address};
 
 /// A request with a key.
@@ -61,6 +63,10 @@ impl OwnerLayer {
         let is_forwarded = self.is_forwarded(head);
         if !is_forwarded {
             head.headers.remove(&FORWARDED_NAME);
+            // Only the cluster port knows the token of a client.
+            if head.extensions.get::<OnClusterPort<()>>().is_none() {
+                head.headers.remove(CALLER);
+            }
         }
         match head.headers.remove(&RELAY_NAME) {
             _ if !is_forwarded => Sender::Client,

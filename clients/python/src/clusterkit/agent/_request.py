@@ -37,6 +37,14 @@ _IDENTIFYING_HEADER = re.compile(
 )
 _OWN_HEADERS = ("x-clusterkit-", "idempotency-key")
 
+# What proxies, tracing and the transfer change between attempts. Any other header may name the caller.
+_VARYING_HEADER = re.compile(
+    "host|via|forwarded|x-forwarded-(for|port|proto|scheme|server)|x-real-ip|cf-(ray|connecting-ip)|x-envoy-.*"
+    "|traceparent|tracestate|baggage|b3|x-b3-.*|sentry-trace|x-amzn-trace-id|x-cloud-trace-context"
+    "|x-(request|correlation)-id|connection|keep-alive|te|expect|transfer-encoding|content-(length|type)"
+    "|idempotency-key|x-clusterkit-(?!caller).*"
+)
+
 
 class AbandonedError(UnservedError):
     """The client has gone while its request waited for a busy object."""
@@ -94,6 +102,14 @@ ALREADY_APPLIED = problem(
     "already_applied",
     "a request with this id was applied, and its response cannot be reproduced: read the state instead of retrying",
 )
+
+
+def other_caller(header: str) -> Reply:
+    message = (
+        f"this Idempotency-Key belongs to a request that differs in the header {header}, and so may be another "
+        "caller's: repeat the request unchanged, or let the application use identify_caller"
+    )
+    return problem(409, "idempotency_key_conflict", message)
 
 
 class Difference(NamedTuple):
@@ -213,6 +229,12 @@ def fingerprint(headers: Mapping[str, str], body: bytes) -> str:
 def credentials(headers: Mapping[str, str]) -> str:
     names = [name for name in headers if _IDENTIFYING_HEADER.search(name) and not name.startswith(_OWN_HEADERS)]
     return _digest(json.dumps([(name, headers[name]) for name in sorted(names)]).encode())
+
+
+def header_digests(headers: Mapping[str, str], salt: str) -> dict[str, str]:
+    """Returns the headers in which a retry must agree with its first attempt, unless the caller is known."""
+    names = [name for name in headers if not _VARYING_HEADER.fullmatch(name)]
+    return {name: _digest(json.dumps([salt, headers[name]]).encode())[:16] for name in names}
 
 
 def _is_json_of(text: str, state: object) -> bool:

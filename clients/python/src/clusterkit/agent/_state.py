@@ -19,7 +19,7 @@ from ._block import ObjectBlock, ObjectListing
 from ._jobs import log
 from ._object import Object
 from ._renewal import exit_hung
-from ._request import RESPONSE_KEY_HEADER, ClientRequest, Reply, credentials, fingerprint, text_reply
+from ._request import RESPONSE_KEY_HEADER, ClientRequest, Reply, credentials, fingerprint, header_digests, text_reply
 from ._transaction import ResponseRecord, Transaction
 
 AlarmHook = TypeVar("AlarmHook", bound=Callable[[Object], Any])
@@ -112,7 +112,9 @@ class StateApi(LocalApi):
 
     def _response_record(self, request: ClientRequest, headers: Mapping[str, str], body: bytes) -> ResponseRecord:
         key = unquote(headers.get(RESPONSE_KEY_HEADER, self._response_key))
-        return ResponseRecord(key, request.response_id(), fingerprint(headers, body), credentials(headers))
+        response_id = request.response_id()
+        digests = {} if request.caller else header_digests(headers, response_id)
+        return ResponseRecord(key, response_id, fingerprint(headers, body), credentials(headers), digests)
 
     async def _ring(self, body: dict[str, Any]) -> Exception | None:
         """Runs the hook of an alarm, and returns its failure."""

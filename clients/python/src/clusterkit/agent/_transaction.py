@@ -24,6 +24,7 @@ from ._request import (
     Difference,
     Reply,
     client_request,
+    other_caller,
 )
 from ._values import VALUE_MAX_BYTES, to_json
 
@@ -234,9 +235,9 @@ class ResponseRecord(Turn):
     earlier: Reply | None = None
     reply: Reply | None = None
 
-    def __init__(self, key: str, response_id: str, fingerprint: str, credentials: str) -> None:
+    def __init__(self, key: str, response_id: str, fingerprint: str, credentials: str, sent: dict[str, str]) -> None:
         super().__init__(key, response_id)
-        self._fingerprint, self._credentials = fingerprint, credentials
+        self._fingerprint, self._credentials, self._sent = fingerprint, credentials, sent
 
     def load(self) -> Steps[None]:
         self.may_hold_lock = True
@@ -249,7 +250,10 @@ class ResponseRecord(Turn):
             return
         head, _, body = response.body.partition(b"\n")
         first = json.loads(head)
-        if first["request"] != self._fingerprint:
+        # A record of release 0.1.6 has no headers.
+        if differing := first.get("sent", self._sent).items() ^ self._sent.items():
+            self.earlier = other_caller(min(differing)[0])
+        elif first["request"] != self._fingerprint:
             self.earlier = OTHER_REQUEST
         elif "status" in first and first["credentials"] == self._credentials:
             headers = [(name, value) for name, value in first["headers"]]
@@ -262,7 +266,7 @@ class ResponseRecord(Turn):
         if not request.writes or request.is_complete or request.differences:
             return
         # Even without a response, no other body may complete this request.
-        head = {"request": self._fingerprint, "credentials": self._credentials}
+        head = {"request": self._fingerprint, "credentials": self._credentials, "sent": self._sent}
         value = to_json(head)
         if reply and request.is_final(reply):
             whole = to_json({**head, "status": reply.status, "headers": reply.headers}) + b"\n" + reply.body
