@@ -132,6 +132,14 @@ impl CallOutbox {
         }
     }
 
+    /// Returns the message of an outbox that has got one, and nothing else.
+    #[cfg(feature = "server")]
+    pub(super) fn take_only_message(&self) -> Option<Bytes> {
+        let mut queue = self.queue();
+        let large = queue.large.pop_front().map(|(_, message)| message);
+        large.or_else(|| Some(Bytes::copy_from_slice(queue.frames.get(HEADER_BYTES..)?)))
+    }
+
     fn poll_filled(&self, context: &Context<'_>) -> Poll<()> {
         let mut queue = self.queue();
         if queue.frames.is_empty() && queue.large.is_empty() {

@@ -7,6 +7,8 @@ mod channel;
 mod message;
 #[cfg(feature = "server")]
 mod service;
+#[cfg(feature = "server")]
+mod tunnel;
 
 pub use channel::{CallChannel, CallFrame, CallOutbox};
 #[cfg(feature = "server")]
@@ -19,6 +21,8 @@ pub use message::{
 pub(crate) use service::OfCaller;
 #[cfg(feature = "server")]
 pub use service::{CallReplies, CallRequest, CallService, JsonCall};
+#[cfg(feature = "server")]
+pub use tunnel::{open_tunnel, run_tunnelled};
 
 /// The path that opens a connection.
 pub(crate) const PATH: &str = "/v1/calls";

@@ -40,11 +40,20 @@ impl HttpClient {
                     return Err(HttpError::unreachable(address, "the connection closed"));
                 }
             };
-            if head.status() != 101 {
+            let status = head.status().as_u16();
+            if status != 101 {
                 let response = connection.finish(address, head, REFUSAL_MAX_BYTES).await?;
-                response.require_success(address)?;
-                let reason = "the connection was not upgraded: a proxy may have removed the header `upgrade`";
-                return Err(HttpError::protocol(address, reason));
+                return Err(match response.require_success(address) {
+                    // A node explains its refusals. A proxy's 502 or 503 is about the node.
+                    Err(error) if error.problem().is_some() || status > 501 => error,
+                    _ => HttpError::protocol(
+                        address,
+                        format!(
+                            "a proxy refuses the upgrade to `{}` with status {status}: let it pass upgrades or TCP, or use the JSON routes",
+                            calls::PROTOCOL
+                        ),
+                    ),
+                });
             }
             let upgraded = connection
                 .into_driver()

@@ -66,6 +66,7 @@ mod queries;
 mod registry;
 mod server;
 mod service;
+pub(crate) mod tunnel;
 
 pub use clusterkit::client::typed::{TypedCallError, TypedCommand, TypedQuery};
 

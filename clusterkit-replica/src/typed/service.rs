@@ -20,6 +20,7 @@ use tracing::Instrument as _;
 use super::handler::{Handler, Kind};
 use super::json::UNREADABLE;
 use super::server::{Batch, Server};
+use super::tunnel;
 use crate::engine::Engine;
 use crate::machine::halts::Cause;
 use crate::machine::operation::InputHash;
@@ -77,11 +78,11 @@ impl Service {
         let _ = self.0.engine.set(Arc::downgrade(engine));
     }
 
-    fn engine(&self) -> Option<Arc<Engine>> {
+    pub(super) fn engine(&self) -> Option<Arc<Engine>> {
         self.0.engine.get()?.upgrade()
     }
 
-    async fn client(&self, engine: &Engine) -> Result<Arc<Client>, Problem> {
+    async fn client(&self, engine: &Arc<Engine>) -> Result<Arc<Client>, Problem> {
         let mut known = self.0.client.lock().await;
         if let Some(client) = known.upgrade() {
             return Ok(client);
@@ -89,6 +90,8 @@ impl Service {
         let connected = engine.host().node().client().connect().await;
         let client =
             Arc::new(connected.map_err(|error| Problem::new(ProblemCode::NotReady, error))?);
+        let weak = Arc::downgrade(engine);
+        client.set_tunnels(move |node| tunnel::open(&weak, node));
         *known = Arc::downgrade(&client);
         let kept = Arc::clone(&client);
         engine.host().tasks.spawn(async move {

@@ -5,6 +5,7 @@
 )]
 
 mod backup;
+mod callers;
 mod check;
 mod disks;
 mod divergence;
