@@ -71,6 +71,9 @@ pub(crate) struct Args {
     /// Keep durable objects with alarms for the application, which reaches them at /v1/state of the local API
     #[arg(long, env = STATE_VARIABLE, value_parser = switch)]
     pub(crate) state: bool,
+    /// The application has no state that must follow a key: what an instance remembers may be lost, or outdated
+    #[arg(long, conflicts_with = "store")]
+    stateless: bool,
     /// How many alarm hooks this node runs at once. Default: 32, or three quarters of the application's workers
     #[arg(long, value_name = "COUNT", value_parser = hook_count)]
     pub(crate) alarms_at_once: Option<u32>,
@@ -152,6 +155,36 @@ impl Args {
             hung_after: (self.health_timeout * HUNG_TIMEOUTS)
                 .max(self.response_timeout.unwrap_or_default()),
         }
+    }
+
+    /// Returns the hooks without which the application would serve outdated data, or none at all.
+    pub(crate) fn required_hooks(&self) -> anyhow::Result<&'static [&'static str]> {
+        if self.state {
+            ensure!(
+                self.store.is_none(),
+                "--store is set, must not be with --state: the objects are in the data directory"
+            );
+            ensure!(
+                !self.stateless,
+                "--stateless is set, must not be with --state"
+            );
+        }
+        if self.state || self.stateless {
+            return Ok(&[]);
+        }
+        if self.store.is_some() {
+            ensure!(
+                self.hooks.is_some(),
+                "--hooks is missing, must be set with --store: the hooks `copy` and `delete` move the data with its partition"
+            );
+            return Ok(&["copy", "delete"]);
+        }
+        ensure!(
+            self.hooks.is_some(),
+            "the agent must know where the application's state is. Give it --state for durable objects, --hooks PATH if the \
+             hook `release` drops what is in memory, or --stateless if no instance remembers anything that could be outdated"
+        );
+        Ok(&["release"])
     }
 
     pub(crate) const fn storage(&self) -> Storage {

@@ -1,6 +1,6 @@
 //! [`HttpHooks`]: the hooks of the application, as HTTP calls. `partitions` decides when, and in which order.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
@@ -18,7 +18,6 @@ use tokio::time::sleep;
 use crate::application::{HOOK, Run};
 use crate::args::Args;
 use crate::health;
-use crate::health::set_warning;
 
 /// The first and the longest delay before a retry, as for the hooks of a node.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
@@ -35,21 +34,15 @@ const HOOK_TIMEOUT: Duration = Duration::from_secs(10);
 /// How much of the body of an error is logged, in characters.
 const LOGGED_MAX: usize = 300;
 
-/// A wrong path and a hook that the application does not need both have status 404.
-const NO_HOOK_FOUND: &str = "the application has responded with 404 to every hook: if --hooks is mistyped, partitions move \
-    without their data. Respond with 501 to a hook that is not needed";
-const COPY_NOT_FOUND: &str = "the application has responded with 404 to the hook `copy`, so replicas count as in sync without \
-    any data: check --hooks, or respond with 501 if there is nothing to copy";
-
 pub(crate) struct HttpHooks {
     node: ClusterKit,
     /// The path above all hooks, if the application has any.
     pub(crate) prefix: Option<String>,
-    /// Whether the application moves its data, so that a missing hook can lose it.
-    moves_data: bool,
+    /// The hooks that keep the application's data right. With any, 404 is a failure of every hook: `--hooks` may be mistyped.
+    required: &'static [&'static str],
     running: Semaphore,
-    /// The last status of each hook that has succeeded or is missing.
-    statuses: Mutex<BTreeMap<&'static str, StatusCode>>,
+    /// The hooks that the log has named as missing.
+    missing: Mutex<BTreeSet<&'static str>>,
     /// For each hook, the number of partitions in which it keeps failing.
     failing: Mutex<BTreeMap<&'static str, usize>>,
 }
@@ -91,15 +84,19 @@ impl std::fmt::Display for HookError {
 }
 
 impl HttpHooks {
-    pub(crate) fn new(node: &ClusterKit, args: &Args, at_once: usize) -> Self {
-        Self {
+    pub(crate) fn new(node: &ClusterKit, args: &Args, at_once: usize) -> anyhow::Result<Self> {
+        Ok(Self {
             node: node.clone(),
             prefix: args.hooks.clone(),
-            moves_data: !args.state,
+            required: args.required_hooks()?,
             running: Semaphore::new(at_once),
-            statuses: Mutex::default(),
+            missing: Mutex::default(),
             failing: Mutex::default(),
-        }
+        })
+    }
+
+    pub(crate) fn is_required(&self, name: &str) -> bool {
+        self.required.contains(&name)
     }
 
     /// Calls the hook `name` once.
@@ -137,13 +134,22 @@ impl HttpHooks {
         }
         let text = to_bytes(text, 1 << 20).await;
         match head.status {
-            status if status.is_success() => {
-                self.record(prefix, name, status);
-                Ok(text.map(|_| Outcome::Done)?)
-            }
+            status if status.is_success() => Ok(text.map(|_| Outcome::Done)?),
             status @ (StatusCode::NOT_FOUND | StatusCode::NOT_IMPLEMENTED) => {
-                self.record(prefix, name, status);
-                Ok(Outcome::Missing)
+                let advice = if self.is_required(name) {
+                    "the application needs this hook, unless the agent has --state or --stateless"
+                } else if status == StatusCode::NOT_FOUND && !self.required.is_empty() {
+                    "check --hooks, or respond with 501 to a hook that is not needed"
+                } else {
+                    let mut missing = self.missing.lock().unwrap_or_else(PoisonError::into_inner);
+                    if missing.insert(name) {
+                        tracing::info!(
+                            "the application has no hook POST {prefix}/{name} ({status})"
+                        );
+                    }
+                    return Ok(Outcome::Missing);
+                };
+                Err(anyhow!("POST {prefix}/{name}: {status}: {advice}").context(HookError::Failed))
             }
             status => {
                 let text = text.unwrap_or_default();
@@ -156,30 +162,6 @@ impl HttpHooks {
                     HookError::Failed
                 };
                 Err(anyhow!("POST {prefix}/{name}: {status}: {text:?}").context(kind))
-            }
-        }
-    }
-
-    /// Shows in the log and in the node's status which hooks the application lacks.
-    fn record(&self, prefix: &str, name: &'static str, status: StatusCode) {
-        let mut statuses = self.statuses.lock().unwrap_or_else(PoisonError::into_inner);
-        if statuses.insert(name, status) == Some(status) {
-            return;
-        }
-        if !status.is_success() {
-            tracing::info!("the application has no hook POST {prefix}/{name} ({status})");
-        }
-        let is_not_found =
-            |status: &StatusCode| self.moves_data && *status == StatusCode::NOT_FOUND;
-        for (warning, applies) in [
-            (NO_HOOK_FOUND, statuses.values().all(is_not_found)),
-            (
-                COPY_NOT_FOUND,
-                statuses.get("copy").is_some_and(is_not_found),
-            ),
-        ] {
-            if set_warning(&self.node, warning, applies) {
-                tracing::warn!(hooks = prefix, "{warning}");
             }
         }
     }

@@ -4,7 +4,7 @@
 //! command runs three agents, each with its own Flask process, and takes the key `ann` from the path `/carts/ann`:
 //!
 //! ```text
-//! clusterkit dev -- clusterkit-agent --key segment:1 -- sh -c 'exec flask run --port $PORT'
+//! clusterkit dev -- clusterkit-agent --stateless --key segment:1 -- sh -c 'exec flask run --port $PORT'
 //! ```
 //!
 //! The manual is in the repository, and its page "The agent" is the guide. The crate has no Cargo features.
@@ -108,10 +108,8 @@ fn main() -> ExitCode {
 async fn run(args: Args) -> anyhow::Result<ExitCode> {
     let options = args.node.options()?.default_stop_limit(STOP_LIMIT);
     let settings = options.validate()?;
+    args.required_hooks()?;
     let options = match &args.store {
-        Some(_) if args.state => anyhow::bail!(
-            "--store is set, must not be with --state: the objects are in the data directory"
-        ),
         Some(directory) => options.store(store::Label::new(directory)?),
         None if args.state => options,
         None => options.store(Volatile),
@@ -339,7 +337,7 @@ impl Agent {
                 .map_err(agreement::explain_refusal)?
         };
 
-        let hooks = HttpHooks::new(&node, args, self.settings.hooks_at_once());
+        let hooks = HttpHooks::new(&node, args, self.settings.hooks_at_once())?;
         let partitions = Arc::new(Partitions::new(
             &node,
             application,

@@ -5,8 +5,8 @@
 
 use std::collections::BTreeMap;
 use std::future::pending;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 
 use clusterkit::ClusterKit;
 use clusterkit::cluster::Instant;
@@ -49,6 +49,8 @@ struct Slot {
     acquired: watch::Sender<Option<(Arc<Delegation>, Arc<Run>)>>,
     /// The latest time until which the application was told that it may work, in nanoseconds.
     promised: AtomicU64,
+    /// The run whose last `release` has failed, and which may therefore still have outdated state.
+    unreleased: watch::Sender<Weak<Run>>,
 }
 
 impl Partitions {
@@ -108,6 +110,13 @@ impl Partitions {
             .map(|objects| objects.lend(&delegation));
         let serving = async {
             turn = Some(slot.turn.lock().await);
+            let is_unreleased = slot.unreleased.borrow().as_ptr() == Arc::as_ptr(&run);
+            if is_unreleased {
+                let body = json!({ "partition": partition, "token": null, "lost": true });
+                self.hooks
+                    .retry(&run, "release", &body, GiveUp::Never)
+                    .await;
+            }
             let body = json!({ "partition": partition, "token": token });
             self.hooks
                 .retry(&run, "acquired", &body, GiveUp::Never)
@@ -162,7 +171,12 @@ impl Partitions {
         }
         drop(delegation);
         // The next hook of this partition waits for an application that hangs. Other nodes do not.
-        released.await;
+        let is_outdated = !released.await && self.hooks.is_required("release");
+        slot.unreleased.send_replace(if is_outdated {
+            Arc::downgrade(&run)
+        } else {
+            Weak::new()
+        });
     }
 
     /// Tells `run` that another node may own `partition` already. Returns whether it has confirmed the end of its work.

@@ -19,6 +19,7 @@ from pathlib import Path
 LIMIT = 60
 PARTITIONS = 12
 NETLINK_SOCK_DIAG, SOCK_DIAG_BY_FAMILY, NLM_F_REQUEST = 4, 20, 1
+STATELESS = ("--stateless", "--key", "segment:1")
 API_TOKEN = "the token of the local API"
 AGENT, CLI = (str(Path(os.environ[name]).resolve()) for name in ("AGENT", "CLI"))
 

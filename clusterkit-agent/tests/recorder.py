@@ -47,7 +47,7 @@ class Handler(BaseHTTPRequestHandler):
         if name in (None, "peer"):
             return self.do_GET(body)
         if MODE == "stream":
-            return self.respond(404, None)
+            return self.respond(501, None)
         hook = json.loads(body)
         if os.path.exists(f"{os.environ['RECORD']}.hang-{name}"):
             threading.Event().wait()

@@ -8,7 +8,20 @@ import time
 from pathlib import Path
 
 import pytest
-from cluster import AGENT, CLI, LIMIT, PARTITIONS, Node, eventually, free_port, is_alive, recorder, request, send
+from cluster import (
+    AGENT,
+    CLI,
+    LIMIT,
+    PARTITIONS,
+    STATELESS,
+    Node,
+    eventually,
+    free_port,
+    is_alive,
+    recorder,
+    request,
+    send,
+)
 
 
 def run(node, arguments):
@@ -36,8 +49,41 @@ def primaries(observer, node):
 def test_a_wrong_start_names_its_cause(cluster, flags, code, message):
     node = Node(cluster, 1, [])
     flags = flags.replace("LISTEN", str(node.listen)).replace("UP", str(node.upstream))
-    ended = run(node, [AGENT, "--listen", str(node.listen), *flags.split()])
+    ended = run(node, [AGENT, "--listen", str(node.listen), "--stateless", *flags.split()])
     assert (ended[0], message.replace("UP", str(node.upstream)) in ended[1]) == (code, True), ended[1]
+
+
+@pytest.mark.parametrize(
+    ("flags", "message"),
+    [
+        ([], "the agent must know where the application's state is"),
+        (["--store", "data"], "--hooks is missing, must be set with --store"),
+        (["--state", "--stateless"], "--stateless is set, must not be with --state"),
+    ],
+)
+def test_an_agent_that_does_not_know_where_the_state_is_does_not_start(cluster, flags, message):
+    node, cluster.flags = Node(cluster, 1, recorder("hooks")), ["--key", "segment:1", *flags]
+    code, log = run(node, node.arguments())
+    assert (code, message in log, cluster.records("start")) == (1, True, []), log
+
+
+def test_a_partition_serves_again_only_after_its_state_was_dropped(cluster):
+    first, second = cluster.start(*[recorder("hooks")] * 2)
+    (key,) = first.keys()
+    subprocess.check_call([CLI, "--connect", f"127.0.0.1:{first.port}", "config", "handover_deadline_ms=1000"])
+    refusal = Path(f"{cluster.record}.refuse-release")
+    refusal.touch()
+    assert first.admin(f"/v1/nodes/{first.id}/handover", "POST")[0] in (200, 202)
+    eventually(lambda: request(second.listen, f"/keys/{key}")[1].get("node") == second.id)
+    partition, since = second.api(f"/v1/locate?key={key}")[1]["partition"], time.monotonic()
+    second.agent.kill()
+    second.agent.wait(LIMIT)
+    second.start()
+    eventually(lambda: cluster.records("refused release", since=since, node=first.id, partition=partition))
+    refusal.unlink()
+    eventually(lambda: request(first.listen, f"/keys/{key}")[1].get("node") == first.id)
+    hooks = cluster.records("release", "acquired", since=since, node=first.id, partition=partition)
+    assert [hook["event"] for hook in hooks[:2]] == ["release", "acquired"]
 
 
 def test_an_agent_with_another_key_or_a_store_in_use_does_not_stay(cluster):
@@ -54,7 +100,7 @@ def test_an_agent_with_another_key_or_a_store_in_use_does_not_stay(cluster):
     cluster.settle()
 
     second.stop()
-    cluster.flags = ["--key", "header:user"]
+    cluster.flags = ["--stateless", "--key", "header:user"]
     code, log = run(second, second.arguments())
     assert (code, "--key is header:user, must be as in its cluster: segment:1" in log) == (1, True), log
 
@@ -65,7 +111,7 @@ def test_an_agent_without_the_hooks_of_its_cluster_takes_no_replica(cluster, fla
     (first,) = cluster.start(recorder("hooks"))
     wrong = Node(cluster, 2, recorder("hooks"))
     wrong.environment |= {"JOIN_ADDR": first.environment["HTTP_ADDR"], **cluster.variables}
-    cluster.flags = ["--key", "segment:1", *flags]
+    cluster.flags = [*STATELESS, *flags]
     code, log = run(wrong, wrong.arguments())
     assert (code, f"--hooks is {shown}, must be as in its cluster: /hooks" in log) == (1, True), log
     assert (primaries(first, first), cluster.records("copy", "delete")) == (PARTITIONS, [])
@@ -78,7 +124,7 @@ def test_an_agent_without_the_hooks_of_its_cluster_takes_no_replica(cluster, fla
 
 def test_hooks_can_be_added_but_are_removed_only_on_purpose(cluster):
     with_hooks = cluster.flags
-    without = cluster.flags = ["--key", "segment:1"]
+    without = cluster.flags = STATELESS
     (node,) = cluster.start(recorder("hooks"))
 
     def restart(flags):
@@ -100,7 +146,7 @@ def test_hooks_can_be_added_but_are_removed_only_on_purpose(cluster):
 
 
 def test_the_status_names_an_agent_that_a_change_of_flags_has_left_out(cluster):
-    with_hooks, cluster.flags = cluster.flags, ["--key", "segment:1"]
+    with_hooks, cluster.flags = cluster.flags, STATELESS
     (old,) = cluster.start(recorder("hooks"))
     cluster.flags = [*with_hooks, "--local", "/static/*"]
     (new,) = cluster.start(recorder("hooks"))

@@ -64,7 +64,7 @@ def client(cluster):
 )
 def test_owners_never_overlap(cluster, plane, is_secured, is_sidecar):
     cluster.is_sidecar = is_sidecar
-    cluster.flags += ["--health-timeout", "1s"]
+    cluster.flags += ["--stateless", "--health-timeout", "1s"]
     if plane == "etcd":
         cluster.start_etcd()
     if is_secured:
@@ -119,6 +119,7 @@ def test_the_checker_finds_an_application_that_ignores_its_clock(cluster):
 
 
 def test_a_rolling_restart_fails_no_request(cluster):
+    cluster.flags += ["--stateless"]
     nodes = cluster.start(*map(recorder, ("hooks", "stream", "asgi")))
     with client(cluster) as (responses, failures):
         for node in nodes:

@@ -178,7 +178,7 @@ def test_alarms_that_fail_or_hang_delay_no_other_and_are_repeated(cluster):
 
 
 def test_an_agent_without_the_flag_holds_no_objects(cluster):
-    (node,) = cluster.start(recorder("stream"))
+    (node,) = cluster.start(recorder("hooks"))
     assert state(node, "/k", "PUT", "1")[0] == 400
     cli(node, "data", "delete", "clusterkit:agent")
     node.stop()

@@ -15,7 +15,7 @@ from urllib.parse import quote
 
 import grpc
 import pytest
-from cluster import LIMIT, PARTITIONS, Node, eventually, recorder, request
+from cluster import LIMIT, PARTITIONS, STATELESS, Node, eventually, recorder, request
 
 MIRROR = [sys.executable, str(Path(__file__).with_name("mirror.py"))]
 
@@ -100,7 +100,7 @@ def exchange(cluster, port, method, path, headers, body):
 
 @pytest.mark.parametrize("is_secured", [False, True])
 def test_generated_requests_have_the_same_result_directly_and_through_every_node(cluster, is_secured):
-    cluster.flags = ["--key", "segment:1"]
+    cluster.flags = STATELESS
     if is_secured:
         cluster.secure()
     owner, other = cluster.start(MIRROR, MIRROR)
@@ -120,7 +120,7 @@ def test_generated_requests_have_the_same_result_directly_and_through_every_node
 
 
 def test_limits_promises_and_preflights_are_the_same_through_every_node(cluster):
-    cluster.flags = ["--key", "header:x-id", "--response-timeout", "2s"]
+    cluster.flags = ["--stateless", "--key", "header:x-id", "--response-timeout", "2s"]
     nodes = cluster.start(MIRROR, MIRROR)
     key = {"x-id": nodes[0].keys()[0]}
     for node in nodes:
@@ -136,7 +136,7 @@ def test_limits_promises_and_preflights_are_the_same_through_every_node(cluster)
 
 def test_the_application_gets_no_token_of_the_cluster_and_cannot_write_its_keys(cluster):
     cluster.secure()
-    cluster.flags, cluster.variables["SHOP_TOKEN"] = ["--key", "segment:1"], "its own"
+    cluster.flags, cluster.variables["SHOP_TOKEN"] = STATELESS, "its own"
     nodes = cluster.start(MIRROR, MIRROR)
     (key,) = nodes[0].keys()
     environment = cluster.records("start")[0]["environment"]
@@ -149,20 +149,25 @@ def test_the_application_gets_no_token_of_the_cluster_and_cannot_write_its_keys(
         assert nodes[0].api("/v1/data/clusterkit%3Aagent", method)[0] == 403
 
 
-def test_the_status_warns_of_hooks_that_are_not_found(cluster):
-    def warned(node, text):
-        notices = node.admin("/v1/status")[1].get("notices", [])
-        return {reporter for notice in notices if text in notice["text"] for reporter in notice["nodes"]}
+def test_a_hook_that_is_not_found_is_a_failure(cluster):
+    (node,) = cluster.add(MIRROR)
+    node.start()
+    eventually(lambda: "the hook `acquired` has failed" in str(node.admin("/v1/status")))
+    assert request(node.listen, target("a"))[0] == 503
 
-    (first,) = cluster.start(MIRROR)
-    eventually(lambda: first.id in warned(first, "404 to every hook"))
-    second, third = cluster.start(MIRROR, recorder("hooks"))
-    eventually(lambda: second.id in warned(third, "404 to the hook `copy`"))
-    assert third.id not in warned(third, "404 to")
+
+def test_pages_of_other_sites_and_other_host_names_are_refused(cluster):
+    cluster.flags = STATELESS
+    nodes = cluster.start(MIRROR, MIRROR)
+    path = target(*nodes[0].keys())
+    for port, prefix in [(nodes[0].listen, ""), (nodes[1].listen, ""), (nodes[0].port, "/app")]:
+        for name, own, foreign in [("origin", "http://shop", "http://other"), ("host", "shop", "other")]:
+            statuses = [request(port, prefix + path, headers={name: value})[0] for value in (own, foreign)]
+            assert statuses == [200, 403], (port, name)
 
 
 def test_a_join_ends_only_the_streams_and_polls_of_keys_that_move(cluster):
-    cluster.flags, cluster.variables["CLUSTERKIT_PROFILE"] = ["--key", "segment:1"], "wan"
+    cluster.flags, cluster.variables["CLUSTERKIT_PROFILE"] = STATELESS, "wan"
     entry, *_ = nodes = cluster.start(*[MIRROR] * 3)
     owners = {key: node.id for node in nodes for key in node.keys(PARTITIONS)}
     streams = {key: begin(cluster, entry.listen, target(key, chunked=True, hangs="after")) for key in owners}
@@ -182,7 +187,7 @@ def test_a_join_ends_only_the_streams_and_polls_of_keys_that_move(cluster):
 
 
 def test_a_client_of_http_1_0_can_tell_a_cut_response_from_a_complete_one(cluster):
-    cluster.flags = ["--key", "segment:1"]
+    cluster.flags = STATELESS
     owner, _ = cluster.start(MIRROR, MIRROR)
 
     def download(**plan):
@@ -212,7 +217,7 @@ def test_an_agent_that_starts_raises_its_file_limit_and_keeps_an_event_source_al
 
 
 def test_paused_grpc_readers_delay_no_other_call(cluster):
-    cluster.flags = ["--key", "header:room"]
+    cluster.flags = ["--stateless", "--key", "header:room"]
     (node,) = cluster.start(recorder("grpc"))
     options = [("grpc.enable_http_proxy", 0), ("grpc.use_local_subchannel_pool", 1), ("grpc.http2.bdp_probe", 0)]
     sent = []

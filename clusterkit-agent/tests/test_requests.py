@@ -8,7 +8,7 @@ import time
 
 import grpc
 import pytest
-from cluster import LIMIT, PARTITIONS, eventually, exchange, recorder, request
+from cluster import LIMIT, PARTITIONS, STATELESS, eventually, exchange, recorder, request
 from websockets.exceptions import ConnectionClosed
 from websockets.sync.client import connect
 
@@ -44,7 +44,7 @@ def test_a_request_reaches_the_owner_with_headers_that_no_client_can_forge(clust
 
 def test_the_workers_share_a_connection_while_one_is_enough_and_close_idle_ones(cluster):
     workers = 8
-    cluster.flags, cluster.variables["TOKIO_WORKER_THREADS"] = ["--key", "segment:1"], str(workers)
+    cluster.flags, cluster.variables["TOKIO_WORKER_THREADS"] = STATELESS, str(workers)
     (node,) = cluster.start(recorder("stream"))
 
     def connections():
@@ -123,7 +123,7 @@ def test_websockets_and_streams_pass_through_any_node_and_end_with_the_ownership
 
 
 def test_grpc_passes_through_any_node_and_ends_with_the_ownership(cluster):
-    cluster.flags = ["--key", "header:room"]
+    cluster.flags = ["--stateless", "--key", "header:room"]
     owner, other = cluster.start(*[recorder("grpc")] * 2)
     metadata, calls = [("room", *owner.keys())], []
     for node in (owner, other):
@@ -174,16 +174,7 @@ def test_the_local_api_serves_only_the_application(cluster):
 
 @pytest.mark.parametrize("measure", ["requests", "units"])
 def test_the_cluster_balances_by_load(cluster, measure):
-    cluster.flags = [
-        "--key",
-        "segment:1",
-        "--balance",
-        "primaries",
-        "--balance-by",
-        measure,
-        "--load-interval-ms",
-        "250",
-    ]
+    cluster.flags = [*STATELESS, "--balance", "primaries", "--balance-by", measure, "--load-interval-ms", "250"]
     hot, *_ = cluster.start(*[recorder("stream")] * 3)
     keys = hot.keys(4)
     partitions = [hot.api(f"/v1/locate?key={key}")[1]["partition"] for key in keys]
@@ -197,7 +188,7 @@ def test_the_cluster_balances_by_load(cluster, measure):
 
 
 def test_a_request_without_a_key_gets_a_cookie_that_keeps_it_on_one_node(cluster):
-    cluster.flags = ["--key", "query:room", "--sticky", "ck", "--local", "/here"]
+    cluster.flags = ["--stateless", "--key", "query:room", "--sticky", "ck", "--local", "/here"]
     nodes, owners = cluster.start(*[recorder("stream")] * 3), set()
     for node in nodes * 15:
         status, first, headers = exchange(node.listen, "/page", headers={"cookie": "a=1; ck="})

@@ -50,6 +50,7 @@ openshift: false
 agent:
   # An image from deploy/agent/Dockerfile. The application then runs behind it, and listens at 127.0.0.1:3000, or at `env.PORT`.
   image: ""
+  # With `--hooks`, the application needs the hook `release`. Add `--state` for durable objects, or use `--stateless` instead.
   args: ["--key=segment:1", "--hooks=/clusterkit"]
   # Options of the node, in the same forms as `env`.
   env: {}

@@ -18,7 +18,7 @@ use crate::bench::turns::{Turns, Workload, generated, on_nodes, rate};
 use crate::clock::Stopwatch;
 use crate::harness::{Nginx, NodeArgs};
 
-const COMMAND: &str = r#"exec "$0" --listen $KV_PORT --upstream $UPSTREAM --key segment:1 -- nginx -c nginx.conf -e stderr -p "$HOME""#;
+const COMMAND: &str = r#"exec "$0" --listen $KV_PORT --upstream $UPSTREAM --stateless --key segment:1 -- nginx -c nginx.conf -e stderr -p "$HOME""#;
 
 /// Three agents, each of which supervises an application.
 struct Agents {

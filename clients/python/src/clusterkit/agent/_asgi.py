@@ -219,6 +219,9 @@ class Agent(StateApi):
                 await cancel(earlier)
             await self._run(name, body)
 
+        # The agent decides whether a missing hook is needed. Jobs and requests depend on the other two.
+        if not self._hooks or (name in ("copy", "delete") and name not in self._hooks):
+            return 501, f"the application has no hook {name}"
         partition = body["partition"]
         task = self._calls[partition] = asyncio.create_task(after(self._calls.get(partition)))
         await asyncio.wait([task])

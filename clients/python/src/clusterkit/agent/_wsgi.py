@@ -70,7 +70,7 @@ def _serve_hook(api: StateApi, environ: Environ, start_response: Any) -> Reply |
     if api._hooks:
         reply = text_reply(500, "jobs and the hooks of partitions need ASGI")
     elif hook != "alarm":
-        reply = text_reply(200, "")
+        reply = text_reply(501, "the hooks of partitions need ASGI")
     elif inspect.iscoroutinefunction(api._on_alarm):
         reply = text_reply(500, "under WSGI, on_alarm must be a `def`, not an `async def`")
     else:
