@@ -71,7 +71,8 @@ if sys.argv[1:] == ["asgi"]:
             async with agent.object(key) as counter:
                 counter.state = {"count": 10}
         async with agent.object(key) as counter:
-            return add(counter, request.headers)
+            # The header may differ in a retry.
+            return add(counter, dict.fromkeys(request.headers.getlist("baggage")))
 
     @app.get("/keys/{prefix}")
     async def keys(prefix: str):

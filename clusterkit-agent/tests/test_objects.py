@@ -149,7 +149,7 @@ def test_python_acknowledges_exactly_what_it_has_stored(cluster):
 
     # The first attempt ends between its two writes.
     retried = {"idempotency-key": "x"}
-    assert post("/create-and-count/b", fail="1", **retried)[0] == 500
+    assert post("/create-and-count/b", baggage="fail", **retried)[0] == 500
     for _ in range(2):
         assert post("/create-and-count/b", **retried) == state(node, "/b")[:2] == (200, {"count": 11})
 
