@@ -61,12 +61,15 @@ pub(crate) enum GiveUp<'a> {
     Never,
     /// After an error of the hook itself, or [`HOOK_TIMEOUT`] without a response while this node is not down.
     WhenAlive(&'a ClusterKit),
+    /// After an error of the hook itself, or [`HOOK_TIMEOUT`] without a response. Never if the hook is missing.
+    WhenFound,
 }
 
 /// The context of the error of a hook that has reached the application.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum HookError {
     Failed,
+    Missing,
     /// The process that has got the call keeps its last workers for requests.
     Busy,
     /// The connection has ended before the response, or an earlier call has a thread that nothing can end.
@@ -77,6 +80,7 @@ impl std::fmt::Display for HookError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             Self::Failed => "the hook has failed",
+            Self::Missing => "the application lacks the hook",
             Self::Busy => "the application has no worker for the hook",
             Self::Broken => "the hook has not finished",
         })
@@ -149,7 +153,7 @@ impl HttpHooks {
                     }
                     return Ok(Outcome::Missing);
                 };
-                Err(anyhow!("POST {prefix}/{name}: {status}: {advice}").context(HookError::Failed))
+                Err(anyhow!("POST {prefix}/{name}: {status}: {advice}").context(HookError::Missing))
             }
             status => {
                 let text = text.unwrap_or_default();
@@ -188,8 +192,10 @@ impl HttpHooks {
             if !run.has_ended() {
                 tracing::warn!(hook = name, partition = %body["partition"], "{error:#}");
             }
-            if error.downcast_ref() == Some(&HookError::Failed) {
-                if matches!(give_up, GiveUp::WhenAlive(_)) {
+            if let Some(kind @ (HookError::Failed | HookError::Missing)) = error.downcast_ref() {
+                if let (GiveUp::WhenAlive(_), _) | (GiveUp::WhenFound, HookError::Failed) =
+                    (give_up, kind)
+                {
                     return None;
                 }
                 if backoff >= SHOWN_FROM_BACKOFF {
@@ -221,7 +227,7 @@ impl<'a> Failing<'a> {
             .with_impact(Impact::Degraded)
             .since(hooks.node.wall())
             .with_error(&error.root_cause())
-            .with_next("repair the hook, and let the path in --hooks pass any login check");
+            .with_next("add or repair the hook, and let the path in --hooks pass any login check");
             NodeHandle::new(hooks.node.clone()).report(name, [LocalFinding::Notice(notice)]);
         }
         Self { hooks, name }
@@ -245,11 +251,11 @@ impl Drop for Failing<'_> {
 
 impl GiveUp<'_> {
     async fn overdue(self) {
-        let Self::WhenAlive(node) = self else {
+        if matches!(self, Self::Never) {
             return std::future::pending().await;
-        };
+        }
         sleep(HOOK_TIMEOUT).await;
-        while health::has_failed(node) {
+        while matches!(self, Self::WhenAlive(node) if health::has_failed(node)) {
             sleep(HOOK_TIMEOUT).await;
         }
     }

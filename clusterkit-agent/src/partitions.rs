@@ -81,11 +81,29 @@ impl Partitions {
             };
             join_all(partitions.iter().map(release)).await;
         }
+        if self.hooks.is_required("release") {
+            self.find_release().await;
+        }
         let mut tasks = JoinSet::new();
         for partition in partitions {
             tasks.spawn(Arc::clone(&self).follow(partition));
         }
         tasks.join_all().await;
+    }
+
+    /// Waits until the application has the hook `release`. Otherwise its lack would show only when a partition returns.
+    async fn find_release(&self) {
+        let body = json!({ "partition": 0, "token": null, "lost": true });
+        let _turn = self.slots[0].turn.lock().await;
+        loop {
+            self.application.running().await;
+            if let Ok(run) = self.application.current() {
+                tokio::select! {
+                    () = run.ended() => {}
+                    _ = self.hooks.retry(&run, "release", &body, GiveUp::WhenFound) => return,
+                }
+            }
+        }
     }
 
     async fn follow(self: Arc<Self>, partition: PartitionId) {

@@ -240,7 +240,7 @@ impl Proxy {
                 () = sleep(ACQUIRE_TIMEOUT) => {}
             }
             Err(Problem::unavailable(format!(
-                "the application has not acquired partition {partition}: its hook `acquired` has not succeeded yet"
+                "the application has not acquired partition {partition}: its hook `acquired`, or a `release` before that, has not succeeded yet"
             )))
         };
         tokio::select! {

@@ -70,16 +70,17 @@ def test_an_agent_that_does_not_know_where_the_state_is_does_not_start(cluster, 
 def test_a_partition_serves_again_only_after_its_state_was_dropped(cluster):
     first, second = cluster.start(*[recorder("hooks")] * 2)
     (key,) = first.keys()
-    subprocess.check_call([CLI, "--connect", f"127.0.0.1:{first.port}", "config", "handover_deadline_ms=1000"])
+    partition = second.api(f"/v1/locate?key={key}")[1]["partition"]
+    cli = [CLI, "--connect", f"127.0.0.1:{first.port}"]
+    subprocess.check_call([*cli, "config", "handover_deadline_ms=1000"])
+    assert request(first.listen, f"/keys/{key}")[0] == 200
     refusal = Path(f"{cluster.record}.refuse-release")
     refusal.touch()
-    assert first.admin(f"/v1/nodes/{first.id}/handover", "POST")[0] in (200, 202)
+    subprocess.check_call([*cli, "move", str(partition), "--to", second.id])
     eventually(lambda: request(second.listen, f"/keys/{key}")[1].get("node") == second.id)
-    partition, since = second.api(f"/v1/locate?key={key}")[1]["partition"], time.monotonic()
-    second.agent.kill()
-    second.agent.wait(LIMIT)
-    second.start()
-    eventually(lambda: cluster.records("refused release", since=since, node=first.id, partition=partition))
+    since = time.monotonic()
+    subprocess.check_call([*cli, "move", str(partition), "--to", first.id])
+    eventually(lambda: cluster.records("refused release", since=since, node=first.id, token=None))
     refusal.unlink()
     eventually(lambda: request(first.listen, f"/keys/{key}")[1].get("node") == first.id)
     hooks = cluster.records("release", "acquired", since=since, node=first.id, partition=partition)
@@ -301,9 +302,10 @@ def test_a_release_that_hangs_does_not_block_its_partition_for_good(cluster):
 def test_an_unhealthy_application_hands_its_primaries_over_until_it_recovers(cluster):
     cluster.flags += ["--health", "/healthy"]
     node, other = cluster.start(*[recorder("hooks")] * 2)
-    sickness = cluster.directory / f"record.sick-{node.id}"
+    eventually(lambda: len(cluster.records("release", token=None)) == 2)
+    sickness, since = cluster.directory / f"record.sick-{node.id}", time.monotonic()
     sickness.touch()
     eventually(lambda: primaries(other, node) == 0)
-    assert not cluster.records("release", lost=True)
+    assert not cluster.records("release", since=since, lost=True)
     sickness.unlink()
     eventually(lambda: primaries(other, node) > 0)

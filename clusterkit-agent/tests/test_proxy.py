@@ -152,7 +152,7 @@ def test_the_application_gets_no_token_of_the_cluster_and_cannot_write_its_keys(
 def test_a_hook_that_is_not_found_is_a_failure(cluster):
     (node,) = cluster.add(MIRROR)
     node.start()
-    eventually(lambda: "the hook `acquired` has failed" in str(node.admin("/v1/status")))
+    eventually(lambda: "the hook `release` keeps failing" in str(node.admin("/v1/status")))
     assert request(node.listen, target("a"))[0] == 503
 
 
