@@ -57,13 +57,15 @@ impl ClusterApi {
     }
 
     /// Returns the escaped name of the caller's token. The token that a node writes for its own machine has none.
+    /// A successor such as `billing+2` counts as `billing`, so that a retry can span the change of tokens.
     pub(super) fn caller_name(&self, head: &Request) -> Option<String> {
         let Access::Known(Principal::Client(_, token)) = self.backend.access(head) else {
             return None;
         };
         let view = self.backend.control()?.view();
         let name = &view.state.security().token(&token)?.name;
-        Some(escape(name))
+        let caller = name.split('+').next().filter(|caller| !caller.is_empty());
+        Some(escape(caller.unwrap_or(name)))
     }
 
     /// Tells the application who has sent `request`, because request ids belong to their caller. Only a member may name another one.

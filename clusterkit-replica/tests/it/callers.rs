@@ -52,7 +52,7 @@ async fn a_request_id_belongs_to_the_name_of_its_token() {
     let token = Token::generate(Grant::Join).unwrap().to_string();
     let cluster = cluster(2, move |_, options| start(options.token(&token))).await;
     let admin = cluster.node(1).admin();
-    for (name, sum) in [("ann", 1), ("bob", 3)] {
+    for (name, sum) in [("ann", 1), ("bob", 3), ("ann+2", 1)] {
         let token = admin.create_token(Grant::Use(Permission::Data), name).await;
         let client = Client::builder([cluster.node(1).address()]).wait_for_seeds(LIMIT);
         let client = client.token(&token.unwrap().to_string()).unwrap();

@@ -582,7 +582,7 @@ impl World {
             && is_due
         {
             let under_way = Arc::clone(&self.commands);
-            let name = format!("clients-{}", self.now.as_millis());
+            let name = format!("clients+{}", self.now.as_millis());
             self.nodes[index].machine.also(async move {
                 keys.take_step(cluster, name).await;
                 drop(under_way);
