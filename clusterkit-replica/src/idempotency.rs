@@ -3,8 +3,10 @@
 
 use std::str::FromStr;
 
+use clusterkit::id::PartitionId;
 use xxhash_rust::xxh3::xxh3_128;
 
+use crate::engine::Engine;
 use crate::error::Error;
 use crate::machine::ids::IdHash;
 use crate::machine::operation::InputHash;
@@ -54,6 +56,16 @@ impl IdempotencyKey {
             without_caller: self.without_caller.map(scoped),
             ..self
         }
+    }
+
+    /// Returns the id under which `partition` knows this write. Below feature level 13, all callers share their ids, and a retry
+    /// may span the upgrade.
+    pub(crate) fn id_in(self, engine: &Engine, partition: PartitionId) -> IdHash {
+        let is_shared = |id: &IdHash| {
+            let first = || engine.machine().ids.get(partition, *id);
+            !engine.host().has_atomic_entries() || first().is_some_and(|first| !first.has_input)
+        };
+        self.without_caller.filter(is_shared).unwrap_or(self.id)
     }
 
     /// Returns this id for the holder of the token `name`, unless that is empty.

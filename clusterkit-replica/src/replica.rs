@@ -218,7 +218,7 @@ impl<S: Store> Replica<S> {
             .and_then(|()| Adapter::<S>::encode(op).map_err(Error::Encode));
         let (machine, state) = (self.0.engine.machine(), self.0.state);
         let dedup = id.map_or(Dedup::None, |(partition, key)| {
-            let id = self.0.engine.request_id(partition, key);
+            let id = key.id_in(&self.0.engine, partition);
             Dedup::RequestId(id, InputHash::new(key.sent, op))
         });
         let is_atomic = self.host().has_atomic_entries();

@@ -24,7 +24,6 @@ const BUFFER_BYTES: usize = 64 << 10;
 type Exchange = Box<dyn Fn(Bytes) -> BoxFuture<'static, Result<Bytes, CallRefusal>> + Send + Sync>;
 
 /// Returns a connection for typed calls, and the future that serves it with `exchange` until it is closed.
-#[must_use]
 pub fn open_tunnel(exchange: Exchange) -> (BoxStream, BoxFuture<'static, ()>) {
     let (near, far) = tokio::io::duplex(BUFFER_BYTES);
     let serving = serve(Box::new(far), exchange).map(drop);

@@ -5,9 +5,6 @@
 
 use std::net::IpAddr;
 
-use hyper::HeaderMap;
-
-use super::origin::host;
 use crate::headers::FROM_NODE;
 use crate::input::escaped;
 
@@ -33,17 +30,14 @@ impl LoopbackGuard {
         }
     }
 
-    /// Returns why a request with `headers` is refused, if it is.
+    /// Returns why a request is refused, if it is. `value_of` returns the first header with a name.
     #[must_use]
-    pub fn refusal(&self, headers: &HeaderMap) -> Option<String> {
+    pub fn refusal<'a>(&self, value_of: impl Fn(&str) -> Option<&'a [u8]>) -> Option<String> {
         // The port that the client has reached has made its own decision.
-        if headers.contains_key(FROM_NODE) {
+        if value_of(FROM_NODE).is_some() {
             return None;
         }
-        let header = |name: &str| {
-            let value = headers.get(name)?;
-            Some(value.to_str().unwrap_or("?"))
-        };
+        let header = |name: &str| Some(str::from_utf8(value_of(name)?).unwrap_or("?"));
         if let Some(authority) = header("host")
             && !self.is_own_name(host(authority))
         {
@@ -80,6 +74,14 @@ impl LoopbackGuard {
     }
 }
 
+/// Returns the host of `host:port` or `host`, without brackets.
+pub(super) fn host(authority: &str) -> &str {
+    if let Some(inner) = authority.strip_prefix('[') {
+        return inner.split(']').next().unwrap_or_default();
+    }
+    authority.split(':').next().unwrap_or_default()
+}
+
 fn site(origin: &str) -> Option<&str> {
     origin.split_once("://").map(|(_, site)| site)
 }
@@ -90,10 +92,12 @@ mod tests {
 
     fn is_refused(headers: &[(&'static str, &'static str)]) -> bool {
         let origins = [String::from("https://ops.example.com")];
-        let headers = headers.iter();
-        let headers = headers.map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
         let guard = LoopbackGuard::new(&origins, ["Laptop:7300"]);
-        guard.refusal(&headers.collect()).is_some()
+        let value_of = |name: &str| {
+            let found = headers.iter().find(|header| header.0 == name);
+            found.map(|header| header.1.as_bytes())
+        };
+        guard.refusal(value_of).is_some()
     }
 
     #[test]

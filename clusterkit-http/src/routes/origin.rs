@@ -6,7 +6,8 @@
 
 use std::net::IpAddr;
 
-use super::{ClusterApi, LoopbackGuard, is_peer_path};
+use super::loopback::{LoopbackGuard, host};
+use super::{ClusterApi, is_peer_path};
 use crate::Method;
 use crate::api::{Problem, ProblemCode};
 use crate::server::Request;
@@ -35,7 +36,8 @@ impl ClusterApi {
                 && head.header("origin").is_none()
         };
         let guard = self.guard.as_ref().filter(|_| !is_peer());
-        let refusal = guard.and_then(|guard| guard.refusal(&head.headers));
+        let refusal =
+            guard.and_then(|guard| guard.refusal(|name| Some(head.headers.get(name)?.as_bytes())));
         refusal.map_or(Ok(()), |reason| {
             Err(Problem::new(ProblemCode::Forbidden, reason))
         })
@@ -84,12 +86,4 @@ impl ClusterApi {
         };
         name.eq_ignore_ascii_case("localhost") || name.parse::<IpAddr>().is_ok() || is_announced()
     }
-}
-
-/// Returns the host of `host:port` or `host`, without brackets.
-pub(super) fn host(authority: &str) -> &str {
-    if let Some(inner) = authority.strip_prefix('[') {
-        return inner.split(']').next().unwrap_or_default();
-    }
-    authority.split(':').next().unwrap_or_default()
 }

@@ -15,7 +15,6 @@ use futures_util::future::join_all;
 use crate::engine::Engine;
 use crate::error::Error;
 use crate::host::WAIT_TIMEOUT;
-use crate::idempotency::IdempotencyKey;
 use crate::machine::fingerprint;
 use crate::machine::ids::IdHash;
 use crate::machine::operation::{Encoded, InputHash, Operation};
@@ -46,16 +45,6 @@ enum First {
 }
 
 impl Engine {
-    /// Returns the id under which `partition` knows the write with `key`. Below feature level 13, all callers share their ids, and
-    /// a retry may span the upgrade.
-    pub(crate) fn request_id(&self, partition: PartitionId, key: IdempotencyKey) -> IdHash {
-        let is_shared = |id: &IdHash| {
-            let first = || self.machine.ids.get(partition, *id);
-            !self.host.has_atomic_entries() || first().is_some_and(|first| !first.has_input)
-        };
-        key.without_caller.filter(is_shared).unwrap_or(key.id)
-    }
-
     fn client_log(&self, partition: PartitionId, local: &LocalPartition, client: u64) -> ClientLog {
         let floor = self.machine.ids.floor(partition, client);
         let mut log = ClientLog {

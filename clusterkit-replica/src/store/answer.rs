@@ -85,7 +85,7 @@ impl TypedAnswer {
 
     /// The caller of a command whose answer cannot be encoded gets an error for the empty record.
     fn from_record(record: Result<scratch::Record, CodecError>) -> Self {
-        Self(copy_record(record.as_deref().unwrap_or_default()))
+        Self(record.map_or_default(|record| copy_record(&record)))
     }
 }
 

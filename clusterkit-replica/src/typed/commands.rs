@@ -125,7 +125,7 @@ impl Batch {
                     Some(input) => {
                         let key =
                             IdempotencyKey::parse("request id", request_id)?.of_caller(caller);
-                        Dedup::RequestId(self.engine.request_id(self.partition, key), input)
+                        Dedup::RequestId(key.id_in(&self.engine, self.partition), input)
                     }
                 };
                 let is_atomic = self.engine.host().has_atomic_entries();

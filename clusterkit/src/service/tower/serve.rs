@@ -109,7 +109,10 @@ impl ClusterKit {
     /// unsecured and on loopback.
     #[must_use]
     pub fn foreign_origin(&self, headers: &HeaderMap) -> Option<String> {
-        self.inner.loopback_guard.get()?.refusal(headers)
+        self.inner
+            .loopback_guard
+            .get()?
+            .refusal(|name| Some(headers.get(name)?.as_bytes()))
     }
 
     fn set_handler(&self, handler: impl Handler, limits_bodies: bool) {
