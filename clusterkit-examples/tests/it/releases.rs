@@ -231,6 +231,14 @@ impl Node {
             // No guard of the samples is alive.
             .env("CLUSTERKIT_LOCK_GRACE_MS", "0")
             .current_dir(folder);
+        // Only a new node must name its cluster.
+        let directory = command_line
+            .split(' ')
+            .find_map(|word| word.strip_prefix("DATA_DIR="));
+        let is_new = directory.is_none_or(|directory| !folder.join(directory).exists());
+        if is_new && matches!(discovery, Discovery::Etcd(_)) {
+            kv.env("CLUSTERKIT_CLUSTER_NAME", "clusterkit-cluster");
+        }
         match discovery {
             Discovery::Seeds([]) => &mut kv,
             Discovery::Seeds(seeds) => kv.env("JOIN_ADDR", seeds.join(",")),
