@@ -168,7 +168,7 @@ class Values(unittest.TestCase):
             # Without selectors, labels and functions, only the operators of PromQL may remain.
             rest = re.sub(rf'\w+{{cluster="{cluster}".*?}}|(by|on) \(.*?\)', "(", rule["expr"])
             words = set(re.findall(r"\b[a-z]\w*\b(?! *\()", rest))
-            self.assertLessEqual(words, {"and", "or", "unless"}, rule["expr"])
+            self.assertLessEqual(words, {"and", "or", "unless", "offset"}, rule["expr"])
             unscoped = re.sub(f'{{cluster="{cluster}"}}|cluster="{cluster}",', "", rule["expr"])
             self.assertEqual(unscoped, original["expr"])
 
