@@ -28,7 +28,7 @@ use std::io;
 ///
 /// use clusterkit::disk::{Directory, OsDirectory};
 /// use clusterkit::options::ProgramStore;
-/// use clusterkit::{ClusterKit, Options};
+/// use clusterkit::{ClusterKit, Hooks, Options};
 ///
 /// struct Records(OsDirectory);
 ///
@@ -48,8 +48,10 @@ use std::io;
 /// # let dir = tempfile::tempdir()?;
 /// # let (data_dir, records) = (dir.path().join("node"), dir.path().join("records"));
 /// # std::fs::create_dir(&records)?;
+/// # let move_records = |_| async { Ok(()) };
 /// let options = Options::new("node-1", "127.0.0.1:0")
 ///     .data_dir(data_dir)
+///     .hooks(Hooks::new().on_partition_change(move_records))
 ///     .store(Records(OsDirectory::new(&records)));
 /// let node = ClusterKit::start(options).await?;
 /// assert!(records.join("label").exists());
