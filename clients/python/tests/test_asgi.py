@@ -82,6 +82,10 @@ def agent(service, monkeypatch):
 
 
 def test_a_forked_worker_is_another_instance(agent, monkeypatch):
+    @agent.on_delete
+    async def delete(_):
+        pass
+
     app = agent.wrap(None)
 
     def instance(pid):
