@@ -31,6 +31,9 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// How often the operator allows a refused operation again, so that the replicas keep diverging.
 const ACKNOWLEDGE_EVERY: u64 = 250;
 
+/// The size of [`Accounts::terms`]. A small state is hashed after each write, and its answers are then never compared.
+const TERMS_BYTES: usize = 4_096;
+
 /// The variants are in the order of the fault's numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum Mistake {
@@ -40,7 +43,7 @@ enum Mistake {
     HalfWay,
     /// The new build moves another amount, without a version.
     ChangedRule,
-    /// None: the answer lists the balances in any order, and the new build adds a field to it.
+    /// None: a text in the answer lists the balances in any order, and the new build adds a field to it.
     OtherAnswers,
 }
 
@@ -72,6 +75,7 @@ enum Op {
 struct Accounts {
     balances: [i64; 3],
     transfers: BTreeSet<u64>,
+    terms: String,
 }
 
 impl Accounts {
@@ -86,6 +90,9 @@ impl Accounts {
             Mistake::ChangedRule if is_new => 2,
             _ => 1,
         };
+        if self.transfers.is_empty() && transfer.mistake == Mistake::OtherAnswers {
+            self.terms = "-".repeat(TERMS_BYTES);
+        }
         self.transfers.insert(transfer.number);
         self.balances[0] -= amount;
         save(self);
@@ -101,7 +108,7 @@ impl Accounts {
         if transfer.mistake == Mistake::OtherAnswers {
             fastrand::shuffle(&mut balances);
         }
-        let mut receipt = json!({"amount": amount, "balances": balances});
+        let mut receipt = json!({"amount": amount, "balances": format!("{balances:?}")});
         if transfer.mistake == Mistake::OtherAnswers && is_new {
             receipt["currency"] = "EUR".into();
         }
