@@ -270,6 +270,8 @@ app.add_middleware(agent.wrap)
 app.get("/keys/a")(lambda: len(owned))
 @agent.on_acquired
 async def acquired(it): owned.append(it)
+@agent.on_release
+async def release(it): pass
 uvicorn.run(app, fd={listener.fileno()}, log_level="warning")
 """
     cluster.spawn(node.arguments(), node.environment)

@@ -88,7 +88,7 @@ def test_a_moving_partition_is_copied_released_acquired_and_deleted_in_this_orde
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(cluster, "settle", lambda: refused.extend(eventually(lambda: cluster.records("refused copy"))))
         (new,) = cluster.start(recorder("hooks"))
-    assert cluster.records("release", lost=False) == []
+    assert [hook for hook in cluster.records("release") if hook["token"] is not None] == []
     refusal.unlink()
     cluster.settle()
     partition = refused[0]["partition"]

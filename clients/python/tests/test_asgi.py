@@ -168,3 +168,15 @@ def test_the_placement_of_an_older_agent_has_no_minimum(agent, service):
     document = b'{"partition":3,"node":"a","primary":null,"replicas":[],"write_set":[{"id":"a"}]}'
     service.respond = lambda handler: handler.reply(200, document, headers=[("connection", "close")])
     assert asyncio.run(agent.placement(3)) == Placement(3, "a", None, [], ["a"], in_sync=[], min_in_sync=0)
+
+
+@pytest.mark.parametrize(("decorator", "status"), [("on_acquired", 501), ("on_copy", 501), ("on_release", 200)])
+def test_release_is_missing_unless_a_hook_ends_the_state(decorator, status):
+    agent, sent = Agent(), asyncio.Queue()
+    getattr(agent, decorator)(sent.put)
+
+    async def receive():
+        return {"body": b'{"partition":0,"token":null,"lost":true}'}
+
+    asyncio.run(agent.wrap(None)({"type": "http", "headers": [(b"x-clusterkit-hook", b"release")]}, receive, sent.put))
+    assert sent.get_nowait()["status"] == status

@@ -27,6 +27,9 @@ HOOK_HEADER, PROBE_HEADER = b"x-clusterkit-hook", b"x-clusterkit-probe"
 # The key in a scope of an event that is set when a hook has passed the other middlewares.
 ARRIVED = "clusterkit.arrived"
 
+# Without any of these hooks, the application keeps all that it remembers of a partition which has moved away.
+ENDING_HOOKS = ("release", "delete", "job")
+
 HOOK_MAX_BYTES = 1 << 20
 
 RECONNECT_DELAY = 0.05
@@ -230,6 +233,8 @@ class Agent(StateApi):
         if error := task.exception():
             log.error("the hook %s of partition %d has failed", name, partition, exc_info=error)
             return 500, repr(error)
+        if name == "release" and self._hooks.keys().isdisjoint(ENDING_HOOKS):
+            return 501, "the application has no hook release"
         return 200, ""
 
     async def _run(self, name: str, body: dict[str, Any]) -> None:
