@@ -13,6 +13,7 @@ use std::hint::black_box;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit_base::storage::MemoryStorage;
 use clusterkit_core::command::{Command, Expected};
 use clusterkit_core::config::ClusterConfig;
 use clusterkit_core::control::ControlPlane;
@@ -20,7 +21,6 @@ use clusterkit_core::id::{ClusterId, DiskId, NodeId, RaftId};
 use clusterkit_core::node::NodeSpec;
 use clusterkit_core::time::UnixMillis;
 use clusterkit_raft::channel::ChannelNetwork;
-use clusterkit_raft::storage::MemoryStorage;
 use clusterkit_raft::{RaftControlPlane, RaftOptions};
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use futures_util::future::join_all;

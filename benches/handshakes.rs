@@ -14,10 +14,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
+use clusterkit_base::net::{Arrival, BoxStream, Destination, Expect, Listener, Network, Proof};
 use clusterkit_core::id::{ClusterId, LogIndex, RaftId};
 use clusterkit_core::security::{Authority, Claim, KeyProof};
 use clusterkit_core::time::UnixMillis;
-use clusterkit_http::net::{Arrival, BoxStream, Destination, Expect, Listener, Network, Proof};
 use clusterkit_tls::{
     Authenticator, CaKey, CertificateChain, Keyring, MemberCertificate, NodeKey, TlsNetwork,
     TrustAnchors,

@@ -11,6 +11,7 @@
 
 use std::hint::black_box;
 
+use clusterkit_base::codec;
 use clusterkit_core::command::{Applied, Command};
 use clusterkit_core::config::ClusterConfig;
 use clusterkit_core::event::PlanTrigger;
@@ -18,7 +19,6 @@ use clusterkit_core::id::{ClusterId, DiskId, LogIndex, NodeId, PartitionId, Raft
 use clusterkit_core::node::NodeSpec;
 use clusterkit_core::state::ClusterState;
 use clusterkit_core::time::UnixMillis;
-use clusterkit_raft::codec;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 
 const NODES: u8 = 12;

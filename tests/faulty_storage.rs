@@ -8,7 +8,7 @@ use std::sync::{Condvar, Mutex, mpsc};
 use std::time::Duration;
 
 use bytes::Bytes;
-use clusterkit_raft::storage::{LogRecord, MemoryStorage, Storage, StorageError, WriteOp};
+use clusterkit_base::storage::{LogRecord, MemoryStorage, Storage, StorageError, WriteOp};
 
 /// Lets a test end that fails during a hang.
 const HANG_MAX: Duration = Duration::from_secs(60);

@@ -4,7 +4,7 @@ use std::io;
 use std::net::IpAddr;
 
 use async_trait::async_trait;
-use clusterkit_http::net::{BoxStream, Destination, Listener, Network, Proof, TcpNetwork};
+use clusterkit_base::net::{BoxStream, Destination, Listener, Network, Proof, TcpNetwork};
 
 pub(crate) const OPEN_FILES: usize = 256;
 

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 use clusterkit::disk::Directory;
-use clusterkit_raft::codec;
+use clusterkit_base::codec;
 use clusterkit_replica::{
     InMemory, PartitionId, Position, Snapshot, State, Store, StoreError, Write,
 };

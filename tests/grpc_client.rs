@@ -6,8 +6,8 @@ pub(crate) mod proto;
 
 use std::time::Duration;
 
+use clusterkit_base::net::{Destination, Expect, Network};
 use clusterkit_http::http2::Http2Connection;
-use clusterkit_http::net::{Destination, Expect, Network};
 use futures_util::{Stream, stream};
 use prost::Message;
 use tokio::time::timeout;

@@ -53,7 +53,7 @@ impl State for Tally {
 }
 
 fn decode(record: Option<Vec<u8>>) -> Tally {
-    let decoded = record.map(|it| clusterkit_raft::codec::decode("tally", &it));
+    let decoded = record.map(|it| clusterkit_base::codec::decode("tally", &it));
     decoded.transpose().unwrap().unwrap_or_default()
 }
 
@@ -66,7 +66,7 @@ impl DiskState for Tally {
         let sum = State::apply(&mut tally, write);
         data.put(
             "tally",
-            clusterkit_raft::codec::encode("tally", &tally).unwrap(),
+            clusterkit_base::codec::encode("tally", &tally).unwrap(),
         );
         sum
     }

@@ -28,7 +28,6 @@ mod api;
 mod application;
 mod args;
 mod child;
-mod clock;
 mod health;
 mod hooks;
 mod key;
@@ -55,6 +54,7 @@ use clusterkit::log::LogOutput;
 use clusterkit::options::{Settings, Volatile};
 use clusterkit::status::Health;
 use clusterkit::{ClusterKit, Hooks, Options};
+use clusterkit_base::clock;
 use clusterkit_objects::{AlarmClock, Objects};
 use futures_util::FutureExt;
 use tokio::runtime::Handle;
@@ -270,7 +270,7 @@ impl Agent {
     async fn supervise(&self, child: &mut Option<Child>) -> io::Result<ExitStatus> {
         let mut backoff = RESTART_BACKOFF_MIN;
         loop {
-            let (started, may_kill) = (clock::now(), self.args.state && child.is_some());
+            let (started, may_kill) = (clock::now().into_std(), self.args.state && child.is_some());
             let status = tokio::select! {
                 status = child::exit(child) => status?,
                 () = self.application.hung.notified(), if may_kill => {
@@ -285,7 +285,7 @@ impl Agent {
             }
             self.application.end_run();
             *child = None;
-            if clock::now() - started > RESTART_BACKOFF_MAX {
+            if clock::now().into_std() - started > RESTART_BACKOFF_MAX {
                 backoff = RESTART_BACKOFF_MIN;
             }
             tracing::warn!("the application has ended ({status}): restarting it in {backoff:?}");

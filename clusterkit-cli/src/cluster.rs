@@ -5,6 +5,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use clusterkit_base::clock::Stopwatch;
 use clusterkit_client::http::{HttpClient, HttpError, HttpRequest, HttpResponse};
 use clusterkit_client::{BackupClient, Token, secured_http};
 use clusterkit_http::Method;
@@ -19,9 +20,9 @@ use tokio::time::sleep;
 
 use crate::args::common::{Common, Format, USUAL};
 use crate::bounded;
-use crate::clock::{POLL, Stopwatch, human};
 use crate::failure::Failure;
 use crate::output;
+use crate::times::{POLL, human};
 
 /// The request timeout, unless `--timeout` overrides it.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);

@@ -3,9 +3,9 @@
 use std::fmt;
 use std::process::ExitCode;
 
+use clusterkit_base::input::escaped;
 use clusterkit_client::http::HttpError;
 use clusterkit_http::api::{ProblemCode, describe};
-use clusterkit_http::input::escaped;
 
 /// The result of a command that ran to completion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -17,11 +17,11 @@
 
 mod args;
 mod bounded;
-mod clock;
 mod cluster;
 mod commands;
 mod failure;
 mod output;
+mod times;
 mod workload;
 
 use std::process::ExitCode;
@@ -40,7 +40,7 @@ use failure::{Answer, Failure};
 fn main() -> ExitCode {
     // If the shell requests completions, this prints them and exits.
     CompleteEnv::with_factory(Cli::command).complete();
-    clusterkit_http::net::raise_open_file_limit();
+    clusterkit_base::net::raise_open_file_limit();
     args::normalize::warn_of_misspelt_variables(&Cli::command());
     let matches = args::normalize::without_unset_variables(Cli::command()).try_get_matches();
     let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {

@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::io::{ErrorKind, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use clusterkit_http::input::escaped;
+use clusterkit_base::input::escaped;
 use comfy_table::presets::NOTHING;
 use comfy_table::{CellAlignment, Table};
 use console::{Term, style};

@@ -6,18 +6,18 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit_base::input::{self, shell_word};
+use clusterkit_base::net::TcpNetwork;
 use clusterkit_http::api::v1::{NodeListDocument, StatusDocument};
 use clusterkit_http::client::{ClientLimits, HttpClient, HttpRequest};
-use clusterkit_http::input::{self, shell_word};
-use clusterkit_http::net::TcpNetwork;
 use clusterkit_http::query::escape;
 use clusterkit_tls::TlsClient;
 use futures_util::future::join_all;
 use serde::Deserialize;
 
-use crate::clock::since;
 use crate::cluster::Cluster;
 use crate::output::{escaped_lines, tell};
+use crate::times::since;
 
 /// Names the workload as `kubectl` does, such as `statefulset/my-service`.
 const VARIABLE: &str = "CLUSTERKIT_WORKLOAD";

@@ -7,10 +7,9 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use clusterkit_base::clock;
 use clusterkit_core::id::RaftId;
 use tokio::time::Instant;
-
-use crate::clock;
 
 /// The initial backoff before an unreachable node is probed.
 const PAUSE_MIN: Duration = Duration::from_millis(200);

@@ -5,9 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use clusterkit_base::clock;
 use tokio::time::Instant;
-
-use crate::clock;
 
 /// The window over which calls earn retries. Retries that are not used within it expire.
 const WINDOW: Duration = Duration::from_secs(10);

@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use backon::{BackoffBuilder, ExponentialBuilder};
+use clusterkit_base::clock;
+use clusterkit_base::tasks::Task;
 use clusterkit_core::config::ConfigError;
 use clusterkit_core::hash::{CustomHash, KeyHasher};
 use clusterkit_http::client::HttpClient;
@@ -13,10 +15,9 @@ use tokio::time::sleep;
 use crate::client::CallDefaults;
 use crate::follow::{Intervals, follow};
 use crate::shared::{Shared, ask, with_key_hasher};
-use crate::tasks::OwnedTask;
 use crate::{
     Client, ConnectError, DefaultRouting, ExponentialBackoff, HttpSource, HttpSourceTimeouts,
-    RetryBudget, RetryPolicy, RoutingPolicy, SourceError, TopologySource, ZoneRouting, clock,
+    RetryBudget, RetryPolicy, RoutingPolicy, SourceError, TopologySource, ZoneRouting,
 };
 
 /// The largest number of seeds.
@@ -200,7 +201,7 @@ impl ClientBuilder {
             .map_err(|source| ConnectError::Incompatible { source })?;
         let http = self.http.or_else(|| self.source.http()).unwrap_or_default();
         let shared = Arc::new(Shared::new(topology, self.source, self.seeds));
-        let follower = OwnedTask::spawn(follow(Arc::clone(&shared), self.intervals));
+        let follower = Task::spawn(follow(Arc::clone(&shared), self.intervals));
         Ok(Client::new(
             shared,
             self.routing,
@@ -242,7 +243,7 @@ impl ClientBuilder {
 pub(crate) fn normalised<S: Into<String>>(addresses: impl IntoIterator<Item = S>) -> Vec<String> {
     let addresses = addresses.into_iter();
     addresses
-        .map(|address| clusterkit_http::input::address(&address.into()))
+        .map(|address| clusterkit_base::input::address(&address.into()))
         .collect()
 }
 

@@ -11,6 +11,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit_base::clock;
 use clusterkit_core::id::{PartitionId, RaftId};
 use clusterkit_core::topology::Topology;
 use clusterkit_http::client::{HttpClient, HttpError, HttpRequest, HttpResponse};
@@ -22,9 +23,7 @@ use crate::client::{CallDefaults, Client, Route, route};
 use crate::request_id::{DEDUPLICATED_MAX, request_id};
 use crate::routing::RouteRequest;
 use crate::shared::Wanted;
-use crate::{
-    CallError, CallFailure, CallOutcome, Decision, FailedAttempt, ReadFrom, Target, clock,
-};
+use crate::{CallError, CallFailure, CallOutcome, Decision, FailedAttempt, ReadFrom, Target};
 
 /// An attempt that fails faster than this does not mark its node as unreachable.
 const SILENCE_MIN: Duration = Duration::from_millis(100);

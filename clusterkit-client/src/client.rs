@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use clusterkit_base::tasks::Task;
 use clusterkit_core::id::{Epoch, PartitionId, RaftId};
 use clusterkit_core::topology::{LookupError, Topology};
 use clusterkit_http::client::HttpClient;
@@ -13,7 +14,6 @@ use crate::breaker::CircuitBreaker;
 use crate::budget::Budget;
 use crate::error::NodeFailure;
 use crate::shared::{Shared, Wanted};
-use crate::tasks::OwnedTask;
 use crate::typed::Sender;
 use crate::{Call, RefreshError, RetryBudget, RetryPolicy, RoutingPolicy, Target, TargetRole};
 
@@ -49,7 +49,7 @@ struct Inner {
     budget: Budget,
     breaker: CircuitBreaker,
     sender: Sender,
-    _follower: OwnedTask,
+    _follower: Task,
 }
 
 impl Client {
@@ -60,7 +60,7 @@ impl Client {
         budget: RetryBudget,
         defaults: CallDefaults,
         http: HttpClient,
-        follower: OwnedTask,
+        follower: Task,
     ) -> Self {
         let turn = crate::shared::random();
         Self {

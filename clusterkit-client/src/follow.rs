@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use backon::{BackoffBuilder, ExponentialBuilder};
+use clusterkit_base::clock;
 use tokio::time::sleep;
 
-use crate::clock;
 use crate::shared::{Shared, Wanted};
 use crate::{SourceError, TopologyFeed};
 

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use clusterkit_base::net::{DnsCache, Network, TcpNetwork};
 use clusterkit_core::config::ConfigError;
 use clusterkit_core::text::describe;
 use clusterkit_core::topology::Topology;
 use clusterkit_http::api::{TopologyDelta, TopologyDocument};
 use clusterkit_http::client::{ClientLimits, HttpClient, HttpError, HttpRequest, ServerEvents};
-use clusterkit_http::net::{DnsCache, Network, TcpNetwork};
 use clusterkit_tls::{TlsNetwork, Token};
 
 use crate::{SourceError, TopologyFeed, TopologySource};

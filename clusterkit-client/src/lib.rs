@@ -47,7 +47,6 @@ mod budget;
 mod builder;
 mod call;
 mod client;
-mod clock;
 mod error;
 mod follow;
 #[cfg(any(feature = "reqwest", feature = "tonic"))]
@@ -61,7 +60,6 @@ mod routing;
 mod shared;
 mod source;
 mod target;
-mod tasks;
 pub mod typed;
 
 pub use backup::{BackupClient, BackupError, BackupPhase, BackupProgress, BackupSummary};
@@ -70,6 +68,9 @@ pub use builder::ClientBuilder;
 pub use call::Call;
 pub use call::scatter::Scatter;
 pub use client::Client;
+pub use clusterkit_base::net;
+#[doc(hidden)] // for the simulator
+pub use clusterkit_base::tasks::without_threads;
 pub use clusterkit_core::config::ConfigError;
 pub use clusterkit_core::hash::{CustomHash, HashAlgorithm, KeyHasher, Reduction};
 pub use clusterkit_core::id::{ClusterId, DiskId, Epoch, Incarnation, NodeId, PartitionId, RaftId};
@@ -81,7 +82,6 @@ pub use clusterkit_core::time::UnixMillis;
 pub use clusterkit_core::topology::{Location, LookupError, Topology};
 pub use clusterkit_http::api::verify;
 pub use clusterkit_http::client as http;
-pub use clusterkit_http::net;
 pub use clusterkit_tls::{Token, TokenError};
 pub use error::{CallError, ConnectError, NodeFailure, RefreshError};
 pub use http_source::{HttpSource, HttpSourceTimeouts, secured_http};
@@ -92,5 +92,3 @@ pub use round_robin::RoundRobinClient;
 pub use routing::{Candidate, DefaultRouting, ReadFrom, RouteRequest, RoutingPolicy, ZoneRouting};
 pub use source::{SourceError, TopologyFeed, TopologySource};
 pub use target::{Target, TargetRole};
-#[doc(hidden)] // for the simulator
-pub use tasks::without_threads;

@@ -18,15 +18,16 @@
 
 use std::time::Duration;
 
+use clusterkit_base::clock::{self, Stamp};
+use clusterkit_base::tasks;
 use clusterkit_core::config::ConfigError;
 use clusterkit_http::client::{HttpClient, HttpError, HttpRequest};
 use clusterkit_http::query::escape;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout};
 
-use crate::clock::Stamp;
 use crate::request_id::request_id;
-use crate::{CallError, Client, clock, tasks};
+use crate::{CallError, Client};
 
 /// The limits of a node for the time to live.
 const TTL_MIN: Duration = Duration::from_millis(100);

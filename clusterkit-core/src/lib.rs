@@ -109,3 +109,4 @@ pub mod store;
 pub mod text;
 pub mod time;
 pub mod topology;
+pub mod voting;

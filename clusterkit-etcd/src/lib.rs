@@ -34,7 +34,6 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod client;
-mod clock;
 #[cfg(feature = "engine")]
 mod engine;
 mod options;

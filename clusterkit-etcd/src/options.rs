@@ -4,9 +4,9 @@ use std::fmt;
 use std::net::Ipv6Addr;
 use std::sync::Arc;
 
+use clusterkit_base::input;
+use clusterkit_base::net::{DnsCache, Network, TcpNetwork};
 use clusterkit_core::config::ConfigError;
-use clusterkit_http::input;
-use clusterkit_http::net::{DnsCache, Network, TcpNetwork};
 use clusterkit_tls::{ExternalCertificate, KeyError, TlsClient};
 
 use crate::client::{Credentials, Endpoint, EtcdClient};

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use clusterkit_base::input;
 use clusterkit_client::{
     ClientBuilder, HttpSource, HttpSourceTimeouts, SourceError, TopologyFeed, TopologySource,
 };
@@ -14,7 +15,6 @@ use clusterkit_core::config::ConfigError;
 use clusterkit_core::text::escaped;
 use clusterkit_core::topology::Topology;
 use clusterkit_http::api::TopologyDocument;
-use clusterkit_http::input;
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
 use tokio::time::timeout;

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use clusterkit_base::transport::PeerHandler;
 use clusterkit_core::adjust::{Adjustment, MayStop};
 use clusterkit_core::command::{Applied, Expected};
 use clusterkit_core::control::{ControlPlane, View};
@@ -20,7 +21,6 @@ use clusterkit_core::platform::DesiredSize;
 use clusterkit_core::security::Principal;
 use clusterkit_core::state::ClusterState;
 use clusterkit_core::time::UnixMillis;
-use clusterkit_raft::transport::PeerHandler;
 
 use crate::DurationHistogram;
 use crate::api::compat::{JoinDocument, JoinReplyDocument};

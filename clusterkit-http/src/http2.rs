@@ -10,6 +10,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
+use clusterkit_base::net::{Destination, Network, Proof};
+use clusterkit_base::tasks::Task;
 use futures_util::future::{BoxFuture, join};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
@@ -24,9 +26,6 @@ use hyper_util::rt::TokioIo;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tower_service::Service;
 
-use crate::net::{Destination, Network, Proof};
-use crate::tasks::OwnedTask;
-
 type BoxError = Box<dyn Error + Send + Sync>;
 
 /// One HTTP/2 client connection. Clones share it.
@@ -38,7 +37,7 @@ pub struct Http2Connection {
     sender: SendRequest<UnsyncBoxBody<Bytes, BoxError>>,
     scheme: Scheme,
     authority: Authority,
-    task: Arc<OwnedTask>,
+    task: Arc<Task>,
 }
 
 /// The reason why an HTTP/2 connection or one of its requests failed.
@@ -119,7 +118,7 @@ impl Http2Connection {
             },
             authority,
             // After a `GOAWAY` the dispatcher ends, and `io` completes the requests in flight.
-            task: Arc::new(OwnedTask::spawn(join(dispatcher, io).map(drop))),
+            task: Arc::new(Task::spawn(join(dispatcher, io).map(drop))),
         })
     }
 

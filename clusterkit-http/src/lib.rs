@@ -1,12 +1,12 @@
 //! The HTTP and JSON interfaces of a ClusterKit node.
 //!
 //! **This crate is internal, and any release may change it.** Its API is the items that `clusterkit` and
-//! `clusterkit-client` re-export, such as [`client`], [`net`] and `transport`.
+//! `clusterkit-client` re-export, such as [`client`] and `transport`.
 //!
 //! [`api`] has all JSON documents, [`client`] is a small keep-alive HTTP/1.1 client with
 //! server-sent events. The default feature `server` adds `server` (the listener), `routes` (the endpoints
 //! of a node, over a `backend::Backend`) and `transport` (requests between nodes). Clients turn this
-//! feature off, so that they do not link the control plane.
+//! feature off, because they need none of that.
 //!
 //! ```
 //! use std::sync::Arc;
@@ -46,7 +46,7 @@
 //! | `server` (default) | Adds the server, the endpoints of a node and the transport between nodes |
 //! | `dashboard` | Serves the dashboard at `/ui/`. Enables `server` |
 //! | `tower` | Connects tower services with the server and the client. Enables `server` |
-//! | `http2` | Adds an HTTP/2 client connection over a [`net::Network`] |
+//! | `http2` | Adds an HTTP/2 client connection over a [`Network`](clusterkit_base::net::Network) |
 //! | `grpc` | Adds the gRPC service of a node, and gRPC between nodes. Enables `tower` and `http2` |
 //! | `openapi` | Adds `routes::openapi`, the OpenAPI document of the endpoints. Enables `server` |
 //! | `opentelemetry` | Propagates the trace context in requests |
@@ -57,7 +57,6 @@ pub mod api;
 pub mod backend;
 pub mod calls;
 pub mod client;
-mod clock;
 #[cfg(feature = "server")]
 mod durations;
 #[cfg(feature = "grpc")]
@@ -65,7 +64,6 @@ mod grpc;
 pub mod headers;
 #[cfg(feature = "http2")]
 pub mod http2;
-pub mod input;
 #[cfg(feature = "server")]
 pub mod limit;
 #[cfg(feature = "server")]
@@ -73,14 +71,11 @@ mod link;
 mod method;
 #[cfg(feature = "server")]
 pub mod metrics;
-pub mod net;
 pub mod query;
 #[cfg(feature = "server")]
 pub mod routes;
 #[cfg(feature = "server")]
 pub mod server;
-#[cfg(any(feature = "server", feature = "http2"))]
-mod tasks;
 #[cfg(feature = "tower")]
 pub mod tower;
 mod trace;

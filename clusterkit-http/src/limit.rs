@@ -5,9 +5,9 @@ use std::fmt::Display;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use clusterkit_base::clock;
 use tokio::time::Instant;
 
-use crate::clock;
 use crate::metrics::{Counters, Metric};
 
 /// The shortest time between two warnings about one limit.

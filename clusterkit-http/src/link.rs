@@ -331,7 +331,7 @@ pub(crate) fn take_frame(
 
 #[cfg(test)]
 mod tests {
-    use clusterkit_raft::testing::damaged;
+    use clusterkit_base::testing::damaged;
 
     use super::*;
 

@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use clusterkit_base::net::{Caller, Proof};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use http_body_util::combinators::UnsyncBoxBody;
@@ -37,7 +38,6 @@ use tracing::Span;
 use crate::Method;
 use crate::api::{Problem, ProblemCode};
 use crate::headers::{EPOCH, FORWARDED, UNSEEN};
-use crate::net::{Caller, Proof};
 use crate::routes::ClusterApi;
 use crate::server::tunnel::{Tunnel, is_upgrade};
 use crate::server::{Closing, Content, Handler, Request, Response, finish, mark_refusal};

@@ -15,13 +15,15 @@ mod rpc;
 
 use std::sync::Arc;
 
-pub use clusterkit_raft::transport::{PeerAddress, RpcKind, TransportError};
-pub use custom::{CustomTransport, FramedTransport};
+pub use clusterkit_base::transport::{
+    CustomTransport, Inbox, PeerAddress, RpcKind, TransportError,
+};
+pub use custom::FramedTransport;
 #[cfg(feature = "grpc")]
 pub use grpc::GrpcTransport;
 pub use http1::HttpTransport;
 pub(crate) use http1::uses_link;
-pub use inbox::Inbox;
+pub use inbox::attach_inbox;
 pub(crate) use rpc::{PEER_PATH, SNAPSHOT_MAX_BYTES};
 
 /// How a node sends RPCs to other nodes.

@@ -10,7 +10,7 @@ use clusterkit::cluster::Node;
 use clusterkit::error::RpcError;
 use clusterkit::id::{PartitionId, RaftId};
 use clusterkit::options::Answerer;
-use clusterkit_raft::codec;
+use clusterkit_base::codec;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use clusterkit::cluster::UnixMillis;
-use clusterkit_raft::codec;
+use clusterkit_base::codec;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 

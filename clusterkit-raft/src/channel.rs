@@ -11,9 +11,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use clusterkit_base::transport::{
+    PeerAddress, PeerError, PeerHandler, RpcKind, Transport, TransportError,
+};
 use clusterkit_core::security::Proof;
-
-use crate::transport::{PeerAddress, PeerError, PeerHandler, RpcKind, Transport, TransportError};
 
 /// A fault of a link, in one direction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -10,6 +10,11 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use clusterkit_base::storage::{Storage, StorageError, WriteOp};
+use clusterkit_base::tasks::{self, TaskGroup};
+use clusterkit_base::transport::{PeerError, PeerHandler, RpcKind, Transport};
+use clusterkit_base::views::{Role, ViewCell};
+use clusterkit_base::{clock, codec};
 use clusterkit_core::command::{Applied, Command};
 use clusterkit_core::config::{ClusterConfig, ConfigError};
 use clusterkit_core::control::{Confirmation, ControlPlane, ControlStats, ProposeError, View};
@@ -19,6 +24,7 @@ use clusterkit_core::security::Proof;
 use clusterkit_core::time::UnixMillis;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join};
+use openraft::Instant as _;
 use openraft::RaftMetrics;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{InitializeError as RaftInitializeError, RaftError};
@@ -27,29 +33,23 @@ use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
-use crate::codec;
-use crate::log::compaction;
 use crate::log::state_machine::{self, StateMachine};
 use crate::log::store::{COMMITTED_KEY, LogStore, PURGED_KEY, VOTE_KEY};
 use crate::log::writer::Writer;
-use crate::member::grace::Grace;
+use crate::member::compaction;
+use crate::member::relay::Relay;
 use crate::member::shared::{Local, Raft};
-use crate::member::supervise::{fail_on_panic, supervise};
-use crate::member::view::{Role, ViewCell};
 use crate::membership;
 use crate::observer::follow;
-use crate::observer::serve::Relay;
 use crate::options::RaftOptions;
 use crate::recovery::divergence;
 use crate::recovery::quorum_loss::ORDER_KEY;
 use crate::recovery::reversion::REVERTED_KEY;
+use crate::rpc::grace::Grace;
 use crate::rpc::network::Network;
 use crate::rpc::peers::Peers;
 use crate::rpc::piggyback::Piggyback;
-use crate::rt::clock;
-use crate::rt::tasks::{self, Tasks};
-use crate::storage::{Storage, StorageError, WriteOp};
-use crate::transport::{PeerError, PeerHandler, RpcKind, Transport};
+use crate::supervise::{fail_on_panic, supervise};
 use crate::types::TypeConfig;
 
 /// The storage key of the [`MemberRecord`].
@@ -70,7 +70,7 @@ pub struct RaftControlPlane {
 struct Inner {
     node: Arc<Local>,
     writer: Writer,
-    tasks: Tasks,
+    tasks: TaskGroup,
     stopping: Mutex<Option<tokio::task::JoinHandle<()>>>,
     stopped: watch::Sender<bool>,
     /// The runtime that the control plane was opened on.
@@ -123,7 +123,7 @@ struct MemberRecord {
 
 impl RaftControlPlane {
     /// Deletes the Raft log, vote and snapshot in `storage`, so that it can be opened as another member,
-    /// in the same cluster or in another one. The [`Identity`](crate::storage::Identity) stays. Use this
+    /// in the same cluster or in another one. The [`Identity`](clusterkit_base::storage::Identity) stays. Use this
     /// for a member that left or that the cluster removed.
     ///
     /// # Errors
@@ -266,7 +266,7 @@ impl RaftControlPlane {
             unaudited: watch::Sender::new(None),
             headroom: tokio::sync::Mutex::default(),
         });
-        let tasks = Tasks::default();
+        let tasks = TaskGroup::here();
         // One task for both, because they wake for each change of openraft's metrics.
         let supervising = supervise(Arc::clone(&node), writer.clone());
         let spawn = |task| tasks.spawn(fail_on_panic(Arc::clone(&node), task));
@@ -486,7 +486,7 @@ impl ControlPlane for RaftControlPlane {
         // A single voter is a quorum by itself, at any time.
         let begun_ago = match alone {
             true => Some(Duration::ZERO),
-            false => acked.map(|at| clock::since(at.into_inner())),
+            false => acked.map(|at| at.into_inner().elapsed()),
         };
         begun_ago.map(|begun_ago| Confirmation {
             term: metrics.current_term,
@@ -578,7 +578,7 @@ impl ControlPlane for RaftControlPlane {
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner);
             if stopping.is_none() {
-                *stopping = Some(tasks::spawn_owned(stop(Arc::clone(&self.inner))));
+                *stopping = Some(tasks::spawn_detached(stop(Arc::clone(&self.inner))));
             }
         }
         let _ = stopped.wait_for(|stopped| *stopped).await;
@@ -610,7 +610,7 @@ impl RaftControlPlane {
 
 async fn stop(inner: Arc<Inner>) {
     inner.node.relay.close();
-    inner.tasks.stop().await;
+    inner.tasks.end().await;
     if let Err(error) = inner.node.raft.shutdown().await {
         tracing::warn!(%error, "Raft did not shut down cleanly");
     }
@@ -668,8 +668,9 @@ fn claim(storage: &dyn Storage, options: &RaftOptions) -> Result<(), StorageErro
 mod tests {
     use std::path::Path;
 
+    use clusterkit_base::testing::check_own_golden;
+
     use super::*;
-    use crate::testing::check_own_golden;
 
     #[test]
     fn members_of_every_feature_level_can_be_read() {

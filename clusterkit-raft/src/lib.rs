@@ -1,12 +1,11 @@
 //! The embedded control plane of ClusterKit: Raft with its own storage, behind core's traits.
 //!
 //! **This crate is internal, and any release may change it.** Its API is the conformance suites for a storage in
-//! [`testing`], and the items that `clusterkit` re-exports, such as [`storage`], [`disk`] and [`engine`].
+//! [`testing`], and [`storage`], which `clusterkit` re-exports.
 //!
 //! [`RaftControlPlane`] is the main type, built on openraft. The members use it to agree on a durable log
 //! of commands, on the state that these commands produce, and on a leader. Storage and transport are
-//! traits ([`storage::Storage`], [`transport::Transport`]). This crate has an on-disk storage, an in-memory
-//! storage and an in-process transport; the HTTP transport is in `clusterkit-http`.
+//! traits of `clusterkit-base`. This crate has an on-disk storage and an in-process transport; the HTTP transport is in `clusterkit-http`.
 //!
 //! ```
 //! use std::sync::Arc;
@@ -39,30 +38,25 @@
 //! The manual, which these pages cite, is in the repository.
 
 pub mod channel;
-pub mod codec;
-mod command;
 mod control_plane;
-pub mod disk;
-pub mod engine;
 mod frames;
+mod handler;
 mod log;
 mod member;
 mod membership;
+mod messages;
 mod observer;
 mod options;
 mod recovery;
 mod rpc;
-mod rt;
+mod runtime;
 pub mod storage;
+mod supervise;
 pub mod testing;
-pub mod transport;
 mod types;
 
 pub use control_plane::{InitializeError, OpenError, RaftControlPlane};
-pub use membership::standbys::{StandbyCandidate, choose_standbys};
-pub use membership::voters::{VoterCandidate, choose_voters};
-pub use options::{COMMAND_MAX_BYTES, DATA_TOTAL_MAX_BYTES, RaftOptions, STANDBYS_MAX, WallClock};
+pub use options::{RaftOptions, STANDBYS_MAX};
 pub use recovery::previous::{forget_previous_state, forked_state};
 pub use recovery::quorum_loss::{is_recovery_ordered, order_recovery, recover, withdraw_recovery};
 pub use recovery::reversion::{Rejoin, clear_reverted, find_rejoin, is_reverted, mark_reverted};
-pub use rt::execution::Execution;

@@ -3,24 +3,14 @@
 //! These options are local to one node, but all nodes should use similar timeouts. The settings that all
 //! nodes of a cluster share are replicated ([`clusterkit_core::config::ClusterConfig`]).
 
-use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit_base::clock::{SystemWallClock, WallClock};
+use clusterkit_base::tasks::Execution;
 use clusterkit_core::config::ConfigError;
 use clusterkit_core::hash::CustomHash;
 use clusterkit_core::id::{ClusterId, DiskId, RaftId};
-use clusterkit_core::time::UnixMillis;
-
-use crate::rt::clock::SystemWallClock;
-use crate::rt::execution::Execution;
-
-/// The largest encoded command that can be proposed, in bytes (4 MiB).
-pub const COMMAND_MAX_BYTES: usize = 4 << 20;
-
-/// The largest total size of the keys and values of custom data, in bytes (64 MiB). The leader rejects a write that
-/// would grow the data beyond it.
-pub const DATA_TOTAL_MAX_BYTES: usize = 64 << 20;
 
 /// The largest number of standbys. Each one costs the leader as much as a voter.
 pub const STANDBYS_MAX: u32 = 2;
@@ -33,12 +23,6 @@ pub(crate) const DURABLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout for sending a whole snapshot.
 pub(crate) const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// The source of wall-clock time, for human-readable timestamps.
-pub trait WallClock: Debug + Send + Sync + 'static {
-    /// Returns the wall-clock time. It may jump in both directions.
-    fn wall(&self) -> UnixMillis;
-}
 
 /// The identity and the timeouts of one member.
 #[derive(Clone, Debug)]
@@ -187,7 +171,7 @@ impl RaftOptions {
             election_timeout_max: millis(election_max),
             install_snapshot_timeout: millis(SNAPSHOT_TIMEOUT),
             snapshot_policy: openraft::SnapshotPolicy::LogsSinceLast(self.snapshot_every),
-            // `log/compaction.rs` purges the log, because openraft counts only entries.
+            // `member/compaction.rs` purges the log, because openraft counts only entries.
             max_in_snapshot_log_to_keep: u64::MAX,
             // `rpc/network.rs` handles a member that has lost entries. If it misses one, the leader must not panic.
             allow_log_reversion: Some(true),

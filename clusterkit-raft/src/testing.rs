@@ -1,59 +1,24 @@
-//! Conformance checks for implementations of this crate's traits.
+//! The conformance suites for an implementation of [`Storage`].
 //!
-//! Run [`check_storage`] and [`check_raft_storage`] on your own [`Storage`] in a test. The two implementations
-//! in this crate pass the same checks. The checks find violations of the contract, but not the loss of
-//! unsynced writes, which needs a simulated disk. [`check_engine`] checks a control plane. [`check_golden`] checks
-//! that this build reads the formats of every feature level, and [`damaged`] generates fuzz input for decoders.
-
-mod control;
-mod damage;
-mod golden;
-mod storage;
+//! Run [`check_storage`] and [`check_raft_storage`] on your own storage in a test. Both built-in implementations pass
+//! them. The suites find violations of the contract, but not the loss of unsynced writes, which needs a simulated disk.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use clusterkit_base::clock::SystemWallClock;
+use clusterkit_base::storage::{Storage, StorageError};
+use clusterkit_base::tasks::Execution;
+use clusterkit_base::views::ViewCell;
 use clusterkit_core::id::RaftId;
 use openraft::testing::log::{StoreBuilder, Suite};
 
-pub use self::control::{ControlViolation, check_control_plane, check_engine};
-pub use self::damage::damaged;
-#[cfg(test)]
-pub(crate) use self::golden::compare;
-pub use self::golden::{check_golden, check_own_golden};
-pub use self::storage::check_storage;
+pub use clusterkit_base::testing::{StorageViolation, check_storage};
+
 use crate::log::state_machine::StateMachine;
 use crate::log::store::LogStore;
 use crate::log::writer::Writer;
-use crate::member::view::ViewCell;
-use crate::rt::clock::SystemWallClock;
-use crate::rt::execution::Execution;
-use crate::storage::{Storage, StorageError};
 use crate::types::TypeConfig;
-
-/// A violation of the contract of [`Storage`], or of a file format.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum StorageViolation {
-    /// A call failed that must succeed.
-    #[error("{step} failed")]
-    Failed {
-        /// The step of the check.
-        step: &'static str,
-        /// The returned error.
-        source: StorageError,
-    },
-    /// A call returned a wrong value.
-    #[error("{step}: expected {expected}, found {found}")]
-    Unexpected {
-        /// The step of the check.
-        step: &'static str,
-        /// The value that the contract requires.
-        expected: String,
-        /// The returned value.
-        found: String,
-    },
-}
 
 /// Runs openraft's storage test suite on the log store and the state machine of this crate.
 ///

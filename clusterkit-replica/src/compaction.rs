@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clusterkit::id::PartitionId;
+use clusterkit_base::tasks::run_on_thread;
 
 use crate::host::Host;
 use crate::machine::Machine;
@@ -19,7 +20,6 @@ use crate::persist::compacted::{Start, unless_panic};
 use crate::persist::record::{Change, Layout};
 use crate::persist::writer::Disk;
 use crate::position::Position;
-use crate::rt::tasks::run_on_thread;
 use crate::store::StoreError;
 use crate::store::buffer::WriteBuffer;
 

@@ -10,7 +10,6 @@
 )]
 
 mod cli;
-mod clock;
 mod planted;
 mod regressions;
 mod runner;

@@ -9,12 +9,12 @@ mod scenes;
 mod status;
 mod table;
 
+use clusterkit_base::clock::Stopwatch;
 use clusterkit_sim::{FaultSchedule, Level, SeedOutcome};
 use console::style;
 
 use self::row::Row;
 use crate::cli::Cli;
-use crate::clock::Stopwatch;
 use crate::runner::Pool;
 
 /// Plants every bug of the table in turn. Returns true if all were found within their limits.

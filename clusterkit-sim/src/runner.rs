@@ -11,12 +11,12 @@ use std::sync::Mutex;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::Duration;
 
+use clusterkit_base::clock::Stopwatch;
 use clusterkit_sim::{CheckTable, FaultSchedule, Level, OpenChecks, SeedOutcome, Violation};
 use console::style;
 use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::cli::Cli;
-use crate::clock::Stopwatch;
 use crate::regressions;
 
 /// Timeout for one seed, which finds loops without an end. A cluster of 1,100 nodes takes over four minutes on a slow

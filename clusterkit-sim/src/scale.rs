@@ -1,9 +1,9 @@
 //! `--scale`: does the scale run of the core level, and prints what each phase costs.
 
+use clusterkit_base::clock::Stopwatch;
 use clusterkit_sim::core_level::run_at_scale;
 
 use crate::cli::Cli;
-use crate::clock::Stopwatch;
 
 /// Returns whether every invariant holds.
 pub(crate) fn run(cli: &Cli) -> bool {

@@ -4,7 +4,7 @@
 //! replicas can be compared and a partition can be split.
 
 use bytes::Bytes;
-use clusterkit_raft::codec;
+use clusterkit_base::codec;
 use clusterkit_replica::StoreError;
 use rusqlite::types::{ToSqlOutput, ValueRef};
 use serde::{Deserialize, Serialize};

@@ -5,7 +5,7 @@
 
 use std::sync::{Arc, LazyLock};
 
-use clusterkit_http::net::PROTOCOLS;
+use clusterkit_base::net::PROTOCOLS;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{ResolvesClientCert, Resumption};
 use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, ring, verify_tls13_signature};

@@ -3,7 +3,7 @@
 //! **This crate is internal, and any release may change it.** Its API is [`Token`] and [`TokenError`], which `clusterkit`
 //! and `clusterkit-client` re-export.
 //!
-//! [`TlsNetwork`] runs TLS 1.3 over any [`Network`](clusterkit_http::net::Network). The handshake proves which key the
+//! [`TlsNetwork`] runs TLS 1.3 over any [`Network`](clusterkit_base::net::Network). The handshake proves which key the
 //! peer holds; `clusterkit_core::security` maps that key to a principal. [`NodeKey`] and [`CaKey`] (the key of
 //! the cluster's CA) issue X.509 certificates. A [`Token`] is the secret that an operator gives to a new node or a
 //! client.
@@ -35,7 +35,6 @@
 
 mod certificate;
 mod chain;
-mod clock;
 mod config;
 mod digest;
 mod error;

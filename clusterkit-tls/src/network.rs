@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use async_trait::async_trait;
+use clusterkit_base::net::{Arrival, BoxStream, Destination, Expect, Listener, Network, Peeked};
 use clusterkit_core::id::TokenId;
 use clusterkit_core::security::{Authority, Issuer, KeyProof, Proof};
 use clusterkit_core::time::UnixMillis;
-use clusterkit_http::net::{Arrival, BoxStream, Destination, Expect, Listener, Network, Peeked};
 use rustls::SignatureScheme;
 use rustls::client::ResolvesClientCert;
 use rustls::server::{ClientHello, ResolvesServerCert};
@@ -372,9 +372,9 @@ mod tests {
     use std::assert_matches;
     use std::sync::Mutex;
 
+    use clusterkit_base::net::TcpNetwork;
     use clusterkit_core::id::{ClusterId, KeyId, LogIndex, RaftId};
     use clusterkit_core::security::{Claim, Grant};
-    use clusterkit_http::net::TcpNetwork;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;

@@ -8,11 +8,10 @@ use std::net::IpAddr;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use clusterkit_http::net::site;
+use clusterkit_base::clock;
+use clusterkit_base::net::site;
 use tokio::sync;
 use tokio::time::{Instant, sleep};
-
-use crate::clock;
 
 /// Minimum interval between handshakes under sustained load. Each costs the server about 0.4 ms of CPU time.
 const HANDSHAKE_INTERVAL: Duration = Duration::from_millis(2);

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use clusterkit_http::net::{BoxStream, Destination, Expect, Listener, Network, Proof};
+use clusterkit_base::net::{BoxStream, Destination, Expect, Listener, Network, Proof};
 use rustls::client::{ResolvesClientCert, Resumption};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, RootCertStore, SignatureScheme};

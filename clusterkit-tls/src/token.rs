@@ -3,9 +3,9 @@
 use std::fmt;
 use std::str::FromStr;
 
+use clusterkit_base::input;
 use clusterkit_core::id::TokenId;
 use clusterkit_core::security::Grant;
-use clusterkit_http::input;
 use data_encoding::{BASE32_NOPAD, BASE32_NOPAD_NOCASE};
 use rcgen::{KeyPair, PKCS_ED25519, PublicKeyData};
 use ring::rand::{SecureRandom, SystemRandom};

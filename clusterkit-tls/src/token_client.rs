@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
+use clusterkit_base::clock;
+use clusterkit_base::net::{Expect, Network};
 use clusterkit_core::id::TokenId;
 use clusterkit_core::security::{Authority, Issuer, KeyProof};
 use clusterkit_core::time::UnixMillis;
-use clusterkit_http::net::{Expect, Network};
 
 use crate::certificate::NodeKey;
 use crate::chain::TrustAnchors;
-use crate::clock;
 use crate::error::KeyError;
 use crate::network::{Authenticator, CertificateChain, Keyring, TlsNetwork};
 use crate::token::Token;

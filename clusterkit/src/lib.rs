@@ -120,7 +120,7 @@ pub mod input {
     //! Parses the application's own flags and variables as the node parses its options: white space and quotes around a
     //! value are ignored. An error describes a valid value.
 
-    pub use clusterkit_http::input::{address, bearer, clean, duration, path, value};
+    pub use clusterkit_base::input::{address, bearer, clean, duration, path, value};
 }
 
 pub mod load {
@@ -146,10 +146,10 @@ pub mod log {
 pub mod options {
     //! The values and traits that the methods of [`Options`](crate::Options) take, and the [`Settings`] that result.
 
+    pub use clusterkit_base::tasks::Execution;
     pub use clusterkit_core::hash::{
         CustomHash, HashAlgorithm, KeyHasher, Reduction, check_hasher,
     };
-    pub use clusterkit_raft::Execution;
 
     pub use crate::config::environment::{Entropy, Environment};
     pub use crate::config::handlers::Answerer;
@@ -158,7 +158,7 @@ pub mod options {
     pub use crate::config::options::Settings;
     pub use crate::config::profile::{Profile, STOP_LIMIT};
     pub use crate::config::program_store::{ProgramStore, Volatile};
-    pub use crate::rt::clock::{Clock, SystemClock};
+    pub use clusterkit_base::clock::{Clock, SystemClock};
 }
 
 pub mod policy {
@@ -215,8 +215,8 @@ pub mod metrics {
 /// What the other crates of ClusterKit need from this one beyond its API. Any release may change it.
 #[doc(hidden)]
 pub mod internal {
+    pub use clusterkit_base::input::{shell_word, switch};
     pub use clusterkit_core::platform::DesiredSize;
-    pub use clusterkit_http::input::{shell_word, switch};
     pub use clusterkit_http::limit::ProcessLimit;
     #[cfg(feature = "tower")]
     pub use clusterkit_http::tower::{is_grpc, rules};
@@ -230,6 +230,8 @@ pub mod internal {
     pub use clusterkit_http::api::v1::StatusDocument;
 }
 
+pub use clusterkit_base::net;
+pub use clusterkit_base::{disk, engine};
 pub use clusterkit_client as client;
 pub use clusterkit_core::alarm;
 pub use clusterkit_core::event;
@@ -238,9 +240,8 @@ pub use clusterkit_core::merge;
 pub use clusterkit_core::placement;
 #[cfg(feature = "etcd")]
 pub use clusterkit_etcd as etcd;
-pub use clusterkit_http::net;
 pub use clusterkit_http::transport;
-pub use clusterkit_raft::{disk, engine, storage};
+pub use clusterkit_raft::storage;
 pub use config::options::Options;
 #[doc(inline)]
 pub use hooks::Hooks;

@@ -4,8 +4,8 @@
 //! thousands of random faults in virtual time, use the crate `clusterkit-sim` instead.
 
 mod application;
-mod clock;
 mod hooks;
+mod test_clock;
 mod transport;
 
 use std::collections::BTreeSet;
@@ -18,8 +18,9 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use clusterkit_base::clock::SystemClock;
+use clusterkit_base::net::{BoxStream, Destination, Listener, Network, Proof, TcpNetwork};
 use clusterkit_core::alarm::AlarmKind;
-use clusterkit_http::net::{BoxStream, Destination, Listener, Network, Proof, TcpNetwork};
 use futures_util::future::{BoxFuture, join_all};
 use tempfile::TempDir;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -31,10 +32,9 @@ use crate::config::options::Options;
 use crate::config::profile::Profile;
 use crate::error::StartError;
 use crate::node::ClusterKit;
-use crate::rt::clock::SystemClock;
 pub use application::{Application, ApplicationCluster};
-use clock::TestClock;
 pub use hooks::{HookDefect, LostWrite, check_hooks};
+use test_clock::TestClock;
 pub use transport::{TransportViolation, check_transport};
 
 /// How long a condition may take. Much longer than normal, so that only a hang fails.
@@ -173,7 +173,7 @@ impl TestCluster {
 
     async fn form(count: usize, start: Start) -> Result<Self, StartError> {
         // The tests of a binary share one process, and macOS gives it 256 files: enough for two clusters.
-        clusterkit_http::net::raise_open_file_limit();
+        clusterkit_base::net::raise_open_file_limit();
         let directory = tempfile::tempdir().expect("a test needs a directory for temporary files");
         let mut cluster = Self {
             nodes: Vec::new(),

@@ -4,12 +4,11 @@
 use std::sync::LazyLock;
 
 use clusterkit_core::id::ClusterId;
+use clusterkit_base::{input, codec};
 use clusterkit_core::member::joining::Greeting;
 use clusterkit_core::member::message::{Heartbeat, JoinReply, JoinRequest, Probe};
 use clusterkit_core::time::UnixMillis;
-use clusterkit_http::input;
 use clusterkit_http::query::{Query, escape_bytes, unescape};
-use clusterkit_raft::codec;
 use clusterkit_tls::{CaKey, NodeKey, Token, certified_key};
 
 static CERTIFICATE: LazyLock<Vec<u8>> = LazyLock::new(|| {

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
 use clap::{Args, ValueEnum};
+use clusterkit_base::clock::Stopwatch;
 use serde_json::Value;
 
-use crate::clock::Stopwatch;
 use crate::harness::{ControlPlane, Etcd, ProgramArgs};
 use crate::kv::Records;
 use crate::os::{self, Signal};

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use clap::{Args, ValueEnum};
+use clusterkit_base::clock::{Stopwatch, wall};
 use clusterkit_client::RoundRobinClient;
 use clusterkit_client::http::{HttpClient, HttpError, HttpRequest};
 use futures_util::StreamExt;
@@ -20,8 +21,8 @@ use tokio::time::sleep;
 
 use self::copies_client::{CopiesClient, Mode};
 use crate::bench::percentile;
-use crate::clock::{Stopwatch, human, wall};
 use crate::harness::{Cluster, NodeArgs, ProgramArgs};
+use crate::times::human;
 use crate::{convergence, runtime, ui};
 
 /// Timeout for one message.

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use clusterkit_base::net::Network;
 use clusterkit_client::{Client, HttpSource, HttpSourceTimeouts, Target, Token};
 use clusterkit_http::client::{ClientLimits, HttpClient, HttpError, HttpRequest, HttpResponse};
 use clusterkit_http::headers;
-use clusterkit_http::net::Network;
 use clusterkit_http::query::escape;
 use clusterkit_tls::TlsNetwork;
 use serde_json::{Value, json};

@@ -13,7 +13,6 @@ mod balance;
 mod bench;
 mod check;
 mod clippy_build;
-mod clock;
 mod compat;
 mod convergence;
 mod demo;
@@ -36,6 +35,7 @@ mod sim;
 mod skew;
 mod skipped;
 mod tidy;
+mod times;
 mod ui;
 mod weight;
 mod workspace;
@@ -88,7 +88,7 @@ enum Task {
 
 fn main() -> ExitCode {
     // For the tests and nodes that it starts: macOS allows 256 files.
-    clusterkit_http::net::raise_open_file_limit();
+    clusterkit_base::net::raise_open_file_limit();
     let outcome = match Cli::parse().task {
         Task::Dev(args) => dev::run(&args),
         Task::Test(args) => check::run(&args, &Cli::command()),

@@ -26,6 +26,15 @@ const RUST: &str = env!("CARGO_PKG_RUST_VERSION");
 /// The name of the budget for the README's program, which is the example `readme` of the package `manual`.
 const PROGRAM: &str = "readme-code-kb";
 
+/// Our libraries, each with the crates that it must not compile.
+const ABSENT: &[(&str, &[&str])] = &[
+    ("clusterkit-base", &["tokio"]),
+    ("clusterkit-tls", &["hyper", "openraft", "redb"]),
+    ("clusterkit-http", &["openraft", "redb"]),
+    ("clusterkit-client", &["openraft", "redb"]),
+    ("clusterkit-etcd", &["openraft", "redb"]),
+];
+
 /// Options of `cargo xtask weight`.
 #[derive(Args)]
 pub(crate) struct WeightArgs {
@@ -47,8 +56,9 @@ pub(crate) fn check() -> anyhow::Result<()> {
     let budgets = std::fs::read_to_string(root()?.join(BUDGETS))?;
     let mut figures = Vec::new();
     for library in libraries()? {
-        let count = count_crates(&library, &[])?;
-        figures.push((library, count));
+        let crates = crates_of(&library, &[])?;
+        check_absent(&library, &crates)?;
+        figures.push((library, crates.len() as u64));
     }
     compare(&budgets, &figures)?;
     let rustc = output_of(Command::new("rustc").args(["--version", "--verbose"]))?;
@@ -60,6 +70,20 @@ pub(crate) fn check() -> anyhow::Result<()> {
     );
     let bytes = code_bytes(&[build_example("readme", &[])?])?;
     compare(&budgets, &[(PROGRAM.to_owned(), bytes.div_ceil(1_000))])
+}
+
+fn check_absent(library: &str, crates: &BTreeSet<String>) -> anyhow::Result<()> {
+    let rules = ABSENT.iter().filter(|(name, _)| *name == library);
+    for absent in rules.flat_map(|(_, absent)| *absent) {
+        let is_compiled = crates
+            .iter()
+            .any(|line| line.split(' ').next() == Some(absent));
+        ensure!(
+            !is_compiled,
+            "{library} compiles {absent}, which its users must not need"
+        );
+    }
+    Ok(())
 }
 
 fn compare(budgets: &str, figures: &[(String, u64)]) -> anyhow::Result<()> {
@@ -94,8 +118,8 @@ fn libraries() -> anyhow::Result<Vec<String>> {
     Ok(names.map(str::to_owned).collect())
 }
 
-/// Counts `package` and all that it needs, with macros and build dependencies. `options` of cargo choose its features.
-fn count_crates(package: &str, options: &[&str]) -> anyhow::Result<u64> {
+/// Returns the names and versions of `package` and all that it needs, with macros and build dependencies. `options` of cargo choose its features.
+fn crates_of(package: &str, options: &[&str]) -> anyhow::Result<BTreeSet<String>> {
     let mut tree = cargo();
     tree.args(["tree", "--locked", "--edges=normal,build", "--prefix=none"]);
     tree.args(["--target", TARGET, "--package", package])
@@ -104,7 +128,7 @@ fn count_crates(package: &str, options: &[&str]) -> anyhow::Result<u64> {
     tree.env("CARGO_RESOLVER_FEATURE_UNIFICATION", "selected");
     let tree = output_of(tree.current_dir(root()?))?;
     let names = tree.lines().map(|line| line.trim_end_matches(" (*)"));
-    Ok(BTreeSet::from_iter(names).len() as u64)
+    Ok(names.map(str::to_owned).collect())
 }
 
 /// Returns the size of the machine code and the constants in `files`, which are binaries or libraries.
@@ -122,6 +146,14 @@ fn code_bytes(files: &[impl AsRef<Path>]) -> anyhow::Result<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_library_that_compiles_a_forbidden_crate_fails() {
+        let check = |library, line: &str| check_absent(library, &[line.to_owned()].into());
+        check("clusterkit-tls", "hyper v1.12.0").unwrap_err();
+        check("clusterkit-tls", "hyperloglog v1.0.0").unwrap();
+        check("clusterkit-http", "hyper v1.12.0").unwrap();
+    }
 
     #[test]
     fn a_figure_above_its_budget_or_without_one_fails() {

@@ -19,13 +19,13 @@ use axum::routing::{any, get, post};
 use axum::{Json, Router};
 use clusterkit::id::PartitionId;
 use clusterkit::input;
+use clusterkit_base::clock;
 use futures_util::stream;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use subtle::ConstantTimeEq;
 use tokio::time::timeout;
 
-use crate::clock;
 use crate::hooks::describe;
 use crate::key::KeySource;
 use crate::partitions::{Agent, Partitions};
@@ -194,12 +194,12 @@ async fn to_node(
 /// The time counts from the arrival of the request. One that counted from the arrival of its line would be too late if
 /// the application was paused in between.
 async fn owned(State(agent): Agent) -> impl IntoResponse {
-    let (asked_at, changes) = (clock::now(), agent.changes.subscribe());
+    let (asked_at, changes) = (clock::now().into_std(), agent.changes.subscribe());
     let start = (agent, changes, Duration::ZERO);
     let lines = stream::unfold(start, move |(agent, mut changes, pause)| async move {
         let _ = timeout(pause, changes.changed()).await;
         let (tokens, until) = agent.promise();
-        let elapsed = clock::now() - asked_at;
+        let elapsed = clock::now().into_std() - asked_at;
         let left = until
             .map(|it| it.saturating_since(agent.node.now()))
             .filter(|it| !it.is_zero());

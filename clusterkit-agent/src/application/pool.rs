@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use axum::body::{Body, Bytes, HttpBody};
 use axum::http::{Request, Response, StatusCode};
+use clusterkit_base::clock;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Fuse, FusedFuture, poll_fn};
 use hyper::body::{Frame, Incoming, SizeHint};
@@ -20,7 +21,6 @@ use hyper::client::conn::http1::{Builder, SendRequest};
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 
-use crate::clock;
 use crate::workers::{self, WORKERS_MAX, batch_writes};
 
 /// Below the keep-alive of common servers: a request on a connection that they close has an unknown outcome.
@@ -79,7 +79,7 @@ impl Pool {
     }
 
     fn unexpired(&self) -> MutexGuard<'_, VecDeque<(Connection, Instant)>> {
-        let (mut idle, now) = (self.idle(), clock::now());
+        let (mut idle, now) = (self.idle(), clock::now().into_std());
         while idle.pop_front_if(|it| now > it.1 + IDLE_TIMEOUT).is_some() {}
         idle
     }
@@ -182,7 +182,7 @@ impl Drop for ResponseBody {
         if let Some(connection) = self.connection.take().filter(|_| is_complete)
             && let Some(pool) = &self.pool
         {
-            pool.idle().push_back((connection, clock::now()));
+            pool.idle().push_back((connection, clock::now().into_std()));
         }
     }
 }

@@ -12,6 +12,7 @@ mod writer;
 
 use std::error::Error;
 
+use clusterkit_core::state::ClusterState;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 
@@ -151,4 +152,16 @@ pub fn whole<T>(what: &'static str, extra: usize, value: T) -> Result<T, CodecEr
         0 => Ok(value),
         extra => Err(CodecError::Trailing { what, extra }),
     }
+}
+
+/// [`encode`] for the cluster state. Each crate that calls the generic function gets a copy of its code, which is large.
+#[inline(never)]
+pub fn encode_state(what: &'static str, state: &ClusterState) -> Result<Vec<u8>, CodecError> {
+    encode(what, state)
+}
+
+/// [`decode`] for the cluster state, for the reason of [`encode_state`].
+#[inline(never)]
+pub fn decode_state(what: &'static str, bytes: &[u8]) -> Result<ClusterState, CodecError> {
+    decode_own(what, bytes)
 }

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use clap::builder::EnumValueParser;
 use clap::{Args, ValueEnum};
-use clusterkit_http::input;
+use clusterkit_base::input;
 
 use crate::args::normalize::{Lenient, name};
-use crate::clock::duration;
+use crate::times::duration;
 
 /// The addresses tried without `--connect`: the default port, and the first nodes of `clusterkit dev`.
 pub(crate) const USUAL: [&str; 4] = [

@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
 use clap_complete::ArgValueCandidates;
+use clusterkit_base::input;
 use clusterkit_http::api::v1::{GrantName, event_kinds};
-use clusterkit_http::input;
 use serde::Deserialize;
 use serde::de::IntoDeserializer;
 
@@ -22,9 +22,9 @@ use crate::args::load::{BalanceArgs, LoadArgs, MoveArgs};
 use crate::args::normalize::{Lenient, keyword, name, node_id};
 use crate::args::objects::ObjectsCommand;
 use crate::args::setting::setting;
-use crate::clock::duration;
 use crate::commands::completions::nodes;
 use crate::commands::new::NewArgs;
+use crate::times::duration;
 
 /// The work that can be paused.
 const WORK: [&str; 4] = ["repair", "drain", "balance", ALARMS];

@@ -1,10 +1,10 @@
-//! Applies `clusterkit_http::input` to the arguments and variables of the command.
+//! Applies `clusterkit_base::input` to the arguments and variables of the command.
 
 use std::ffi::OsStr;
 
 use clap::builder::{PossibleValue, TypedValueParser};
 use clap::{Arg, Command};
-use clusterkit_http::input;
+use clusterkit_base::input;
 
 use crate::output::tell;
 

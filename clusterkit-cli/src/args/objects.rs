@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
-use clusterkit_http::input;
+use clusterkit_base::input;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ObjectsCommand {

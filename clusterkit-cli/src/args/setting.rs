@@ -1,8 +1,8 @@
 //! The argument of `clusterkit config`.
 
+use clusterkit_base::input;
 use clusterkit_core::config::AckMode;
 use clusterkit_http::api::v1::ConfigChangeDocument;
-use clusterkit_http::input;
 use serde_json::{Map, Value};
 
 /// Parses `NAME=VALUE`. The name may also be written as its variable or its flag.

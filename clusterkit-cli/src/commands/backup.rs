@@ -8,19 +8,20 @@ use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use clusterkit_base::clock::Stopwatch;
+use clusterkit_base::input::escaped;
 use clusterkit_client::verify::Comparison;
 use clusterkit_client::{BackupClient, BackupError, BackupPhase, BackupProgress, BackupSummary};
 use clusterkit_http::api::backup::RESTORE_KEY;
 use clusterkit_http::api::describe;
-use clusterkit_http::input::escaped;
 use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
 
 use crate::args::common::Format;
-use crate::clock::{self, Stopwatch};
 use crate::cluster::Cluster;
 use crate::commands::objects::{Agents, alarm_pause};
 use crate::failure::{Answer, Failure};
 use crate::output::{say, say_json, tell};
+use crate::times;
 
 /// How often the progress is printed if there is no terminal for a bar.
 const LINE_INTERVAL: Duration = Duration::from_secs(5);
@@ -56,7 +57,7 @@ pub(crate) async fn backup_in_series(
             place.display()
         )));
     }
-    let directory = series::directory_at(place, clock::now());
+    let directory = series::directory_at(place, times::now());
     // Of two backups in the same second, only one may write the directory, or delete it.
     series::claim(place, &directory).map_err(|error| {
         Failure::Refused(format!("cannot create {}: {error}", directory.display()))

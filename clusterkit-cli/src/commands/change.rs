@@ -3,6 +3,7 @@
 use std::fmt::{Display, Write as _};
 use std::time::Duration;
 
+use clusterkit_base::input::escaped;
 use clusterkit_client::{Drain, NodeId};
 use clusterkit_http::Method;
 use clusterkit_http::api::v1::{
@@ -11,15 +12,14 @@ use clusterkit_http::api::v1::{
     RecoveryRequest, StatusDocument,
 };
 use clusterkit_http::api::{ProblemCode, counted};
-use clusterkit_http::input::escaped;
 use clusterkit_http::query::escape;
 use serde::Serialize;
 
 use crate::args::{DrainArgs, HandoverArgs, PlanArgs, RemoveArgs, SetArgs};
-use crate::clock::{human, local};
 use crate::cluster::{Cluster, Document};
 use crate::failure::{Answer, Failure};
 use crate::output::{ask, table, tell};
+use crate::times::{human, local};
 
 /// For requests without a body.
 pub(crate) const NONE: Option<&()> = None;
@@ -363,7 +363,7 @@ pub(crate) async fn drain(cluster: &Cluster, args: &DrainArgs) -> Result<Answer,
             true => format!("{node} has left the cluster"),
             false => format!(
                 "{node} is empty. Stop its process permanently, then run:  clusterkit remove {}",
-                clusterkit_http::input::shell_word(node)
+                clusterkit_base::input::shell_word(node)
             ),
         });
     }

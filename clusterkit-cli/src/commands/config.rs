@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use clusterkit_base::input::{self, escaped};
 use clusterkit_http::Method;
 use clusterkit_http::api::v1::{NodeListDocument, RebalanceDocument};
-use clusterkit_http::input::{self, escaped};
 use serde_json::{Map, Value};
 
 use crate::cluster::{Cluster, Document};

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::{ErrorKind, IsTerminal};
 use std::path::PathBuf;
 
+use clusterkit_base::input::escaped;
 use clusterkit_client::{Grant, Token};
 use clusterkit_core::config::DATA_VALUE_MAX_BYTES;
 use clusterkit_http::Method;
@@ -12,7 +13,6 @@ use clusterkit_http::api::v1::{
     TokenRequest, TokensDocument,
 };
 use clusterkit_http::headers::REVISION;
-use clusterkit_http::input::escaped;
 use clusterkit_http::query::escape;
 use data_encoding::BASE64;
 use serde::de::IgnoredAny;
@@ -20,11 +20,11 @@ use serde_json::json;
 
 use crate::args::{AuthorityCommand, DataCommand, TokenCommand};
 use crate::bounded;
-use crate::clock::{human, local, since, stamp};
 use crate::cluster::{Cluster, Document};
 use crate::commands::change::{NONE, done};
 use crate::failure::{Answer, Failure};
 use crate::output::{escaped_lines, is_json, say, say_json, table, tell, write};
+use crate::times::{human, local, since, stamp};
 
 pub(crate) async fn data(cluster: &Cluster, command: DataCommand) -> Result<Answer, Failure> {
     let path = |key: &str| format!("/v1/data/{}", escape(key));

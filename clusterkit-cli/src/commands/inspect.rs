@@ -4,6 +4,8 @@ use std::cell::{Cell, RefCell};
 use std::fmt::Write as _;
 use std::time::Duration;
 
+use clusterkit_base::clock::Stopwatch;
+use clusterkit_base::input::{clean, escaped, text_file};
 use clusterkit_client::{Node, Topology};
 use clusterkit_core::id::EventSeq;
 use clusterkit_core::text::canonical_name;
@@ -14,7 +16,6 @@ use clusterkit_http::api::v1::{
     PausesDocument, PlansDocument, StatusDocument,
 };
 use clusterkit_http::api::{TopologyDocument, counted, rfc3339};
-use clusterkit_http::input::{clean, escaped, text_file};
 use clusterkit_http::query::{escape, escape_bytes};
 use console::{Term, style};
 use data_encoding::HEXLOWER_PERMISSIVE;
@@ -27,11 +28,11 @@ use crate::args::{
     PartitionsArgs, StatusArgs,
 };
 use crate::bounded;
-use crate::clock::{POLL, Stopwatch, human, local, since, stamp};
 use crate::cluster::{Cluster, Document};
 use crate::commands::change::{NONE, done, first_reason};
 use crate::failure::{Answer, Failure};
 use crate::output::{escaped_lines, is_closed, say, say_json, table, tell};
+use crate::times::{POLL, human, local, since, stamp};
 use crate::workload;
 
 pub(crate) async fn status(cluster: &Cluster, args: &StatusArgs) -> Result<Answer, Failure> {

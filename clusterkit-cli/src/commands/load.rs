@@ -3,13 +3,13 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
+use clusterkit_base::input::escaped;
 use clusterkit_client::PartitionId;
 use clusterkit_http::Method;
 use clusterkit_http::api::load::{
     BalancingRequest, LoadDocument, LoadPlanDocument, StepDocument, TrafficDocument,
 };
 use clusterkit_http::api::v1::ChangedDocument;
-use clusterkit_http::input::escaped;
 use clusterkit_http::query::escape;
 use console::Term;
 use serde::Deserialize;
@@ -17,12 +17,12 @@ use tokio::time::sleep;
 
 use crate::args::common::Format;
 use crate::args::load::{BalanceArgs, LoadArgs, MoveArgs};
-use crate::clock::local;
 use crate::cluster::{Cluster, Document};
 use crate::commands::change::{NONE, wait_for_plan};
 use crate::commands::inspect::{fitted, topology};
 use crate::failure::{Answer, Failure};
 use crate::output::{is_closed, say, say_json, table, tell, warn};
+use crate::times::local;
 
 /// How often `--watch` asks.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);

@@ -2,12 +2,12 @@
 
 use std::path::PathBuf;
 
+use clusterkit_base::input::{check_json_encoding, clean, escaped, text_file};
 use clusterkit_client::http::{HttpRequest, HttpResponse};
 use clusterkit_core::time::UnixMillis;
 use clusterkit_http::Method;
 use clusterkit_http::api::objects::{ALARMS_PAUSED_KEY, OPERATOR_PATH};
 use clusterkit_http::api::rfc3339;
-use clusterkit_http::input::{check_json_encoding, clean, escaped, text_file};
 use clusterkit_http::query::escape;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
@@ -15,11 +15,11 @@ use serde_json::json;
 
 use crate::args::common::Format;
 use crate::args::objects::{ObjectArgs, ObjectsCommand};
-use crate::clock::local;
 use crate::cluster::Cluster;
 use crate::commands::data::{read_value, write_value};
 use crate::failure::{Answer, Failure};
 use crate::output::{say, say_json, table, tell};
+use crate::times::local;
 
 /// The custom data in which the first agent records its flags.
 const AGENT_KEY: &str = "clusterkit:agent";

@@ -3,14 +3,14 @@
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
+use clusterkit_base::clock::Stopwatch;
+use clusterkit_base::input::escaped;
 use clusterkit_http::Method;
 use clusterkit_http::api::describe;
 use clusterkit_http::api::v1::PrestopDocument;
-use clusterkit_http::input::escaped;
 use clusterkit_http::query::escape;
 
 use crate::args::common::Format;
-use crate::clock::Stopwatch;
 use crate::cluster::Cluster;
 use crate::commands::change::NONE;
 use crate::failure::{Answer, Failure};

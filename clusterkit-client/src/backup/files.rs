@@ -11,11 +11,11 @@ use std::time::Duration;
 
 use backon::{ConstantBuilder, Retryable as _};
 use bytes::Bytes;
+use clusterkit_base::tasks::run_blocking;
 use data_encoding::HEXLOWER;
 use sha2::{Digest as _, Sha256};
 
 use super::error::BackupError;
-use crate::tasks::run_blocking;
 
 pub(super) const MANIFEST: &str = "manifest.json";
 pub(super) const CUSTOM_DATA: &str = "custom-data";

@@ -16,9 +16,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit_base::input;
 use clusterkit_http::api::verify::Comparison;
 use clusterkit_http::client::HttpClient;
-use clusterkit_http::input;
 
 pub use self::error::BackupError;
 pub use self::progress::{BackupPhase, BackupProgress, BackupSummary};

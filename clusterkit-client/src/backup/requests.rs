@@ -5,13 +5,13 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use clusterkit_base::clock;
 use clusterkit_http::api::ProblemCode;
 use clusterkit_http::api::backup::{ManifestDocument, decode_custom_data};
 use clusterkit_http::client::{HttpClient, HttpError, HttpRequest, HttpResponse};
 use clusterkit_http::headers::OPERATOR;
 
 use super::error::BackupError;
-use crate::clock;
 
 /// How many partitions are transferred at the same time.
 pub(super) const CONCURRENCY: usize = 4;

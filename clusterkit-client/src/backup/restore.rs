@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use clusterkit_base::clock;
 use clusterkit_core::hash::Reduction;
 use clusterkit_core::id::PartitionId;
 use clusterkit_http::Method;
@@ -31,7 +32,6 @@ use super::error::BackupError;
 use super::files::{CUSTOM_DATA, MANIFEST, Sealed, partition_file};
 use super::progress::{BackupPhase, BackupSummary, Tracker};
 use super::requests::{CONCURRENCY, Nodes, chunk_path, problem_code, snapshot_path};
-use crate::clock;
 
 /// How often the progress is recorded in the cluster.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clusterkit_base::codec::{CodecError, value};
+use clusterkit_base::{clock, net};
 use clusterkit_core::config::ConfigError;
 use clusterkit_core::id::{PartitionId, RaftId};
 use clusterkit_core::node::Node;
@@ -12,7 +13,6 @@ use clusterkit_core::text::describe;
 use clusterkit_http::calls::{
     CALLS_MAX, CallHead, CallMode, CallRefusal, INPUT_MAX_BYTES, put_call,
 };
-use clusterkit_http::net;
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::{self, BoxStream, FuturesUnordered};
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
@@ -25,8 +25,8 @@ use tracing::Instrument as _;
 use super::send::{Kind, Replied, Request, receive};
 use super::sender::Tunnels;
 use super::{TypedCallError, TypedCommand, TypedQuery};
+use crate::Client;
 use crate::request_id::DEDUPLICATED_MAX;
-use crate::{Client, clock};
 
 /// The commands of a list share a request while it is smaller.
 const REQUEST_BYTES: usize = 256 << 10;

@@ -8,6 +8,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::BufMut as _;
+use clusterkit_base::clock;
+use clusterkit_base::tasks::Task;
 use clusterkit_core::id::PartitionId;
 use clusterkit_core::node::Node;
 use clusterkit_http::calls::{
@@ -20,9 +22,7 @@ use tokio::time::{Instant, sleep_until};
 use super::error::Failure;
 use super::lanes::CLIENT_MAX_BYTES;
 use super::sender::Tunnels;
-use crate::clock;
 use crate::shared::Shared;
-use crate::tasks::OwnedTask;
 
 /// An unused connection is closed after this time, before the node does that.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -38,7 +38,7 @@ pub(super) type Outcome = Result<CallReply, Failure>;
 #[derive(Debug)]
 pub(super) struct Connection {
     state: Arc<State>,
-    _task: OwnedTask,
+    _task: Task,
 }
 
 #[derive(Debug)]
@@ -98,7 +98,7 @@ impl Connection {
             state: Arc::clone(&state),
             failure: Failure::unknown("the runtime of the connection has ended"),
         };
-        let _task = OwnedTask::spawn(driver.run(http.clone(), tunnels, Arc::clone(shared)));
+        let _task = Task::spawn(driver.run(http.clone(), tunnels, Arc::clone(shared)));
         Self { state, _task }
     }
 

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use clusterkit_base::clock;
 use clusterkit_core::id::PartitionId;
 use clusterkit_http::calls::{CallHead, CallMode, CallRefusal, CallReply};
 use tokio::sync::oneshot;
@@ -15,7 +16,7 @@ use tokio::time::{Instant, timeout_at};
 use super::connection::{Connection, Outcome};
 use super::error::{Failure, TypedCallError};
 use super::lanes::Numbered;
-use crate::{CallError, CallFailure as _, CallOutcome, Client, ReadFrom, Target, clock};
+use crate::{CallError, CallFailure as _, CallOutcome, Client, ReadFrom, Target};
 
 /// What the calls of a request do.
 #[derive(Clone, Copy, Debug)]

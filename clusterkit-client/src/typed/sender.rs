@@ -5,10 +5,10 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
+use clusterkit_base::net::BoxStream;
 use clusterkit_core::id::{PartitionId, RaftId};
 use clusterkit_core::node::Node;
 use clusterkit_http::client::HttpClient;
-use clusterkit_http::net::BoxStream;
 
 use super::connection::Connection;
 use super::lanes::Lanes;

@@ -11,15 +11,15 @@ mod error;
 mod etcd;
 pub(crate) mod messages;
 mod setup;
-mod tasks;
 
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use clusterkit_base::clock;
+use clusterkit_base::net::{Destination, Expect, Network};
 use clusterkit_http::http2::Http2Connection;
-use clusterkit_http::net::{Destination, Expect, Network};
 use tokio::time::{sleep, timeout, timeout_at};
 
 pub(crate) use call::Watch;
@@ -27,8 +27,6 @@ use call::{Call, Token};
 pub(crate) use error::{ErrorKind, EtcdError};
 use messages::{EtcdId, TxnRequest, TxnResponse, WatchCreateRequest};
 use setup::Setup;
-
-use crate::clock;
 
 /// The timeout of DNS, TCP, TLS and the HTTP/2 handshake together.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);

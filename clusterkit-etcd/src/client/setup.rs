@@ -6,12 +6,13 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use clusterkit_base::clock;
+use clusterkit_base::tasks::{Ended, Task};
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared};
 use tokio::time::Instant;
 
-use super::{ErrorKind, EtcdError, tasks};
-use crate::clock;
+use super::{ErrorKind, EtcdError};
 
 /// After a failure, no attempt begins for this long, or for as long as the failed one took. Further failures double
 /// that twice.
@@ -95,7 +96,7 @@ impl<T: Send + Sync + 'static> Setup<T> {
         making: impl Future<Output = Result<T, EtcdError>> + Send + 'static,
     ) -> Attempt<T> {
         let (begun, backoff_max) = (clock::now(), self.backoff_max);
-        let task = tasks::spawn(async move {
+        let mut task = Task::spawn(async move {
             making.await.map(Arc::new).map_err(|error| {
                 let (now, least) = match error.kind {
                     ErrorKind::Authentication => (clock::now(), REJECTION_BACKOFF),
@@ -114,7 +115,12 @@ impl<T: Send + Sync + 'static> Setup<T> {
             count: 0,
             retry_at: begun,
         };
-        task.map(|ended| ended.unwrap_or(Err(cancelled))).boxed()
+        Box::pin(async move {
+            match task.join().await {
+                Ended::Done(made) => made,
+                Ended::Panicked(_) | Ended::Aborted => Err(cancelled),
+            }
+        })
     }
 
     /// Discards `value`, which does not work, unless too many have been discarded lately. Returns whether

@@ -6,6 +6,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
+use clusterkit_base::clock;
 use clusterkit_core::command::{Applied, Command};
 use clusterkit_core::control::ProposeError;
 
@@ -15,7 +16,6 @@ use super::link::{RETRY_TIMEOUT, Sent};
 use super::shared::Shared;
 use crate::client::EtcdError;
 use crate::client::messages::{Compare, CompareResult, RequestOp, Target, TxnRequest};
-use crate::clock;
 
 /// A larger command becomes a blob, which bounds the size of a page of entries.
 const INLINE_MAX_BYTES: usize = 32 << 10;

@@ -6,10 +6,10 @@
 
 use std::sync::Arc;
 
+use clusterkit_base::codec;
+use clusterkit_base::engine::EngineError;
 use clusterkit_core::id::LogIndex;
 use clusterkit_core::text::describe;
-use clusterkit_raft::codec;
-use clusterkit_raft::engine::EngineError;
 use tokio::time::{sleep, timeout};
 
 use super::blob::{self, ReadError};

@@ -3,29 +3,29 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use clusterkit_base::engine::ExternalLog;
 use clusterkit_core::command::{Applied, Command};
 use clusterkit_core::control::{Confirmation, ControlPlane, ControlStats, ProposeError, View};
 use clusterkit_core::id::RaftId;
 use clusterkit_core::node::NodeSpec;
-use clusterkit_raft::engine::ExternalLog;
 
 use super::append::{self, Fence, Round};
 use super::follow::Follower;
 use super::leadership::{self, Leadership};
 use super::shared::Shared;
-use super::tasks::Tasks;
+use super::supervisor::Supervisor;
 use super::{publisher, recovery, snapshot, start};
 
 #[derive(Debug)]
 pub(super) struct EtcdLog {
     shared: Arc<Shared>,
     leadership: Arc<Leadership>,
-    tasks: Tasks,
+    tasks: Supervisor,
 }
 
 impl EtcdLog {
     pub(super) fn start(shared: Arc<Shared>, follower: Follower) -> Self {
-        let tasks = Tasks::new(Arc::clone(&shared));
+        let tasks = Supervisor::new(Arc::clone(&shared));
         let leadership = Arc::new(Leadership::new(Arc::clone(&shared)));
         tasks.spawn(Box::pin(follower.run()));
         let electing = Arc::clone(&leadership);

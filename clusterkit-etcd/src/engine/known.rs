@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use clusterkit_core::id::{ClusterId, Incarnation, RaftId};
 use clusterkit_core::state::ClusterState;
-use clusterkit_raft::{StandbyCandidate, choose_standbys};
+use clusterkit_core::voting::{StandbyCandidate, choose_standbys};
 
 use super::election::Incumbent;
 use super::layout::{Leader, Position, Root, Stored, Witness};

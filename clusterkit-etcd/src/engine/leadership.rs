@@ -6,6 +6,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use clusterkit_base::clock;
 use clusterkit_core::command::Command;
 use clusterkit_core::control::{Confirmation, ProposeError};
 use clusterkit_core::id::{Incarnation, RaftId};
@@ -19,7 +20,6 @@ use super::layout::{self, Leader, Stored, Suspicion, holds, written_at};
 use super::shared::{Shared, lock};
 use crate::client::EtcdError;
 use crate::client::messages::{DeleteRangeRequest, RequestOp, TxnRequest};
-use crate::clock;
 
 /// The election timeout is at least this many intervals between two renewals of a lease.
 const TIMEOUT_RENEWALS: u32 = 3;

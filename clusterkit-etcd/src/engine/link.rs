@@ -7,13 +7,13 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
+use clusterkit_base::clock;
 use futures_util::future::select_ok;
 use tokio::time::{Instant, sleep};
 
 use super::shared::lock;
 use crate::client::messages::{EtcdId, TxnRequest, TxnResponse, WatchCreateRequest};
 use crate::client::{ErrorKind, EtcdClient, EtcdError, Watch};
-use crate::clock;
 
 /// How long a request is retried.
 pub(super) const RETRY_TIMEOUT: Duration = Duration::from_secs(5);

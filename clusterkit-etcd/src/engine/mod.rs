@@ -27,12 +27,12 @@ mod recovery;
 mod shared;
 mod snapshot;
 mod start;
-mod tasks;
+mod supervisor;
 
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use clusterkit_raft::engine::{ControlEngine, EngineContext, EngineError, ExternalLog};
+use clusterkit_base::engine::{ControlEngine, EngineContext, EngineError, ExternalLog};
 
 use crate::options::Etcd;
 use follow::Follower;

@@ -10,14 +10,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit_base::codec;
+use clusterkit_base::engine::EngineError;
+use clusterkit_base::storage::{StorageError, WriteOp};
 use clusterkit_core::command::Command;
 use clusterkit_core::control::ProposeError;
 use clusterkit_core::id::{DiskId, LogIndex, RaftId};
 use clusterkit_core::state::ClusterState;
 use clusterkit_core::text::describe;
-use clusterkit_raft::codec;
-use clusterkit_raft::engine::EngineError;
-use clusterkit_raft::storage::{StorageError, WriteOp};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 

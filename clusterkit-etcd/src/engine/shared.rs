@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use clusterkit_base::clock;
+use clusterkit_base::engine::EngineContext;
 use clusterkit_core::command::{Applied, Rejected};
 use clusterkit_core::control::ProposeError;
 use clusterkit_core::id::RaftId;
-use clusterkit_raft::engine::EngineContext;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -18,7 +19,6 @@ use super::layout::Keys;
 use super::link::{Link, RETRY_TIMEOUT};
 use crate::client::EtcdClient;
 use crate::client::messages::Compare;
-use crate::clock;
 
 /// The result of applying an entry.
 pub(super) type Outcome = Result<Applied, Rejected>;

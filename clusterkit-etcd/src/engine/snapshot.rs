@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use clusterkit_base::codec;
 use clusterkit_core::state::ClusterState;
 use clusterkit_core::text::describe;
-use clusterkit_raft::codec;
 use tokio::time::sleep;
 
 use super::blob;

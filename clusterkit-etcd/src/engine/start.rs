@@ -1,5 +1,6 @@
 //! How a process becomes a member without a leader that admits it: it forms the cluster, or adopts an abandoned one.
 
+use clusterkit_base::clock;
 use clusterkit_core::command::{Command, Rejected};
 use clusterkit_core::control::ProposeError;
 use clusterkit_core::id::{LogIndex, RaftId};
@@ -12,7 +13,6 @@ use super::layout::{self, Leader, Root, Stored, written_at};
 use super::leadership::{begin_term, confirm, if_current, replace_leader, suspect};
 use super::shared::Shared;
 use crate::client::messages::{RequestOp, TxnRequest};
-use crate::clock;
 
 /// Creates the log with `bootstrap` as its first entry, unless it exists. Returns whether this process is its founder.
 pub(super) async fn form(shared: &Shared, bootstrap: &Command) -> Result<bool, ProposeError> {

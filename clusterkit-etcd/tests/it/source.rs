@@ -3,10 +3,10 @@
 use std::io;
 use std::sync::Arc;
 
+use clusterkit_base::net::{Arrival, Network, Proof, TcpNetwork};
 use clusterkit_client::{Grant, Permission, Token, TopologySource};
 use clusterkit_core::topology::Topology;
 use clusterkit_etcd::{Etcd, EtcdSource};
-use clusterkit_http::net::{Arrival, Network, Proof, TcpNetwork};
 use clusterkit_tls::TlsNetwork;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::sync::watch;

@@ -6,10 +6,10 @@ use std::ffi::OsStr;
 use clap::{Arg, Parser, ValueEnum};
 use clusterkit::cluster::StopCause;
 use clusterkit::hooks::PartitionChange;
+use clusterkit::input;
 use clusterkit::options::NodeArgs;
 use clusterkit::{ClusterKit, Hooks};
 use clusterkit_examples::kv::{KvLimits, KvNode, Medium, VALUE_MAX_BYTES};
-use clusterkit_http::input;
 use tracing_subscriber::EnvFilter;
 
 /// With `OnDisk` and many small records, the allocator of glibc takes a sixth of the CPU.

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit_base::input;
 use clusterkit_core::config::ConfigChange;
 use clusterkit_core::config::ConfigError;
 use clusterkit_core::event::{
@@ -16,7 +17,6 @@ use clusterkit_core::text::counted;
 use serde::{Deserialize, Serialize};
 
 use super::text::rfc3339;
-use crate::input;
 
 /// `GET /v1/events`.
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]

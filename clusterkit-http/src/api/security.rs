@@ -97,7 +97,7 @@ impl<'de> Deserialize<'de> for GrantName {
         let name = String::deserialize(deserializer)?;
         let found = Grant::ALL
             .into_iter()
-            .find(|grant| crate::input::is_keyword(&name, grant.as_str()));
+            .find(|grant| clusterkit_base::input::is_keyword(&name, grant.as_str()));
         found.map(Self).ok_or_else(|| {
             let text = format!("grant is `{name}`, must be `join`, `read`, `data` or `operate`");
             serde::de::Error::custom(text)

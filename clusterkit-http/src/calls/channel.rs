@@ -11,11 +11,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker, ready};
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use clusterkit_base::net::BoxStream;
 use tokio::io::AsyncWrite;
 use tokio::sync::Notify;
 use tokio_util::io::poll_read_buf;
-
-use crate::net::BoxStream;
 
 /// The kind, the id and the length of the payload.
 const HEADER_BYTES: usize = 1 + 4 + 4;

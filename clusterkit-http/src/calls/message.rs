@@ -237,7 +237,7 @@ impl CallReply {
 
 #[cfg(test)]
 mod tests {
-    use clusterkit_raft::testing::damaged;
+    use clusterkit_base::testing::damaged;
 
     use super::*;
     use crate::calls::CallRequest;

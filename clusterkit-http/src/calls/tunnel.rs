@@ -8,6 +8,7 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
+use clusterkit_base::net::BoxStream;
 use clusterkit_core::id::Epoch;
 use futures_util::future::{BoxFuture, join};
 use futures_util::stream::FuturesUnordered;
@@ -16,7 +17,6 @@ use futures_util::{FutureExt as _, StreamExt as _};
 use super::channel::{CallChannel, CallFrame};
 use super::message::{CallRefusal, REQUEST_MAX_BYTES, take_route};
 use super::service::{CallReplies, CallRequest, CallService};
-use crate::net::BoxStream;
 
 const BUFFER_BYTES: usize = 64 << 10;
 

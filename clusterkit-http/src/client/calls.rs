@@ -2,14 +2,15 @@
 
 use std::time::Duration;
 
+use clusterkit_base::clock;
+use clusterkit_base::net::BoxStream;
 use clusterkit_core::id::ClusterId;
 use hyper_util::rt::TokioIo;
 use tokio::time::timeout_at;
 
 use super::connection::SendFailure;
 use super::{HttpClient, HttpError, HttpRequest};
-use crate::net::BoxStream;
-use crate::{calls, clock, headers};
+use crate::{calls, headers};
 
 /// The largest response that refuses the upgrade.
 const REFUSAL_MAX_BYTES: usize = 64 << 10;

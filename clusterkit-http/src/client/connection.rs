@@ -10,6 +10,7 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll, Waker};
 
 use bytes::{Bytes, BytesMut};
+use clusterkit_base::net::{BoxStream, Destination, Expect, Network};
 use http_body_util::BodyExt;
 use http_body_util::combinators::UnsyncBoxBody;
 use hyper::body::{Body, Incoming};
@@ -17,7 +18,6 @@ use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
 
 use super::{HttpError, HttpResponse};
-use crate::net::{BoxStream, Destination, Expect, Network};
 
 pub(crate) type Message = hyper::Request<UnsyncBoxBody<Bytes, io::Error>>;
 

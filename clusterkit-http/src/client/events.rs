@@ -9,6 +9,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
+use clusterkit_base::clock;
 use futures_util::{Stream, StreamExt};
 use hyper::body::{Body, Incoming};
 use sse_stream::SseByteStream;
@@ -16,7 +17,6 @@ use tokio::time::{Instant, Sleep, sleep, timeout_at};
 
 use super::HttpError;
 use super::connection::{Connection, Driver, Message, SendFailure};
-use crate::clock;
 
 /// Maximum number of bytes read from an error response.
 const ERROR_BODY_MAX_BYTES: usize = 64 << 10;

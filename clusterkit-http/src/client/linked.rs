@@ -6,13 +6,13 @@
 use std::io;
 use std::mem::DropGuard;
 
+use clusterkit_base::clock;
 use futures_util::FutureExt;
 use tokio::time::{Instant, timeout_at};
 
 use super::connection::{Connection, SendFailure};
 use super::pool::{Offers, Pool, PooledLink, Reusable, flush_guard, lock};
 use super::{HttpClient, HttpError, HttpRequest, HttpResponse};
-use crate::clock;
 use crate::link::{self, Kind, Link, RPC_IDS};
 
 impl HttpClient {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use clusterkit_base::net::Expect;
 use http_body_util::{BodyExt, Full};
 use hyper::HeaderMap;
 use hyper::header::{CONTENT_TYPE, HOST, HeaderName, HeaderValue};
@@ -14,7 +15,6 @@ use super::connection::Message;
 use crate::Method;
 use crate::api::{Problem, ProblemCode};
 use crate::headers::{NO_EFFECT, UNSEEN};
-use crate::net::Expect;
 use crate::trace;
 
 /// The default timeout of a request.

@@ -23,12 +23,12 @@ use std::mem::DropGuard;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use clusterkit_base::clock;
+use clusterkit_base::net::{BoxStream, DnsCache, Expect, Network, TcpNetwork};
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout_at};
 
 pub use crate::Method;
-use crate::clock;
-use crate::net::{BoxStream, DnsCache, Expect, Network, TcpNetwork};
 #[cfg(feature = "grpc")]
 pub(crate) use connection::split_address;
 use connection::{Connection, SendFailure};

@@ -4,13 +4,13 @@ use std::mem::DropGuard;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use clusterkit_base::clock;
 use tokio::runtime::{self, Handle};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
 use super::connection::Connection;
 use super::error::HttpError;
-use crate::clock;
 
 /// A link, with the heads that its server knows, in the order of their ids.
 #[cfg(feature = "server")]

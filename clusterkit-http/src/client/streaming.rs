@@ -9,6 +9,8 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
+use clusterkit_base::clock;
+use clusterkit_base::net::{BoxStream, Expect};
 use hyper::Response;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use hyper::upgrade::OnUpgrade;
@@ -19,8 +21,6 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::connection::{Connection, Message, SendFailure};
 use super::pool::{Pool, flush_guard};
 use super::{HttpClient, HttpError};
-use crate::clock;
-use crate::net::{BoxStream, Expect};
 
 impl HttpClient {
     /// Waits up to `limit` until the pool of `address` allows one more exchange.

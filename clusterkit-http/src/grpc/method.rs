@@ -1,6 +1,6 @@
 //! The gRPC methods of a node, and their paths. `routes/grpc.rs` implements them.
 
-use clusterkit_raft::transport::RpcKind;
+use clusterkit_base::transport::RpcKind;
 
 /// The path prefix of the methods of the service `Peer`.
 pub(crate) const PEER_SERVICE: &str = "/clusterkit.v1.Peer/";

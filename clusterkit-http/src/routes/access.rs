@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit_base::input;
 use clusterkit_core::command::BY_MAX_BYTES;
 use clusterkit_core::id::RaftId;
 use clusterkit_core::security::{Permission, Principal, Proof};
@@ -12,6 +13,7 @@ use hyper::header::HeaderValue;
 use super::endpoint::Endpoint;
 use super::permissions::{READ, Requirement};
 use super::{ClusterApi, RouteResult, params};
+use crate::Method;
 use crate::api::v1::{
     CreatedToken, RotationDocument, RotationRequest, TokenRequest, TokensDocument,
 };
@@ -20,7 +22,6 @@ use crate::backend::{Access, Backend};
 use crate::headers::{CALLER, FROM, OPERATOR};
 use crate::query::escape;
 use crate::server::{Content, Handler, Request, Response};
-use crate::{Method, input};
 
 /// How often the token of a request to the application is checked again while the request lasts.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -300,7 +301,7 @@ fn forbidden_message(required: Requirement, principal: Principal) -> String {
 
 #[cfg(test)]
 mod tests {
-    use clusterkit_raft::transport::RpcKind;
+    use clusterkit_base::transport::RpcKind;
 
     use super::*;
 

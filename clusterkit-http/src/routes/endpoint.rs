@@ -1,16 +1,17 @@
 //! The paths of all endpoints, and the methods that each endpoint accepts.
 
+use clusterkit_base::input;
+use clusterkit_base::transport::RpcKind;
 use clusterkit_core::id::{NodeId, PartitionId};
 use clusterkit_core::pause::Work;
-use clusterkit_raft::transport::RpcKind;
 use percent_encoding::percent_decode_str;
 
 use super::ui::File;
+use crate::Method;
 use crate::api::Problem;
 #[cfg(feature = "grpc")]
 use crate::grpc::method::Rpc;
 use crate::transport::PEER_PATH;
-use crate::{Method, input};
 
 /// An endpoint, with the values from its path.
 #[derive(Clone, Debug, PartialEq, Eq)]

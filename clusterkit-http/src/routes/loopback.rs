@@ -5,8 +5,9 @@
 
 use std::net::IpAddr;
 
+use clusterkit_base::input::escaped;
+
 use crate::headers::FROM_NODE;
-use crate::input::escaped;
 
 const ADVICE: &str = "to allow that, add the origin, such as http://NAME, to the option `allow_origin` (CLUSTERKIT_ALLOWED_ORIGINS)";
 

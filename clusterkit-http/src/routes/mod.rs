@@ -37,6 +37,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use clusterkit_base::transport::RpcKind;
+use clusterkit_base::{clock, input};
 use clusterkit_core::adjust::Adjustment;
 use clusterkit_core::config::DATA_VALUE_MAX_BYTES;
 use clusterkit_core::control::{ControlPlane, Leadership, View};
@@ -44,7 +46,6 @@ use clusterkit_core::coordinator::fair_shares;
 use clusterkit_core::id::{Epoch, LogIndex, NodeId, RaftId};
 use clusterkit_core::placement::NodeShare;
 use clusterkit_core::text::canonical_name;
-use clusterkit_raft::transport::RpcKind;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 use tracing::{Instrument as _, Span};
@@ -52,12 +53,11 @@ use tracing::{Instrument as _, Span};
 use crate::api::objects::OPERATOR_PATH;
 use crate::api::{LeaderHint, Problem, ProblemCode};
 use crate::backend::Backend;
-use crate::clock;
 #[cfg(feature = "grpc")]
 use crate::grpc::{codec, method::PEER_SERVICE, method::Rpc, response};
 use crate::server::{EXEMPT_BODY_BYTES, Handler, Request, Response};
 use crate::transport::{PEER_PATH, SNAPSHOT_MAX_BYTES, uses_link};
-use crate::{DurationHistogram, Method, headers, input, trace};
+use crate::{DurationHistogram, Method, headers, trace};
 use endpoint::Endpoint;
 pub use loopback::LoopbackGuard;
 #[cfg(feature = "openapi")]
@@ -556,7 +556,7 @@ impl Handler for ClusterApi {
         // A forwarding node presents its own certificate, which grants far more than its client may do.
         if application.is_none()
             && head.header(headers::FORWARDED).is_some()
-            && matches!(head.caller().proof, crate::net::Proof::Key(_))
+            && matches!(head.caller().proof, clusterkit_base::net::Proof::Key(_))
         {
             let message = "the cluster's paths take no requests that a node has forwarded";
             let problem = Problem::new(ProblemCode::Forbidden, message);
@@ -597,7 +597,7 @@ impl Handler for ClusterApi {
             let span = tracing::info_span!("request", endpoint = APPLICATION_LABEL);
             trace::adopt(&span, &request.headers);
             // A plain connection has no credentials that could be revoked.
-            let handling = if request.caller().proof == crate::net::Proof::Plain {
+            let handling = if request.caller().proof == clusterkit_base::net::Proof::Plain {
                 application.handle(request)
             } else {
                 self.name_caller(&mut request);

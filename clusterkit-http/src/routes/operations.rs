@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use clusterkit_base::input;
 use clusterkit_core::adjust::Adjustment;
 use clusterkit_core::id::NodeId;
 use clusterkit_core::pause::Work;
@@ -16,7 +17,6 @@ use crate::api::v1::{
     PausesDocument, PrestopDocument, SettledDocument,
 };
 use crate::api::{Problem, ProblemCode};
-use crate::input;
 use crate::server::{Request, Response};
 
 /// Largest and default number of operations in one response.

@@ -4,12 +4,12 @@ use std::fmt::Display;
 use std::ops::RangeInclusive;
 use std::str::FromStr;
 
+use clusterkit_base::input;
 use clusterkit_core::id::Epoch;
 use clusterkit_core::planted;
 use serde::de::DeserializeOwned;
 
 use crate::api::{Problem, ProblemCode};
-use crate::input;
 use crate::query::escape_bytes;
 use crate::server::{Request, Response};
 

@@ -5,8 +5,8 @@
 //! not proof of identity: in a secured cluster, `access.rs` authenticates the peer.
 
 use bytes::Bytes;
+use clusterkit_base::transport::{PeerError, RpcKind};
 use clusterkit_core::id::ClusterId;
-use clusterkit_raft::transport::{PeerError, RpcKind};
 
 use super::{ClusterApi, RouteResult, params};
 use crate::api::{Problem, ProblemCode};

@@ -1,7 +1,7 @@
 //! The access rules: which principal may send which request. The manual's page "Security" shows them to operators.
 
+use clusterkit_base::transport::RpcKind;
 use clusterkit_core::security::{Permission, Principal};
-use clusterkit_raft::transport::RpcKind;
 
 use super::endpoint::Endpoint;
 use crate::Method;

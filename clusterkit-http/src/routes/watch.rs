@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use clusterkit_base::clock;
 use clusterkit_core::control::{ControlPlane, View};
 use clusterkit_core::event::Event;
 use clusterkit_core::id::{Epoch, EventSeq};
@@ -24,7 +25,6 @@ use super::rendered::{Encoding, Rendered};
 use super::{ClusterApi, Formed, RouteResult};
 use crate::api::v1::{EventDocument, EventsDocument, event_kinds};
 use crate::api::{Problem, ProblemCode};
-use crate::clock;
 use crate::limit::ProcessLimit;
 use crate::server::{Request, Response};
 

@@ -3,27 +3,27 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use clusterkit_base::net::{Listener, site};
+use clusterkit_base::tasks::Task;
 use tokio::time::{sleep, timeout};
 
 use super::service::Service;
 use super::slots::{Slot, Slots};
 use crate::limit::ProcessLimit;
-use crate::net::{Listener, site};
-use crate::tasks::{OwnedTask, TaskSet};
 
 /// Backoff after a failed accept, for example because no file descriptor is free.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 /// Accepts and serves connections until the service closes, then waits until the last connection has ended.
-pub(super) fn accept(listener: Box<dyn Listener>, service: Service) -> OwnedTask {
-    OwnedTask::spawn(accept_loop(listener, service))
+pub(super) fn accept(listener: Box<dyn Listener>, service: Service) -> Task {
+    Task::spawn(accept_loop(listener, service))
 }
 
 async fn accept_loop(listener: Box<dyn Listener>, service: Service) {
     // Tells the owner of a panic too.
     let _closed = service.closing().clone().drop_guard();
     let mut slots = Slots::new(service.clone());
-    let mut connections = TaskSet::new();
+    let mut connections = tokio::task::JoinSet::new();
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,

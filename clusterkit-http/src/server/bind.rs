@@ -3,7 +3,7 @@
 use std::io;
 use std::net::SocketAddr;
 
-use crate::net::{Listener, Network};
+use clusterkit_base::net::{Listener, Network};
 
 /// The reason why the server cannot listen on an address. Nothing was bound.
 #[derive(Debug, thiserror::Error)]

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Mutex, PoisonError};
 
-use crate::net::site;
+use clusterkit_base::net::site;
 
 /// Smaller bodies are not charged, so heartbeats and probes still pass when the budget is exhausted.
 pub(crate) const EXEMPT_BODY_BYTES: usize = 16 << 10;

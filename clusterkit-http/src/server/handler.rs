@@ -21,7 +21,7 @@ pub struct ServerLimits {
     /// Maximum number of open connections, including those of watchers and peers. A further one evicts the connection
     /// that has been idle for longest. If none is idle, it gets 503 and is closed. One address gets about half of the
     /// slots. Default 8,192. The server lowers it to a quarter of the [open-file
-    /// limit](crate::net::Network::open_file_limit), because other servers, outgoing connections and files need the
+    /// limit](clusterkit_base::net::Network::open_file_limit), because other servers, outgoing connections and files need the
     /// rest.
     pub connections: usize,
     /// Extra slots for connections that get no ordinary one. They serve only requests whose [`RequestClass`] is not

@@ -4,6 +4,7 @@ use std::future::Future;
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;
 
+use clusterkit_base::clock;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
@@ -20,7 +21,6 @@ use super::body::SHUTDOWN_IDLE_TIMEOUT;
 use super::handler::{HEAD_BYTES, ServerLimits};
 use super::stall::StallGuard;
 use super::usage::TrackedBody;
-use crate::clock;
 
 /// The HTTP/2 connection preface. No HTTP/1.1 request begins with it.
 pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";

@@ -5,6 +5,7 @@ use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
+use clusterkit_base::net::Caller;
 use futures_util::stream::BoxStream;
 use futures_util::{Stream, StreamExt, stream};
 use http_body_util::combinators::UnsyncBoxBody;
@@ -17,7 +18,6 @@ use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
 use crate::Method;
-use crate::net::Caller;
 use crate::query::Query;
 
 /// A request. Its body has been read, unless the handler [streams](super::Handler::streams_body) it.

@@ -29,10 +29,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit_base::net::{Listener, Merged, Network, TcpNetwork};
+use clusterkit_base::tasks::{Ended, Task};
 use tokio_util::sync::CancellationToken;
 
-use crate::net::{Listener, Merged, Network, TcpNetwork};
-use crate::tasks::OwnedTask;
 pub use bind::BindError;
 pub(crate) use budget::EXEMPT_BODY_BYTES;
 pub use handler::{Handler, RequestClass, ServerLimits};
@@ -126,7 +126,7 @@ impl Server {
 pub struct RunningServer {
     local: SocketAddr,
     closing: CancellationToken,
-    accepting: OwnedTask,
+    accepting: Task,
 }
 
 impl fmt::Debug for RunningServer {
@@ -157,6 +157,6 @@ impl RunningServer {
     /// Dropping the future closes all connections at once.
     pub async fn shutdown(self, limit: Duration) -> bool {
         self.closing.cancel();
-        self.accepting.join_within(limit).await
+        self.accepting.join_within(limit).await != Ended::Aborted
     }
 }

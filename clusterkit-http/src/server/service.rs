@@ -12,6 +12,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Waker};
 
 use bytes::Bytes;
+use clusterkit_base::net::{Arrival, Caller};
+use clusterkit_base::tasks::Task;
 use futures_util::FutureExt;
 use http_body_util::BodyExt;
 use hyper::Version;
@@ -40,8 +42,6 @@ use crate::Method;
 use crate::headers::FORWARDED;
 use crate::limit::ProcessLimit;
 use crate::link;
-use crate::net::{Arrival, Caller};
-use crate::tasks::OwnedTask;
 use calls::PendingCalls;
 use session::PendingLink;
 pub(crate) use shared::finish;
@@ -239,9 +239,10 @@ impl Service {
             tokio::time::sleep(body::SHUTDOWN_IDLE_TIMEOUT).await;
             was_idle && usage.is_idle()
         };
+        let mut serving = Task::spawn_on(&runtime, serving);
         tokio::select! {
             biased;
-            ended = OwnedTask::spawn_on(&runtime, serving).join() => tracing::trace!(%address, ?ended, "a link ended"),
+            ended = serving.join() => tracing::trace!(%address, ?ended, "a link ended"),
             true = abandoned => {}
         }
     }

@@ -13,11 +13,11 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use clusterkit_base::net::{BoxStream, Peeked};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 
 use super::usage::Usage;
-use crate::net::{BoxStream, Peeked};
 
 /// Delay before hyper sees EOF. It is long enough for a handler that does not wait, and short enough not to hold a slot
 /// that another connection needs.

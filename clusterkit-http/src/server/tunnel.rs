@@ -8,6 +8,7 @@ use std::future::{pending, ready};
 use std::io;
 use std::sync::OnceLock;
 
+use clusterkit_base::net::BoxStream;
 use futures_util::TryFutureExt;
 use futures_util::future::BoxFuture;
 use hyper::header::UPGRADE;
@@ -17,8 +18,6 @@ use hyper::upgrade::OnUpgrade;
 use hyper::{HeaderMap, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy, duplex, split};
-
-use crate::net::BoxStream;
 
 /// The capacity of a pipe in each direction.
 const PIPE_BYTES: usize = 32 << 10;

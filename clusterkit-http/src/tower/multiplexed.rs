@@ -8,15 +8,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use clusterkit_base::clock;
+use clusterkit_base::tasks::Task;
 use hyper::header::HeaderValue;
 use hyper::{HeaderMap, Response};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::client::HttpClient;
-use crate::clock;
 use crate::link::{self, Frame, Frames, Kind};
-use crate::tasks::OwnedTask;
 
 /// Backoff after a node has refused the upgrade, and after its connection has closed.
 const REFUSED_BACKOFF: Duration = Duration::from_secs(10);
@@ -37,7 +37,7 @@ pub(super) struct Muxes(Mutex<BTreeMap<String, Vec<Arc<Mux>>>>);
 pub(super) struct Mux {
     shared: Arc<Shared>,
     opening_until: Instant,
-    _task: OwnedTask,
+    _task: Task,
 }
 
 #[derive(Debug, Default)]
@@ -110,7 +110,7 @@ impl Muxes {
         let mux = Arc::new(Mux {
             shared,
             opening_until: clock::deadline(OPENING_MAX),
-            _task: OwnedTask::spawn(running),
+            _task: Task::spawn(running),
         });
         muxes
             .entry(address.to_owned())

@@ -16,6 +16,8 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
+use clusterkit_base::clock;
+use clusterkit_base::net::{Caller, Network, Proof};
 use futures_util::{TryFutureExt, stream};
 use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::{Body, Frame, SizeHint};
@@ -37,11 +39,10 @@ use super::{BodyError, REROUTED_GRACE, StreamedBody, WholeBody, fields, is_grpc,
 use crate::api::{Problem, ProblemCode};
 use crate::client::{ClientLimits, Download, HttpClient, HttpError};
 use crate::limit::ProcessLimit;
-use crate::net::{Caller, Network, Proof};
 use crate::server::mark_refusal;
 pub use crate::server::tunnel::Tunnel;
 use crate::server::tunnel::is_upgrade;
-use crate::{clock, headers, link, trace};
+use crate::{headers, link, trace};
 
 /// How long a request waits for a place in the pool.
 const POOL_TIMEOUT: Duration = Duration::from_secs(30);

@@ -1,6 +1,7 @@
 //! What passes between a client and an application. `OwnerLayer` and the agent both apply these rules, on every node, so
 //! that the result of a request does not depend on the node that the client has reached.
 
+use clusterkit_base::input;
 use hyper::body::Body;
 use hyper::header::{
     AUTHORIZATION, CONTENT_LENGTH, HeaderMap, HeaderName, HeaderValue, TRANSFER_ENCODING,
@@ -13,9 +14,9 @@ use super::fields;
 use crate::headers::{
     CLUSTER, EPOCH, FORWARDED, FROM, FROM_NODE, NO_EFFECT, OWNER, TO, UNSEEN, WIRE,
 };
+use crate::link;
 use crate::server::mark_refusal;
 use crate::server::tunnel::is_upgrade;
-use crate::{input, link};
 
 /// The largest head of a request with a key. It leaves a forwarding node 1 KiB below the limit of the cluster port.
 pub const HEAD_MAX_BYTES: usize = 63 << 10;

@@ -7,7 +7,7 @@
 //! node has not responded, and the body is the reason.
 
 use bytes::Bytes;
-use clusterkit_raft::transport::RpcKind;
+use clusterkit_base::transport::RpcKind;
 
 use super::rpc::Headers;
 
@@ -48,8 +48,8 @@ pub(super) fn decode_response(frame: &Bytes) -> Option<(u16, Bytes)> {
 
 #[cfg(test)]
 mod tests {
+    use clusterkit_base::transport::PeerAddress;
     use clusterkit_core::id::{ClusterId, RaftId};
-    use clusterkit_raft::transport::PeerAddress;
 
     use super::super::rpc::Identity;
     use super::*;

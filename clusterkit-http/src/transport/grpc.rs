@@ -11,8 +11,10 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use clusterkit_base::clock;
+use clusterkit_base::net::{Destination, Expect, Network};
+use clusterkit_base::transport::{PeerAddress, RpcKind, Transport, TransportError};
 use clusterkit_core::id::{ClusterId, RaftId};
-use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport, TransportError};
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout};
@@ -21,12 +23,10 @@ use tower_service::Service;
 use super::http1::HttpTransport;
 use super::rpc::{self, SNAPSHOT_MAX_BYTES};
 use crate::client::{ClientLimits, HttpError, HttpResponse, split_address};
-use crate::clock;
 use crate::grpc::method::peer_path;
 use crate::grpc::proto::PeerMessage;
 use crate::grpc::{codec, status};
 use crate::http2::{Http2Connection, Http2Error};
-use crate::net::{Destination, Expect, Network};
 
 /// How long a peer without the service gets HTTP/1.1, before it is probed again.
 const FALLBACK_PERIOD: Duration = Duration::from_secs(10);

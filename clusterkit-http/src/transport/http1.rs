@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use clusterkit_base::net::{Network, TcpNetwork};
+use clusterkit_base::transport::{PeerAddress, RpcKind, Transport, TransportError};
 use clusterkit_core::id::{ClusterId, RaftId};
-use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport, TransportError};
 
 use super::rpc::{self, Identity, failure, refusal};
 use crate::client::{ClientLimits, HttpClient, HttpError, HttpRequest, HttpResponse};
 use crate::link::RPC_BODY_BYTES;
-use crate::net::{Network, TcpNetwork};
 
 /// The HTTP implementation of [`Transport`]. Clones share pools and identity.
 #[derive(Clone, Debug)]

@@ -1,4 +1,4 @@
-//! [`Inbox`]: the receiving end of a custom transport.
+//! The receiving end of a custom transport, behind an [`Inbox`].
 //!
 //! The inbox passes each request to the node's own server, over an in-memory connection. So the request meets the same
 //! checks, limits and graceful shutdown as one from the port, and is handled on the node's runtime.
@@ -10,6 +10,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use clusterkit_base::net::{Arrival, BoxStream, Destination, Listener, Network, Proof};
+use clusterkit_base::transport::{FrameReceiver, Inbox};
 use clusterkit_core::text::describe;
 use tokio::io::{DuplexStream, duplex};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
@@ -17,7 +19,6 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use super::{frame, rpc};
 use crate::api::{Problem, ProblemCode};
 use crate::client::{ClientLimits, HttpClient, HttpError};
-use crate::net::{Arrival, BoxStream, Destination, Listener, Network, Proof};
 use crate::server::{BindError, Server};
 
 /// The caller's address for the limits of the server. No TCP connection has it.
@@ -26,39 +27,33 @@ const CALLER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0)
 /// The buffer of an in-memory connection, in each direction.
 const PIPE_BYTES: usize = 256 << 10;
 
-/// Receives the requests of a [`CustomTransport`](super::CustomTransport) for one node. Clones are cheap, and do not
-/// keep the node alive.
-#[derive(Clone, Debug)]
-pub struct Inbox {
+/// What is behind an [`Inbox`].
+#[derive(Debug)]
+struct PipedServer {
     client: HttpClient,
     connections: UnboundedSender<DuplexStream>,
 }
 
-impl Inbox {
-    /// Returns `server` with a new inbox. Requests wait until the server runs.
-    pub async fn attach(server: Server) -> Result<(Server, Self), BindError> {
-        let (connections, arrivals) = unbounded_channel();
-        let pipes = Pipes {
-            connections: connections.clone(),
-            listener: Mutex::new(Some(PipeListener(arrivals.into()))),
-        };
-        let server = server.merge(Server::bind_on(&pipes, &CALLER.to_string()).await?);
-        let client = HttpClient::over(Arc::new(pipes), ClientLimits::default());
-        Ok((
-            server,
-            Self {
-                client,
-                connections,
-            },
-        ))
-    }
+/// Returns `server` with a new inbox. Requests wait until the server runs.
+#[doc(hidden)] // for the node
+pub async fn attach_inbox(server: Server) -> Result<(Server, Inbox), BindError> {
+    let (connections, arrivals) = unbounded_channel();
+    let pipes = Pipes {
+        connections: connections.clone(),
+        listener: Mutex::new(Some(PipeListener(arrivals.into()))),
+    };
+    let server = server.merge(Server::bind_on(&pipes, &CALLER.to_string()).await?);
+    let client = HttpClient::over(Arc::new(pipes), ClientLimits::default());
+    let receiver = PipedServer {
+        client,
+        connections,
+    };
+    Ok((server, Inbox::new(Arc::new(receiver))))
+}
 
-    /// Checks and handles a request, and returns the response for its sender. Errors are responses too, also those for
-    /// invalid bytes and for a node that has stopped. Must be called within a tokio runtime.
-    ///
-    /// # Cancel safety
-    /// If the future is dropped, the request may still have been carried out.
-    pub async fn handle(&self, request: Bytes) -> Bytes {
+#[async_trait]
+impl FrameReceiver for PipedServer {
+    async fn handle(&self, request: Bytes) -> Bytes {
         let Some((kind, headers, body)) = frame::decode_request(&request) else {
             let message = "the frame does not begin with a known kind of request";
             let problem = Problem::new(ProblemCode::PeerMalformed, message);
@@ -77,11 +72,7 @@ impl Inbox {
         frame::encode_response(status, reason.as_bytes())
     }
 
-    /// Resolves when the node accepts no more requests. Those in progress still get their responses.
-    ///
-    /// # Cancel safety
-    /// Cancel safe.
-    pub async fn closed(&self) {
+    async fn closed(&self) {
         self.connections.closed().await;
     }
 }

@@ -5,13 +5,13 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use clusterkit_base::net::Expect;
+use clusterkit_base::transport::{PeerAddress, RpcKind, TransportError};
 use clusterkit_core::id::{ClusterId, RaftId};
-use clusterkit_raft::transport::{PeerAddress, RpcKind, TransportError};
 
 use crate::api::{Problem, ProblemCode};
 use crate::client::{HttpError, HttpRequest, HttpResponse};
 use crate::headers::{CLUSTER, FROM, TO, WIRE};
-use crate::net::Expect;
 use crate::wire;
 
 /// The path prefix of all peer requests.

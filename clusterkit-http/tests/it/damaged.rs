@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use clusterkit_base::testing::damaged;
 use clusterkit_http::api::v1::EventsDocument;
 use clusterkit_http::api::{Problem, TopologyDocument};
 use clusterkit_http::client::{HttpClient, HttpError, HttpRequest};
-use clusterkit_raft::testing::damaged;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 

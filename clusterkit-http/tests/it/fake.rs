@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use clusterkit_base::transport::{PeerError, PeerHandler, RpcKind};
 use clusterkit_core::adjust::{Adjustment, MayStop, dry_run, may_stop};
 use clusterkit_core::command::{Applied, Command, Expected, Rejected};
 use clusterkit_core::config::ClusterConfig;
@@ -35,7 +36,6 @@ use clusterkit_http::backend::{Access, Backend, NodeInfo, PeerIdentity};
 use clusterkit_http::client::{HttpClient, HttpRequest, HttpResponse};
 use clusterkit_http::routes::{ApiLimits, ClusterApi};
 use clusterkit_http::server::{Handler, Request, RunningServer, Server, ServerLimits};
-use clusterkit_raft::transport::{PeerError, PeerHandler, RpcKind};
 use tokio::sync::watch;
 
 pub(crate) const NOW: UnixMillis = UnixMillis(1_700_000_000_000);

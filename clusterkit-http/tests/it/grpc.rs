@@ -5,16 +5,16 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use clusterkit_base::net::TcpNetwork;
+use clusterkit_base::transport::RpcKind;
 use clusterkit_core::config::DATA_VALUE_MAX_BYTES;
 use clusterkit_core::id::{RaftId, TokenId};
 use clusterkit_core::security::{Permission, Principal};
 use clusterkit_http::api::v1::{LocateDocument, StatusDocument};
 use clusterkit_http::backend::Access;
 use clusterkit_http::client::{HttpClient, HttpRequest};
-use clusterkit_http::net::TcpNetwork;
 use clusterkit_http::tower::{TowerHandler, Unserved};
 use clusterkit_http::{Method, headers};
-use clusterkit_raft::transport::RpcKind;
 use futures_util::{StreamExt, stream};
 use tokio::sync::mpsc::unbounded_channel;
 use tonic::{Code, Status};

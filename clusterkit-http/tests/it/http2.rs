@@ -2,8 +2,8 @@
 
 use std::assert_matches;
 
+use clusterkit_base::net::{Destination, Expect, TcpNetwork};
 use clusterkit_http::http2::{Http2Connection, Http2Error};
-use clusterkit_http::net::{Destination, Expect, TcpNetwork};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tonic::body::Body;

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use clusterkit_base::transport::{PeerAddress, RpcKind, Transport, TransportError};
 use clusterkit_core::id::RaftId;
 use clusterkit_http::client::ClientLimits;
 use clusterkit_http::server::{Handler, Request, Response, RunningServer, Server, ServerLimits};
 use clusterkit_http::transport::HttpTransport;
-use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport, TransportError};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::Notify;

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use clusterkit_base::net::TcpNetwork;
 use clusterkit_http::client::{HttpClient, HttpError, HttpRequest};
-use clusterkit_http::net::TcpNetwork;
 use clusterkit_http::server::{Handler, Request, Response, RunningServer, Server, ServerLimits};
 use clusterkit_http::tower::proxy::{Proxy, Reply, StreamSlots, streamed};
 use futures_util::future::join_all;

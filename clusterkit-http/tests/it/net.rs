@@ -9,14 +9,14 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use clusterkit_core::id::RaftId;
-use clusterkit_http::client::{ClientLimits, HttpClient, HttpRequest};
-use clusterkit_http::net::{
+use clusterkit_base::net::{
     Arrival, BoxStream, Destination, Expect, Listener, Network, Proof, TcpNetwork,
 };
+use clusterkit_base::transport::{PeerAddress, RpcKind, Transport};
+use clusterkit_core::id::RaftId;
+use clusterkit_http::client::{ClientLimits, HttpClient, HttpRequest};
 use clusterkit_http::server::{Handler, Request, Response, RunningServer, Server, ServerLimits};
 use clusterkit_http::transport::HttpTransport;
-use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport};
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio::time::timeout;

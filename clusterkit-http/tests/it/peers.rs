@@ -9,15 +9,15 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use clusterkit_core::id::{ClusterId, RaftId};
-use clusterkit_http::client::{ClientLimits, HttpClient, HttpRequest};
-use clusterkit_http::net::{
+use clusterkit_base::net::{
     Arrival, BoxStream, Destination, Listener, Network, Peeked, Proof, TcpNetwork,
 };
+use clusterkit_base::transport::{PeerAddress, RpcKind, Transport, TransportError};
+use clusterkit_core::id::{ClusterId, RaftId};
+use clusterkit_http::client::{ClientLimits, HttpClient, HttpRequest};
 use clusterkit_http::routes::ClusterApi;
 use clusterkit_http::server::{Handler, Request, Response, RunningServer, Server, ServerLimits};
-use clusterkit_http::transport::{GrpcTransport, HttpTransport, Inbox};
-use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport, TransportError};
+use clusterkit_http::transport::{GrpcTransport, HttpTransport, attach_inbox};
 use tokio::sync::Notify;
 
 use crate::fake::{CLUSTER, Cluster};
@@ -282,7 +282,7 @@ async fn a_grpc_connection_is_kept_after_a_cancelled_request_unless_the_peer_is_
 async fn an_inbox_makes_the_checks_of_the_port() {
     let served = Cluster::default().serve().await;
     let server = Server::bind("127.0.0.1:0").await.unwrap();
-    let (server, inbox) = Inbox::attach(server).await.unwrap();
+    let (server, inbox) = attach_inbox(server).await.unwrap();
     let server = server.serve(served.api, ServerLimits::default());
     let respond = async |frame: Vec<u8>| {
         let response = inbox.handle(frame.into()).await;

@@ -9,6 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use clusterkit_base::storage::MemoryStorage;
+use clusterkit_base::transport::PeerHandler;
 use clusterkit_core::adjust::{Adjustment, MayStop};
 use clusterkit_core::command::{Applied, Command, Expected};
 use clusterkit_core::config::ClusterConfig;
@@ -27,8 +29,6 @@ use clusterkit_http::client::{ClientLimits, HttpClient, HttpRequest};
 use clusterkit_http::routes::{ApiLimits, ClusterApi};
 use clusterkit_http::server::{RunningServer, Server, ServerLimits};
 use clusterkit_http::transport::HttpTransport;
-use clusterkit_raft::storage::MemoryStorage;
-use clusterkit_raft::transport::PeerHandler;
 use clusterkit_raft::{RaftControlPlane, RaftOptions};
 use tokio::time::timeout;
 

@@ -2,14 +2,16 @@
 //!
 //! [`Framed`] converts openraft's types to these structs and back. openraft's types are never encoded
 //! directly, so an openraft upgrade cannot change the format. Values that can get new fields are encoded
-//! as records, and a frame contains their bytes. Both encodings are in `codec.rs`.
+//! as records, and a frame contains their bytes. `codec.rs` encodes the frames, and `clusterkit-base` the records.
 
+pub(crate) mod codec;
 mod v1;
 
 use std::collections::BTreeMap;
 use std::error::Error;
 
 use bytes::Bytes;
+use clusterkit_base::codec::CodecError;
 use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::command::{Applied, Rejected};
 use openraft::EntryPayload;
@@ -28,8 +30,7 @@ use self::v1::{
     ProposeAnswerV1, ReadAnswerV1, SendSnapshotV1, SnapshotAnswerV1, SnapshotHeadV1, SnapshotV1,
     TransferAnswerV1, TransferV1, VoteAnswerV1, VoteRequestV1, VoteV1,
 };
-use crate::codec::{self, CodecError};
-use crate::rpc::messages::{
+use crate::messages::{
     AppendResponse, FollowAnswer, FollowRequest, News, ProposeAnswer, ReadAnswer, SnapshotMessage,
     VoteMessage,
 };
@@ -414,7 +415,7 @@ impl Framed for ProposeAnswer {
 
     fn to_frame(&self) -> ProposeAnswerV1 {
         match self {
-            Self::Done(result) => match codec::encode("answer", result) {
+            Self::Done(result) => match clusterkit_base::codec::encode("answer", result) {
                 Ok(record) => ProposeAnswerV1::Done(Bytes::from(record)),
                 Err(error) => ProposeAnswerV1::Unknown(error.to_string()),
             },
@@ -426,7 +427,8 @@ impl Framed for ProposeAnswer {
     fn from_frame(frame: ProposeAnswerV1) -> Result<Self, InvalidFrame> {
         Ok(match frame {
             ProposeAnswerV1::Done(record) => {
-                let result: Result<Applied, Rejected> = codec::decode_own("answer", &record)?;
+                let result: Result<Applied, Rejected> =
+                    clusterkit_base::codec::decode_own("answer", &record)?;
                 Self::Done(result)
             }
             ProposeAnswerV1::NotLeader => Self::NotLeader,

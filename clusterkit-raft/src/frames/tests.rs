@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::path::Path;
 
+use clusterkit_base::testing::compare;
 use clusterkit_core::id::{Epoch, LogIndex, RaftId};
 
 use super::*;
-use crate::testing::compare;
 
 fn check<T: Framed>(name: &str, value: &T)
 where

@@ -1,16 +1,15 @@
 //! Monitors the writes of the Raft store: measures them, warns of a slow disk and detects a stalled one.
 //!
-//! `writer.rs` reports each write. `member/election.rs` backs elections off for a slow disk.
+//! `writer.rs` reports each write. `election_backoff.rs` backs elections off for a slow disk.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
+use clusterkit_base::clock;
+use clusterkit_base::storage::Storage;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
-
-use crate::rt::clock;
-use crate::storage::Storage;
 
 /// Writes that take this long are slow. [`SLOW_STREAK`] of them in a row cause a warning.
 const SLOW: Duration = Duration::from_millis(100);

@@ -1,9 +1,7 @@
-//! The Raft log: appending, group commit, compaction, and the state machine that it feeds.
+//! openraft's log store with its group commit, and the state machine that the log feeds.
 
-pub(crate) mod append;
-pub(crate) mod compaction;
+pub(crate) mod election_backoff;
 pub(crate) mod fsync;
-pub(crate) mod quota;
 pub(crate) mod state_machine;
 pub(crate) mod store;
 pub(crate) mod writer;

@@ -9,6 +9,10 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use clusterkit_base::storage::{Storage, StorageError, WriteOp};
+use clusterkit_base::tasks::Execution;
+use clusterkit_base::views::ViewCell;
+use clusterkit_base::{codec, command};
 use clusterkit_core::command::{Applied, Rejected};
 use clusterkit_core::explain::PlanHistory;
 use clusterkit_core::id::LogIndex;
@@ -18,14 +22,9 @@ use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 
-use crate::codec;
-use crate::command;
 use crate::frames;
 use crate::log::store::decode_entry;
 use crate::log::writer::Writer;
-use crate::member::view::ViewCell;
-use crate::rt::execution::Execution;
-use crate::storage::{Storage, StorageError, WriteOp};
 use crate::types::{
     CommandBytes, LogId, Reply, Snapshot, SnapshotMeta, StoredMembership, TypeConfig,
 };

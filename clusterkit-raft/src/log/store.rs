@@ -12,15 +12,15 @@ use std::ops::{Bound, Range, RangeBounds};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use clusterkit_base::storage::{LogRecord, Storage, StorageError, WriteOp};
 use clusterkit_core::text::describe;
 use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 
 use crate::frames::{self, Framed};
+use crate::log::election_backoff::ElectionBackoff;
 use crate::log::fsync::FsyncMonitor;
 use crate::log::writer::Writer;
-use crate::member::election::ElectionBackoff;
-use crate::storage::{LogRecord, Storage, StorageError, WriteOp};
 use crate::types::{Entry, LogId, TypeConfig, Vote};
 
 pub(crate) const VOTE_KEY: &str = "vote";

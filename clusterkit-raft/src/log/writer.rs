@@ -10,14 +10,13 @@ use std::fmt;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use clusterkit_base::storage::{Storage, WriteOp};
+use clusterkit_base::tasks::{Execution, Worker};
 use clusterkit_core::planted;
 use clusterkit_core::text::describe;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::log::fsync::FsyncMonitor;
-use crate::rt::execution::Execution;
-use crate::rt::tasks::{self, Worker};
-use crate::storage::{Storage, WriteOp};
 
 /// Most submissions in the queue. If it is full, [`Writer::submit`] waits.
 const QUEUE_MAX: usize = 4_096;
@@ -51,11 +50,12 @@ impl Writer {
         let (sender, receiver) = mpsc::channel(QUEUE_MAX);
         let monitor = Arc::new(FsyncMonitor::default());
         let shared = Arc::clone(&monitor);
-        let worker = match execution {
-            Execution::Threads => tasks::thread("clusterkit-log", move || {
+        let worker = if execution == Execution::Inline {
+            Worker::task(write_inline(storage, receiver, shared))
+        } else {
+            Worker::thread("clusterkit-log", move || {
                 write_blocking(&*storage, receiver, &shared);
-            })?,
-            Execution::Inline => tasks::worker(write_inline(storage, receiver, shared)),
+            })?
         };
         Ok(Self {
             shared: Arc::new(Shared {
@@ -230,10 +230,10 @@ mod tests {
     use std::time::Duration;
 
     use bytes::Bytes;
+    use clusterkit_base::clock;
+    use clusterkit_base::storage::{LogRecord, MemoryStorage, StorageError};
 
     use super::*;
-    use crate::rt::clock;
-    use crate::storage::{LogRecord, MemoryStorage, StorageError};
 
     /// Counts batches. The first write waits at `gate`; writes fail while `fail` is set.
     #[derive(Debug)]

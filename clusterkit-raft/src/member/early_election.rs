@@ -4,11 +4,11 @@
 //! skips only that timeout, and begins with a pre-vote, so it cannot depose a leader that still reaches a quorum. The
 //! voters campaign in the order of their ids, one heartbeat interval apart, so that they do not split the vote.
 
+use clusterkit_base::clock;
 use clusterkit_core::id::RaftId;
 use openraft::async_runtime::watch::WatchReceiver;
 
 use crate::member::shared::Local;
-use crate::rt::clock;
 
 /// The first voter waits the heartbeat interval divided by this number: the others may have heard the leader later.
 const MARGIN_PART: u32 = 5;

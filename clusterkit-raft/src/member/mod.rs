@@ -1,10 +1,10 @@
-//! The running Raft member: its shared state, proposals, elections and published view.
+//! The running Raft member: its shared state, appends, proposals, elections and compaction.
 
+pub(crate) mod append;
+pub(crate) mod compaction;
 pub(crate) mod early_election;
-pub(crate) mod election;
-pub(crate) mod grace;
 pub(crate) mod pre_vote;
 pub(crate) mod propose;
+pub(crate) mod quota;
+pub(crate) mod relay;
 pub(crate) mod shared;
-pub(crate) mod supervise;
-pub(crate) mod view;

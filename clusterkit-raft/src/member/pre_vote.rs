@@ -1,10 +1,11 @@
 //! When this member refuses a pre-vote that openraft might grant. `rpc/network.rs` is the candidate's side.
 
+use clusterkit_base::transport::PeerError;
+
 use crate::member::shared::Local;
-use crate::transport::PeerError;
 
 impl Local {
-    /// Fails while elections back off (`election.rs`), or the leader still has its grace (`grace.rs`).
+    /// Fails while elections back off (`log/election_backoff.rs`), or the leader still has its grace (`rpc/grace.rs`).
     pub(crate) fn check_pre_vote(&self) -> Result<(), PeerError> {
         let detail = if !self.log.backoff().may_grant() {
             "an election is in progress"

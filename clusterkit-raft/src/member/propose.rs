@@ -5,6 +5,8 @@
 
 use std::time::Duration;
 
+use clusterkit_base::transport::RpcKind;
+use clusterkit_base::{clock, command};
 use clusterkit_core::command::{Applied, Command};
 use clusterkit_core::control::ProposeError;
 use clusterkit_core::id::RaftId;
@@ -15,13 +17,10 @@ use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
 use tokio::time::Instant;
 
-use crate::command;
 use crate::member::shared::Local;
+use crate::messages::{ProposeAnswer, ReadAnswer};
 use crate::options::REQUEST_TIMEOUT;
-use crate::rpc::messages::{ProposeAnswer, ReadAnswer};
 use crate::rpc::peers::CallError;
-use crate::rt::clock;
-use crate::transport::RpcKind;
 use crate::types::CommandBytes;
 
 /// Delay before the next attempt to find a leader.

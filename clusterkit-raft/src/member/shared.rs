@@ -5,19 +5,19 @@
 use std::ops::Deref;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use clusterkit_base::clock;
+use clusterkit_base::views::ViewCell;
 use non_structural_derive::non_structural_derive;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::log::state_machine::StateMachine;
 use crate::log::store::LogStore;
-use crate::member::grace::Grace;
-use crate::member::view::ViewCell;
-use crate::observer::serve::Relay;
+use crate::member::relay::Relay;
 use crate::options::RaftOptions;
+use crate::rpc::grace::Grace;
 use crate::rpc::peers::Peers;
 use crate::rpc::piggyback::Piggyback;
-use crate::rt::clock;
 use crate::types::{TypeConfig, Vote};
 
 /// openraft with the state machine of this crate.

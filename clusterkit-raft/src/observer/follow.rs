@@ -14,7 +14,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use clusterkit_base::clock;
+use clusterkit_base::transport::RpcKind;
 use clusterkit_core::id::RaftId;
+use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::entry::RaftEntry;
 use openraft::raft::{AppendEntriesRequest, AppendError};
@@ -22,13 +25,12 @@ use tokio::time::Instant;
 
 use crate::frames::Framed;
 use crate::member::shared::Local;
+use crate::messages::{FollowAnswer, FollowRequest, News, SnapshotMessage};
 use crate::observer::serve;
-use crate::observer::sources::{ANY_NODE, Candidate, Source, Sources};
+use crate::observer::sources::{Candidate, Source, Sources};
 use crate::options::{REQUEST_TIMEOUT, SNAPSHOT_TIMEOUT};
-use crate::rpc::messages::{FollowAnswer, FollowRequest, News, SnapshotMessage};
+use crate::rpc::peers::ANY_NODE;
 use crate::rpc::terms::Terms;
-use crate::rt::clock;
-use crate::transport::RpcKind;
 use crate::types::{Entry, LogId, Vote};
 
 /// A source may hold a long poll for at most `member_timeout` divided by this.
@@ -145,7 +147,7 @@ impl Follower {
         if metrics.state.is_leader() {
             // Without a quorum, it polls too: the cluster may have continued without its voters, and with it as an observer.
             let acked = metrics.last_quorum_acked.as_ref();
-            let heard = acked.map(|at| clock::now() - clock::since(at.into_inner()));
+            let heard = acked.map(|at| clock::now() - at.into_inner().elapsed());
             let heard = heard.unwrap_or_else(|| local.last_heard());
             let has_peers = membership.voter_ids().any(|id| id != this.0);
             return has_peers.then_some(heard + local.options.member_timeout);

@@ -4,59 +4,24 @@
 //! correct no matter which node sends it and how late it arrives, even if the sender or the receiver has
 //! a stale Raft membership. `follow.rs` sends the requests.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use clusterkit_base::clock;
+use clusterkit_base::transport::PeerError;
 use clusterkit_core::id::RaftId;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::entry::RaftEntry;
-use tokio::sync::{Semaphore, watch};
 
 use crate::member::shared::Local;
-use crate::rpc::messages::{FollowAnswer, FollowRequest, News, SnapshotMessage};
-use crate::rt::clock;
-use crate::transport::PeerError;
+use crate::messages::{FollowAnswer, FollowRequest, News, SnapshotMessage};
 use crate::types::{Entry, LogId, Vote};
 
 /// Most bytes of entries in one response, unless a single entry is larger.
 const RESPONSE_MAX_BYTES: usize = 1 << 20;
 
-/// Most concurrent long polls. Further requests fail, and their senders try another node.
-const FOLLOWERS_MAX: usize = 256;
-
 /// Longest time that a long poll is held, even if the request allows more.
 const WAIT_MAX: Duration = Duration::from_secs(10);
-
-/// The state that this node keeps in order to serve [`FollowRequest`]s.
-#[derive(Debug)]
-pub(crate) struct Relay {
-    followers: Semaphore,
-    closing: watch::Sender<bool>,
-    /// The highest term of a node that has polled this one.
-    higher_term: AtomicU64,
-}
-
-impl Default for Relay {
-    fn default() -> Self {
-        Self {
-            followers: Semaphore::new(FOLLOWERS_MAX),
-            closing: watch::Sender::new(false),
-            higher_term: AtomicU64::new(0),
-        }
-    }
-}
-
-impl Relay {
-    /// Ends all waiting requests with an error.
-    pub(crate) fn close(&self) {
-        self.closing.send_replace(true);
-    }
-
-    /// Returns the highest term of a polling node. That node does not follow leaders of lower terms.
-    pub(crate) fn higher_term(&self) -> u64 {
-        self.higher_term.load(Ordering::Relaxed)
-    }
-}
 
 impl Local {
     /// Responds to `request` of the node `from` as soon as there are new entries or a newer leader.

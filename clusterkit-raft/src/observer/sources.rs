@@ -12,8 +12,7 @@ use clusterkit_core::id::RaftId;
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// The id of a source of which only the address is known: any node may respond there.
-pub(crate) const ANY_NODE: RaftId = RaftId(0);
+use crate::rpc::peers::ANY_NODE;
 
 /// How often the backoff of a failed source can double.
 const DOUBLINGS_MAX: u32 = 4;
@@ -159,8 +158,9 @@ impl Sources {
 mod tests {
     use std::collections::BTreeSet;
 
+    use clusterkit_base::clock;
+
     use super::*;
-    use crate::rt::clock;
 
     const BACKOFF: Duration = Duration::from_secs(3);
 

@@ -7,17 +7,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit_base::transport::{PeerError, RpcKind};
+use clusterkit_base::{clock, codec};
 use clusterkit_core::id::RaftId;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::entry::RaftEntry;
 
+use crate::frames;
 use crate::member::shared::{Audit, Local};
+use crate::messages::{FollowAnswer, FollowRequest, News, SnapshotMessage};
 use crate::options::REQUEST_TIMEOUT;
-use crate::rpc::messages::{FollowAnswer, FollowRequest, News, SnapshotMessage};
-use crate::rt::clock;
-use crate::transport::{PeerError, RpcKind};
 use crate::types::{Entry, LogId, Vote};
-use crate::{codec, frames};
 
 /// How many entries an audit compares. Most commands contain a timestamp, so a few tell two histories apart.
 const AUDITED: u64 = 4;

@@ -2,13 +2,13 @@
 //! of a history that the cluster has lost.
 
 use bytes::Bytes;
+use clusterkit_base::codec;
+use clusterkit_base::storage::{Storage, StorageError, WriteOp};
 use clusterkit_core::id::LogIndex;
 use clusterkit_core::state::ClusterState;
 
-use crate::codec;
 use crate::log::state_machine;
 use crate::log::store::{COMMITTED_KEY, PURGED_KEY, load};
-use crate::storage::{Storage, StorageError, WriteOp};
 use crate::types::LogId;
 
 /// The storage key of the commit index, as 8 little-endian bytes, and of the state after the whole log.

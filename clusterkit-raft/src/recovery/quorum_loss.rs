@@ -8,17 +8,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use clusterkit_base::codec;
+use clusterkit_base::storage::{Storage, StorageError, WriteOp};
 use clusterkit_core::id::{LogIndex, RaftId};
 use clusterkit_core::state::ClusterState;
 use clusterkit_core::time::UnixMillis;
 use openraft::impls::BasicNode;
 use serde::{Deserialize, Serialize};
 
-use crate::codec;
 use crate::frames::{self, Framed};
 use crate::log::state_machine;
 use crate::log::store::{COMMITTED_KEY, PURGED_KEY, VOTE_KEY, load};
-use crate::storage::{Storage, StorageError, WriteOp};
 use crate::types::{LogId, Membership, Snapshot, SnapshotMeta, StoredMembership, Vote};
 
 /// The storage key of the [`Order`].
@@ -202,8 +202,9 @@ fn frame<T: Framed>(
 mod tests {
     use std::path::Path;
 
+    use clusterkit_base::testing::check_own_golden;
+
     use super::*;
-    use crate::testing::check_own_golden;
 
     #[test]
     fn orders_of_every_feature_level_can_be_read() {

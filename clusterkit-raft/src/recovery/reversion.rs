@@ -7,20 +7,19 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use clusterkit_base::codec;
+use clusterkit_base::storage::{Storage, StorageError, WriteOp};
+use clusterkit_base::transport::{RpcKind, Transport, TransportError};
+use clusterkit_base::views::ViewCell;
 use clusterkit_core::id::{Incarnation, RaftId};
 use futures_util::future::join_all;
 
-use crate::codec;
 use crate::log::store;
 use crate::member::shared::Local;
-use crate::member::view::ViewCell;
-use crate::observer::sources::ANY_NODE;
+use crate::messages::{ReadAnswer, SnapshotMessage};
 use crate::options::{REQUEST_TIMEOUT, RaftOptions, SNAPSHOT_TIMEOUT};
 use crate::recovery::{previous, quorum_loss};
-use crate::rpc::messages::{ReadAnswer, SnapshotMessage};
-use crate::rpc::peers::{CallError, Peers};
-use crate::storage::{Storage, StorageError, WriteOp};
-use crate::transport::{RpcKind, Transport, TransportError};
+use crate::rpc::peers::{ANY_NODE, CallError, Peers};
 use crate::types::LogId;
 
 /// The storage key of the id of the member whose log has reverted.

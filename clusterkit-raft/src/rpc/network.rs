@@ -1,4 +1,4 @@
-//! openraft's network layer: sends its RPCs over a [`Transport`](crate::transport::Transport).
+//! openraft's network layer: sends its RPCs over a [`Transport`](clusterkit_base::transport::Transport).
 //!
 //! There is one [`Link`] for each member. It looks up the address for each request, so it uses a new
 //! address as soon as the member has announced it.
@@ -12,6 +12,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use clusterkit_base::clock;
+use clusterkit_base::transport::{PeerAddress, RpcKind, TransportError};
 use clusterkit_core::id::RaftId;
 use clusterkit_core::planted;
 use futures_util::Stream;
@@ -31,14 +33,12 @@ use tokio::time::Instant;
 
 use crate::frames::Framed;
 use crate::log::store::LogStore;
-use crate::member::grace::Grace;
+use crate::messages::{AppendResponse, SnapshotMessage, VoteMessage};
 use crate::options::{DURABLE_TIMEOUT, REQUEST_TIMEOUT, SNAPSHOT_TIMEOUT};
-use crate::rpc::messages::{AppendResponse, SnapshotMessage, VoteMessage};
+use crate::rpc::grace::Grace;
 use crate::rpc::peers::{CallError, Peers};
 use crate::rpc::piggyback::Piggyback;
 use crate::rpc::terms::Terms;
-use crate::rt::clock;
-use crate::transport::{PeerAddress, RpcKind, TransportError};
 use crate::types::{LogId, Snapshot, TypeConfig, Vote};
 
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;

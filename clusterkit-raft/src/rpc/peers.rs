@@ -9,17 +9,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use clusterkit_base::codec::CodecError;
+use clusterkit_base::transport::{PeerAddress, PeerError, RpcKind, Transport, TransportError};
+use clusterkit_base::views::ViewCell;
 use clusterkit_core::id::{ClusterId, DiskId, RaftId};
 use clusterkit_core::security::Proof;
 use clusterkit_core::state::ClusterState;
 
-use crate::codec::{self, CodecError};
-use crate::frames::{self, EnvelopeV1, Framed};
-use crate::member::view::ViewCell;
-use crate::observer::sources::ANY_NODE;
+use crate::frames::{self, EnvelopeV1, Framed, codec};
 use crate::options::RaftOptions;
 use crate::rpc::terms::{self, TermLeap, Terms};
-use crate::transport::{PeerAddress, PeerError, RpcKind, Transport, TransportError};
+
+/// The id of a peer of which only the address is known: any node may respond there.
+pub(crate) const ANY_NODE: RaftId = RaftId(0);
 
 /// Sends the requests of this member, and checks the requests of other members.
 #[derive(Debug)]

@@ -6,11 +6,11 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use clusterkit_base::clock;
 use futures_util::{Stream, StreamExt, stream};
 use openraft::raft::AppendEntriesRequest;
 use tokio::time::{Instant, timeout};
 
-use crate::rt::clock;
 use crate::types::TypeConfig;
 
 /// How long a commit index waits for entries.

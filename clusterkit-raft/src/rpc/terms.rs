@@ -11,7 +11,7 @@ use openraft::raft::{
     VoteResponse,
 };
 
-use crate::rpc::messages::{
+use crate::messages::{
     AppendResponse, FollowAnswer, FollowRequest, News, ProposeAnswer, ReadAnswer, SnapshotMessage,
     VoteMessage,
 };
@@ -168,6 +168,10 @@ mod tests {
 
     use async_trait::async_trait;
     use bytes::Bytes;
+    use clusterkit_base::clock::SystemWallClock;
+    use clusterkit_base::storage::MemoryStorage;
+    use clusterkit_base::transport::{PeerError, PeerHandler, RpcKind, TransportError};
+    use clusterkit_base::views::ViewCell;
     use clusterkit_core::command::{Command, Expected};
     use clusterkit_core::config::ClusterConfig;
     use clusterkit_core::control::ControlPlane;
@@ -181,11 +185,7 @@ mod tests {
     use super::*;
     use crate::channel::ChannelNetwork;
     use crate::frames::Framed;
-    use crate::member::view::ViewCell;
     use crate::rpc::peers::{CallError, Peers};
-    use crate::rt::clock::SystemWallClock;
-    use crate::storage::MemoryStorage;
-    use crate::transport::{PeerError, PeerHandler, RpcKind, TransportError};
     use crate::types::{Snapshot, SnapshotMeta};
     use crate::{RaftControlPlane, RaftOptions};
 

@@ -4,10 +4,9 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use clusterkit_base::disk::{Directory, DiskFile};
 use clusterkit_core::planted;
 use redb::{BackendError, StorageBackend};
-
-use crate::disk::{Directory, DiskFile};
 
 /// The name and size of a file that only holds space. It is deleted when the disk is full, so that the node can still
 /// start and commit. The next start with enough space creates it again.

@@ -16,6 +16,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
+use clusterkit_base::disk::{Directory, DirectoryLock, DiskFile, LockId, OsDirectory};
+use clusterkit_base::storage::{
+    IDENTITY_KEY, LogRecord, Storage, StorageError, WriteOp, lock, refuse_format_1,
+};
+use clusterkit_base::tasks::panic_message;
 use clusterkit_core::lease::ProcessRecord;
 use clusterkit_core::level::FLOOR;
 use redb::{
@@ -25,12 +30,8 @@ use redb::{
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::file::{BALLAST_BYTES, BALLAST_FILE, Backend};
-use super::identity::{IDENTITY_KEY, refuse_format_1};
 use super::verify::open_if_intact;
 use super::wal::{self, Recent, Wal};
-use super::{LogRecord, Storage, StorageError, WriteOp, lock};
-use crate::disk::{Directory, DirectoryLock, DiskFile, LockId, OsDirectory};
-use crate::rt::panics::panic_text;
 
 /// The name of the file within the data directory.
 pub const DATABASE_FILE: &str = "clusterkit.redb";
@@ -578,7 +579,7 @@ fn guarded<T>(
     catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|panic| {
         Err(StorageError::Corrupted {
             path: path.to_path_buf(),
-            detail: panic_text(&*panic),
+            detail: panic_message(&*panic),
         })
     })
 }

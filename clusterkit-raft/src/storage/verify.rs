@@ -10,9 +10,8 @@ use std::collections::btree_map::Entry;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use clusterkit_base::disk::DiskFile;
 use redb::{BackendError, Database, DatabaseError, StorageBackend};
-
-use crate::disk::DiskFile;
 
 /// Size of a piece of the overlay, in bytes. It is the size of a page in redb.
 const PIECE: u64 = 4_096;
@@ -146,8 +145,9 @@ fn to_index(number: u64) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use clusterkit_base::disk::{Directory, OsDirectory};
+
     use super::*;
-    use crate::disk::{Directory, OsDirectory};
 
     #[test]
     fn an_overlay_reads_its_changes_and_does_not_change_the_file() {

@@ -15,16 +15,16 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use bytes::Bytes;
+use clusterkit_base::disk::wal::{HEADER_BYTES, Tail};
+use clusterkit_base::disk::{Directory, DiskFile};
+use clusterkit_base::storage::{StorageError, WriteOp};
 use clusterkit_core::planted;
 use redb::StorageBackend;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::file::{Backend, is_full};
-use super::{StorageError, WriteOp};
-use crate::codec;
-use crate::disk::wal::{HEADER_BYTES, Tail};
-use crate::disk::{Directory, DiskFile};
+use crate::frames::codec;
 
 pub(super) const FILE: &str = "clusterkit.wal";
 const NEW_FILE: &str = "clusterkit.wal.new";

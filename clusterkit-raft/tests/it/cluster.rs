@@ -7,14 +7,15 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use clusterkit_base::storage::{MemoryStorage, Storage, StorageError};
+use clusterkit_base::transport::{PeerAddress, RpcKind, Transport, TransportError};
 use clusterkit_core::command::{Command, Rejected};
 use clusterkit_core::config::ClusterConfig;
 use clusterkit_core::control::{ControlPlane, ProposeError};
 use clusterkit_core::id::{ClusterId, RaftId};
 use clusterkit_core::time::UnixMillis;
 use clusterkit_raft::channel::{ChannelNetwork, ChannelTransport};
-use clusterkit_raft::storage::{MemoryStorage, RedbStorage, Storage, StorageError};
-use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport, TransportError};
+use clusterkit_raft::storage::RedbStorage;
 use clusterkit_raft::{
     OpenError, RaftControlPlane, RaftOptions, is_recovery_ordered, order_recovery, recover,
 };

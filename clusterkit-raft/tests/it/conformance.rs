@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use clusterkit_base::testing::{ControlViolation, check_control_plane};
 use clusterkit_core::command::{Applied, Command};
 use clusterkit_core::control::{Confirmation, ControlPlane, ControlStats, ProposeError, View};
 use clusterkit_raft::RaftControlPlane;
-use clusterkit_raft::testing::{ControlViolation, check_control_plane};
 
 use crate::lab::Lab;
 

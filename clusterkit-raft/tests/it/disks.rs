@@ -6,12 +6,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{fs, io};
 
+use clusterkit_base::command::DATA_TOTAL_MAX_BYTES;
+use clusterkit_base::disk::{Directory, DirectoryLock, DiskFile, OsDirectory};
+use clusterkit_base::storage::{MemoryStorage, Storage};
 use clusterkit_core::command::{Command, Expected};
 use clusterkit_core::control::{ControlPlane, ProposeError};
 use clusterkit_core::id::RaftId;
-use clusterkit_raft::disk::{Directory, DirectoryLock, DiskFile, OsDirectory};
-use clusterkit_raft::storage::{DATABASE_FILE, MemoryStorage, RedbStorage, Storage};
-use clusterkit_raft::{DATA_TOTAL_MAX_BYTES, is_reverted};
+use clusterkit_raft::is_reverted;
+use clusterkit_raft::storage::{DATABASE_FILE, RedbStorage};
 use futures_util::future::join_all;
 
 use crate::faulty_storage::FaultyStorage;

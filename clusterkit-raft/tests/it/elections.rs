@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use clusterkit_base::tasks::Execution;
 use clusterkit_core::control::ControlPlane;
-use clusterkit_raft::{Execution, RaftControlPlane, RaftOptions};
+use clusterkit_raft::{RaftControlPlane, RaftOptions};
 use futures_util::future::{join, join_all};
 use tokio::time::timeout;
 

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use clusterkit_base::storage::Storage;
 use clusterkit_core::config::ClusterConfig;
 use clusterkit_core::control::{ControlPlane, ProposeError};
 use clusterkit_core::id::RaftId;
 use clusterkit_core::time::UnixMillis;
 use clusterkit_raft::channel::{ChannelNetwork, LinkFault};
-use clusterkit_raft::storage::Storage;
 use clusterkit_raft::{RaftControlPlane, RaftOptions};
 
 use crate::faulty_storage::FaultyStorage;

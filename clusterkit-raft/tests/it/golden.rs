@@ -7,6 +7,9 @@ use std::fmt::Debug;
 use std::path::Path;
 use std::sync::Arc;
 
+use clusterkit_base::codec;
+use clusterkit_base::storage::Identity;
+use clusterkit_base::testing::{check_own_golden, damaged};
 use clusterkit_core::adjust::may_stop;
 use clusterkit_core::alarm::{Alarm, AlarmKind};
 use clusterkit_core::command::{Applied, Command, Expected, MoveStart, Rejected};
@@ -29,9 +32,6 @@ use clusterkit_core::slowness::Resource;
 use clusterkit_core::state::ClusterState;
 use clusterkit_core::store::StoreSpec;
 use clusterkit_core::time::UnixMillis;
-use clusterkit_raft::codec;
-use clusterkit_raft::storage::Identity;
-use clusterkit_raft::testing::{check_own_golden, damaged};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

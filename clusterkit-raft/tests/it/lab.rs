@@ -13,6 +13,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use clusterkit_base::storage::Storage;
 use clusterkit_core::command::{Applied, Command, Expected};
 use clusterkit_core::config::ClusterConfig;
 use clusterkit_core::control::{ControlPlane, ProposeError, View};
@@ -21,7 +22,7 @@ use clusterkit_core::id::{ClusterId, DiskId, NodeId, RaftId};
 use clusterkit_core::node::{NodeSpec, NodeStatus};
 use clusterkit_core::time::UnixMillis;
 use clusterkit_raft::channel::ChannelNetwork;
-use clusterkit_raft::storage::{RedbStorage, Storage};
+use clusterkit_raft::storage::RedbStorage;
 use clusterkit_raft::{OpenError, RaftControlPlane, RaftOptions};
 use tempfile::TempDir;
 

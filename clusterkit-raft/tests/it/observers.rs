@@ -5,13 +5,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit_base::storage::{Storage, WriteOp};
 use clusterkit_core::command::{Command, Rejected};
 use clusterkit_core::config::ClusterConfig;
 use clusterkit_core::control::{ControlPlane, ProposeError};
 use clusterkit_core::id::RaftId;
 use clusterkit_core::time::UnixMillis;
 use clusterkit_raft::channel::LinkFault;
-use clusterkit_raft::storage::{RedbStorage, Storage, WriteOp};
+use clusterkit_raft::storage::RedbStorage;
 use clusterkit_raft::{RaftControlPlane, RaftOptions};
 use tokio::task::JoinSet;
 

@@ -6,10 +6,10 @@ use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use clusterkit_raft::storage::{
-    DATABASE_FILE, LogRecord, MemoryStorage, RedbStorage, Storage, StorageError, WriteOp,
-};
-use clusterkit_raft::testing::{check_raft_storage, check_storage};
+use clusterkit_base::storage::{LogRecord, MemoryStorage, Storage, StorageError, WriteOp};
+use clusterkit_base::testing::check_storage;
+use clusterkit_raft::storage::{DATABASE_FILE, RedbStorage};
+use clusterkit_raft::testing::check_raft_storage;
 
 fn fill(directory: &Path) {
     let storage = RedbStorage::open(directory).unwrap();

@@ -7,8 +7,8 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::thread::{self, ThreadId};
 
 use bytes::Bytes;
-use clusterkit_raft::storage::{LogRecord, Storage, StorageError, WriteOp};
-use clusterkit_raft::testing::{StorageViolation, check_storage};
+use clusterkit_base::storage::{LogRecord, Storage, StorageError, WriteOp};
+use clusterkit_base::testing::{StorageViolation, check_storage};
 
 macro_rules! flaws {
     ($($name:ident)*) => {

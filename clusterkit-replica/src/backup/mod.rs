@@ -29,10 +29,10 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use clusterkit::id::{PartitionId, RaftId};
 use clusterkit::options::Answerer;
+use clusterkit_base::codec;
 use clusterkit_http::api::verify::Comparison;
 use clusterkit_http::api::{Problem, ProblemCode};
 use clusterkit_http::backend::Snapshots;
-use clusterkit_raft::codec;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, oneshot};
 

@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use clusterkit::id::RaftId;
 use clusterkit::options::Answerer;
-use clusterkit_raft::codec;
+use clusterkit_base::codec;
 
 use crate::engine::Engine;
 use crate::feed::Feeds;

@@ -20,7 +20,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use clusterkit::id::RaftId;
-use clusterkit_raft::disk::wal::Tail;
+use clusterkit_base::disk::wal::Tail;
 use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 
 use self::cursor::Base;

@@ -16,6 +16,7 @@ use clusterkit::cluster::UnixMillis;
 use clusterkit::id::{PartitionId, RaftId};
 use clusterkit::internal::{Attempt, LocalFinding, NodeHandle};
 use clusterkit::options::Execution;
+use clusterkit_base::tasks::TaskGroup;
 use clusterkit_core::detector::LocalHealth;
 use clusterkit_core::level::ATOMIC_ENTRIES;
 use clusterkit_core::time::Instant;
@@ -26,7 +27,6 @@ use self::steps::Steps;
 use self::view::{ClusterView, PartitionView};
 use crate::error::Error;
 use crate::metrics::Metrics;
-use crate::rt::tasks::Tasks;
 
 pub(crate) const STOPPED: &str = "the replica has stopped";
 
@@ -43,7 +43,7 @@ pub(crate) struct Host {
     has_atomic_entries: AtomicBool,
     pub(crate) execution: Execution,
     pub(crate) metrics: Metrics,
-    pub(crate) tasks: Tasks,
+    pub(crate) tasks: TaskGroup,
 }
 
 impl Host {
@@ -55,7 +55,7 @@ impl Host {
             has_atomic_entries: AtomicBool::new(false),
             execution,
             metrics: Metrics::new(),
-            tasks: Tasks::new(),
+            tasks: TaskGroup::here(),
         })
     }
 

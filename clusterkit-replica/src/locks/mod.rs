@@ -22,8 +22,8 @@ use axum::routing::post;
 use clusterkit::ClusterKit;
 use clusterkit::id::PartitionId;
 use clusterkit::routing::{OwnedKey, OwnerLayer};
+use clusterkit_base::net::Caller;
 use clusterkit_http::headers::NO_EFFECT;
-use clusterkit_http::net::Caller;
 use clusterkit_http::query::Query;
 
 use self::holdback::{Holdback, Promise};

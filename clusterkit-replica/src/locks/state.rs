@@ -225,7 +225,7 @@ impl State for Locks {
 
 #[cfg(test)]
 mod tests {
-    use clusterkit_raft::codec;
+    use clusterkit_base::codec;
 
     use super::*;
     use crate::position::Position;

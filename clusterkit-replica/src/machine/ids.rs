@@ -15,7 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use clusterkit::cluster::UnixMillis;
 use clusterkit::id::PartitionId;
-use clusterkit_raft::codec;
+use clusterkit_base::codec;
 use tokio::sync::Notify;
 use xxhash_rust::xxh3::xxh3_128;
 

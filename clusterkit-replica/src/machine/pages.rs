@@ -9,8 +9,8 @@ use bytes::{Buf as _, Bytes};
 use clusterkit::cluster::UnixMillis;
 use clusterkit::error::describe;
 use clusterkit::id::PartitionId;
+use clusterkit_base::codec;
 use clusterkit_core::health::RETIRED;
-use clusterkit_raft::codec;
 
 use super::adapter::Unreadable;
 use super::operation::{put_name, take_name};

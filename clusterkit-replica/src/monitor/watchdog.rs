@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clusterkit::internal::LocalFinding;
+use clusterkit_base::tasks::repeat;
 
 use crate::monitor::Monitor;
 use crate::persist::space::FULL_REASON;
-use crate::rt::tasks::repeat;
 
 const TICK: Duration = Duration::from_millis(250);
 

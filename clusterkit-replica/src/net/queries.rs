@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clusterkit::id::{PartitionId, RaftId};
-use clusterkit_raft::codec;
+use clusterkit_base::codec;
 use serde::{Deserialize, Serialize};
 
 use crate::machine::bases::{BaseKey, Segment};

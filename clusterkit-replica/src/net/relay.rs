@@ -11,7 +11,7 @@ use bytes::Bytes;
 use clusterkit::ClusterKit;
 use clusterkit::error::RpcError;
 use clusterkit::id::RaftId;
-use clusterkit_raft::codec;
+use clusterkit_base::codec;
 
 use crate::host::Host;
 use crate::net::envelope::{PROTOCOL, Request, Response};

@@ -9,8 +9,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 
 use clusterkit::disk::{Directory, DirectoryLock};
 use clusterkit::id::PartitionId;
+use clusterkit_base::storage::lock;
 use clusterkit_core::planted;
-use clusterkit_raft::storage::lock;
 use redb::{
     Durability, Key, ReadOnlyTable, ReadTransaction, ReadableDatabase as _, ReadableTable as _,
     ReadableTableMetadata as _, TableDefinition, TableError, TableHandle as _, Value,

@@ -12,6 +12,7 @@ use std::time::Duration;
 use clusterkit::error::describe;
 use clusterkit::id::PartitionId;
 use clusterkit::internal::Pool;
+use clusterkit_base::tasks::run_on_thread;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::RwLockWriteGuard;
@@ -21,7 +22,6 @@ use crate::partitions::Partitions;
 use crate::partitions::local::LocalPartition;
 use crate::persist::compacted::unless_panic;
 use crate::position::Position;
-use crate::rt::tasks::run_on_thread;
 use crate::store::StoreError;
 
 /// A batch takes further operations while it has fewer bytes, and fewer operations.

@@ -6,12 +6,12 @@ use std::time::Duration;
 use clusterkit::error::describe;
 use clusterkit::id::PartitionId;
 use clusterkit::internal::LocalFinding;
+use clusterkit_base::tasks::run_on_thread;
 use clusterkit_core::notice::Notice;
 use clusterkit_core::planted;
 
 use crate::partitions::Partitions;
 use crate::persist::compacted::unless_panic;
-use crate::rt::tasks::run_on_thread;
 use crate::store::StoreError;
 use crate::store::buffer::WriteBuffer;
 

@@ -5,8 +5,8 @@
 use std::io;
 use std::sync::Arc;
 
-use clusterkit_raft::codec;
-use clusterkit_raft::disk::wal::Tail;
+use clusterkit_base::codec;
+use clusterkit_base::disk::wal::Tail;
 
 use crate::machine::bases::{Bases, Segment};
 use crate::persist::record::encode_whole;

@@ -5,7 +5,7 @@ use std::io;
 use bytes::Bytes;
 use clusterkit::cluster::UnixMillis;
 use clusterkit::id::PartitionId;
-use clusterkit_raft::codec;
+use clusterkit_base::codec;
 use serde::{Deserialize, Serialize};
 
 use crate::machine::DEFAULT;

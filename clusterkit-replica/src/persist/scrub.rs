@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use clusterkit_raft::disk::wal::Tail;
+use clusterkit_base::disk::wal::Tail;
 
 use crate::persist::wal::FILE;
 use crate::persist::writer::Disk;

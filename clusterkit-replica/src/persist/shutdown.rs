@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::io;
 
 use clusterkit::id::PartitionId;
-use clusterkit_raft::codec;
+use clusterkit_base::codec;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 

@@ -11,8 +11,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use clusterkit::disk::Directory;
 use clusterkit::id::PartitionId;
-use clusterkit_raft::codec;
-use clusterkit_raft::disk::wal::Tail;
+use clusterkit_base::codec;
+use clusterkit_base::disk::wal::Tail;
 
 use crate::persist::record::encode_whole;
 use crate::position::Position;

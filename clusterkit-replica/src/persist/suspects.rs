@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use clusterkit::id::PartitionId;
-use clusterkit_raft::codec;
+use clusterkit_base::codec;
 use serde::{Deserialize, Serialize};
 
 use crate::machine::Machine;

@@ -8,7 +8,7 @@ use clusterkit::cluster::UnixMillis;
 use clusterkit::disk::{Directory, OsDirectory};
 use clusterkit::id::{Epoch, PartitionId};
 use clusterkit::options::{Execution, ProgramStore as _};
-use clusterkit_raft::codec;
+use clusterkit_base::codec;
 use serde::{Deserialize, Serialize};
 use sim_disk::disk::SimDisk;
 use sim_disk::{Rng, Unsynced};

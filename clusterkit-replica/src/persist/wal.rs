@@ -19,11 +19,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clusterkit::disk::Directory;
+use clusterkit::storage::RedbStorage;
 use clusterkit::storage::StorageError;
+use clusterkit_base::disk::DirectoryLock;
+use clusterkit_base::disk::wal::{FORMAT, MAGIC, RecordWriter, Tail};
+use clusterkit_base::storage::lock;
 use clusterkit_core::planted;
-use clusterkit_raft::disk::DirectoryLock;
-use clusterkit_raft::disk::wal::{FORMAT, MAGIC, RecordWriter, Tail};
-use clusterkit_raft::storage::{RedbStorage, lock};
 
 use crate::persist::wal_end::{End, EndFile};
 
@@ -376,6 +377,7 @@ fn is_full(error: &io::Error) -> bool {
 mod tests {
     use std::assert_matches;
 
+    use clusterkit_base::disk::wal::{HEADER_BYTES, SECTOR_BYTES};
     use sim_disk::disk::SimDisk;
     use sim_disk::{Rng, Unsynced};
     use std::fs;
@@ -383,7 +385,6 @@ mod tests {
     use clusterkit::disk::OsDirectory;
 
     use super::*;
-    use clusterkit_raft::disk::wal::{HEADER_BYTES, SECTOR_BYTES};
 
     struct Fixture(tempfile::TempDir, Arc<dyn Directory>);
 

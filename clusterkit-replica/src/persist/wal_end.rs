@@ -7,7 +7,7 @@
 use std::io;
 
 use clusterkit::disk::{Directory, DiskFile};
-use clusterkit_raft::disk::wal::Tail;
+use clusterkit_base::disk::wal::Tail;
 use xxhash_rust::xxh3::xxh3_64;
 
 const FILE: &str = "replica.log.end";

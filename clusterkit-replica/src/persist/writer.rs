@@ -16,6 +16,7 @@ use clusterkit::error::describe;
 use clusterkit::id::PartitionId;
 use clusterkit::options::{Execution, ProgramStore};
 use clusterkit::storage::StorageError;
+use clusterkit_base::tasks::run_on_thread;
 use clusterkit_core::store::Label;
 use tokio::sync::futures::Notified;
 use tokio::sync::{Notify, watch};
@@ -30,7 +31,6 @@ use crate::persist::spool::Spools;
 use crate::persist::wal::{FILE, Wal};
 use crate::protocol::{Mark, ReplicaState};
 use crate::rt::calls::Calls;
-use crate::rt::tasks::run_on_thread;
 use crate::store::StoreError;
 
 /// The name under which a corrupted WAL is set aside.

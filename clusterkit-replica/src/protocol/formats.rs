@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use clusterkit::cluster::UnixMillis;
 use clusterkit::id::{Epoch, PartitionId, RaftId, StageId};
-use clusterkit_raft::testing::check_own_golden;
+use clusterkit_base::testing::check_own_golden;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use clusterkit::id::RaftId;
 use clusterkit::options::{Answerer, Execution};
-use clusterkit_raft::codec;
+use clusterkit_base::codec;
 
 use crate::host::STOPPED;
 use crate::machine::adapter::AnyStore;

@@ -2,4 +2,3 @@
 
 pub(crate) mod calls;
 pub(crate) mod queue;
-pub(crate) mod tasks;

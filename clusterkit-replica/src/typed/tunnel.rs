@@ -8,8 +8,8 @@ use bytes::Bytes;
 use clusterkit::error::RpcError;
 use clusterkit::id::RaftId;
 use clusterkit::options::Answerer;
+use clusterkit_base::net::BoxStream;
 use clusterkit_http::calls::{CallRefusal, open_tunnel, run_tunnelled};
-use clusterkit_http::net::BoxStream;
 use futures_util::FutureExt as _;
 
 use super::service::Service;

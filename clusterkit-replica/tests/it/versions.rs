@@ -116,7 +116,7 @@ impl<T: State<Answer = u64>> DiskState for Records<T> {
         record.apply(write);
         data.put(
             key,
-            clusterkit_raft::codec::encode("record", &record).unwrap(),
+            clusterkit_base::codec::encode("record", &record).unwrap(),
         );
     }
 }

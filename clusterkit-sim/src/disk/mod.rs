@@ -3,7 +3,7 @@
 //! A [`SimDisk`] belongs to the machine: the harness crashes, wipes and slows it. A node uses its
 //! [`directory`](SimDisk::directory), which belongs to one process. When the process or the machine
 //! has died, every operation on it fails, so a value that is dropped late cannot write any more.
-//! [`clusterkit_raft::disk`] defines what is durable and when. The simulated disk keeps exactly
+//! [`clusterkit_base::disk`] defines what is durable and when. The simulated disk keeps exactly
 //! that and not a byte more. All randomness comes from the generator that the disk was created
 //! with.
 //!
@@ -38,7 +38,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use clusterkit_raft::disk::Directory;
+use clusterkit_base::disk::Directory;
 
 pub use self::crash::CrashReport;
 use self::crash::Fate;

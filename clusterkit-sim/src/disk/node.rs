@@ -1,4 +1,4 @@
-//! Implements the traits of `clusterkit_raft::disk` for one process.
+//! Implements the traits of `clusterkit_base::disk` for one process.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use clusterkit_raft::disk::{Directory, DirectoryLock, DiskFile, LockId};
+use clusterkit_base::disk::{Directory, DirectoryLock, DiskFile, LockId};
 use tokio::task;
 
 use super::{File, NameChange, State, broken, lock};

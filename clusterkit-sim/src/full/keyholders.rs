@@ -7,9 +7,9 @@ use clusterkit_core::id::{KeyId, LogIndex, RaftId};
 use clusterkit_core::security::{Claim, Issuer, KeyProof, Principal, Trust};
 use clusterkit_core::state::ClusterState;
 
-use super::clock::BEGINNING;
 use crate::Violation;
 use crate::coverage::Checker;
+use crate::full::sim_clock::BEGINNING;
 
 /// A key that is not in the replicated state.
 const STRANGER: KeyId = KeyId::from_bytes([7; 32]);

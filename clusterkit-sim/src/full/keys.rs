@@ -12,12 +12,12 @@ use std::time::Duration;
 use async_trait::async_trait;
 use clusterkit::ClusterKit;
 use clusterkit::admin::{Grant, Overlap, Permission, Token};
-use clusterkit_http::net::{BoxStream, Destination, Listener, Network, Proof};
+use clusterkit_base::net::{BoxStream, Destination, Listener, Network, Proof};
 use clusterkit_tls::{NodeKey, TlsNetwork};
 
-use super::clock::BEGINNING;
 use super::net::SimNetwork;
 use crate::Rng;
+use crate::full::sim_clock::BEGINNING;
 
 /// Number of runs in a thousand with a secured cluster.
 const SECURED_PERMILLE: u32 = 250;

@@ -9,11 +9,11 @@
 use std::future::Future;
 use std::time::Duration;
 
+use clusterkit_base::clock;
 use tokio::runtime::{Builder, EnterGuard, Runtime};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use super::clock;
 use crate::Rng;
 
 /// Virtual time for which the machines run before the network delivers messages again.

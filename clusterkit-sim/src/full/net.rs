@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 
 use async_trait::async_trait;
-use clusterkit_http::net::{Arrival, BoxStream, Destination, Listener, Network, Proof};
+use clusterkit_base::net::{Arrival, BoxStream, Destination, Listener, Network, Proof};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::fabric::Fabric;

@@ -15,19 +15,19 @@ use clusterkit::disk::Directory;
 use clusterkit::hooks::Subscriber;
 use clusterkit::options::{Entropy, Environment, Execution, Profile};
 use clusterkit::{ClusterKit, Options};
+use clusterkit_base::net::Network;
 use clusterkit_core::config::ClusterConfig;
 use clusterkit_core::id::PartitionId;
 use clusterkit_core::node::Node;
-use clusterkit_http::net::Network;
 use tokio::sync::watch;
 
 use super::bootstraps::Seeding;
-use super::clock::{SimClock, TaskTrap, WallShift};
 use super::durability::Excuses;
 use super::fabric::Fabric;
 use super::hooks::{Recorded, Recorder};
 use super::keys::{self, ClientNetwork, Keys};
 use super::net::{CLUSTER_NAME, SimNetwork, name};
+use crate::full::sim_clock::{SimClock, TaskTrap, WallShift};
 use crate::seed_lists::SeedLists;
 use crate::{Fault, FaultKind, FaultSchedule, OpenChecks, Rng, Violation};
 

@@ -16,7 +16,6 @@ use clusterkit_core::id::{Incarnation, RaftId};
 use clusterkit_core::lease::LeaseTerms;
 
 use super::bootstraps::{self, Seeding};
-use super::clock::WallShift;
 use super::durability::{DESTROY_DATA, Damage, Durability};
 use super::etcd;
 use super::fabric::Fabric;
@@ -33,6 +32,7 @@ use super::scenes::{FAULTS_BEGIN, draw_faults};
 use super::{accidents, builds, profiles};
 use crate::coverage::{self, Cause, Checker, HINDERS};
 use crate::disk::SimDisk;
+use crate::full::sim_clock::WallShift;
 use crate::schedule::STORES;
 use crate::seed_lists::SeedLists;
 use crate::{

@@ -6,7 +6,7 @@ use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clusterkit_raft::disk::{Directory, DiskFile};
+use clusterkit_base::disk::{Directory, DiskFile};
 use clusterkit_sim::disk::SimDisk;
 use clusterkit_sim::{Rng, Unsynced};
 

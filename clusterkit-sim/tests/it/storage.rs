@@ -9,14 +9,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clusterkit::Options;
+use clusterkit_base::storage::{Identity, LogRecord, Storage, StorageError, WriteOp};
+use clusterkit_base::testing::check_storage;
 use clusterkit_core::id::{DiskId, NodeId};
 use clusterkit_core::level::FLOOR;
 use clusterkit_examples::kv::{KvNode, Medium};
 use clusterkit_http::client::{HttpClient, HttpRequest};
-use clusterkit_raft::storage::{
-    DATABASE_FILE, Identity, LogRecord, RedbStorage, Storage, StorageError, WriteOp,
-};
-use clusterkit_raft::testing::{check_raft_storage, check_storage};
+use clusterkit_raft::storage::{DATABASE_FILE, RedbStorage};
+use clusterkit_raft::testing::check_raft_storage;
 use clusterkit_sim::disk::SimDisk;
 use clusterkit_sim::{Rng, Unsynced};
 

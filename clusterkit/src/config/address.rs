@@ -3,9 +3,9 @@
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 
+use clusterkit_base::input;
+use clusterkit_base::net::Network;
 use clusterkit_core::config::ConfigError;
-use clusterkit_http::input;
-use clusterkit_http::net::Network;
 
 /// `host:port`. An empty host means every interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -139,7 +139,7 @@ pub(crate) async fn remote_seed<'a>(
 
 #[cfg(test)]
 mod tests {
-    use clusterkit_http::net::TcpNetwork;
+    use clusterkit_base::net::TcpNetwork;
 
     use super::*;
 

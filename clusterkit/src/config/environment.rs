@@ -5,10 +5,9 @@
 use std::fmt::Debug;
 use std::sync::Arc;
 
-use clusterkit_http::net::{Network, TcpNetwork};
-use clusterkit_raft::Execution;
-
-use crate::rt::clock::{Clock, SystemClock};
+use clusterkit_base::clock::{Clock, SystemClock};
+use clusterkit_base::net::{Network, TcpNetwork};
+use clusterkit_base::tasks::Execution;
 
 /// The network, the clock, the source of randomness and the threads of a node. The default is the
 /// operating system's.
@@ -70,7 +69,7 @@ impl Entropy for SystemEntropy {
 #[derive(Debug)]
 pub(crate) struct WallOf(pub(crate) Arc<dyn Clock>);
 
-impl clusterkit_raft::WallClock for WallOf {
+impl clusterkit_base::clock::WallClock for WallOf {
     fn wall(&self) -> clusterkit_core::time::UnixMillis {
         self.0.wall()
     }

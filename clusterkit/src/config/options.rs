@@ -9,15 +9,15 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit_base::disk::Directory;
+use clusterkit_base::engine::ControlEngine;
+use clusterkit_base::storage::Storage;
 use clusterkit_core::config::{ClusterConfig, ConfigError};
 use clusterkit_core::hash::CustomHash;
 use clusterkit_core::health::ApplicationReport;
 use clusterkit_core::id::{Epoch, PartitionId};
 use clusterkit_core::placement::PlacementStrategy;
 use clusterkit_http::transport::PeerTransport;
-use clusterkit_raft::disk::Directory;
-use clusterkit_raft::engine::ControlEngine;
-use clusterkit_raft::storage::Storage;
 
 use crate::config::environment::Environment;
 use crate::config::handlers::{Answerers, Program};

@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
+use clusterkit_base::transport::{PeerAddress, RpcKind};
 use clusterkit_core::member::{GREET_MISSING_EVERY, IDENTIFY_LIMIT};
-use clusterkit_raft::transport::{PeerAddress, RpcKind};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 

@@ -16,6 +16,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use clusterkit_base::clock::Clock;
+use clusterkit_base::transport::{PeerAddress, RpcKind, Transport, TransportError};
 use clusterkit_core::collections::{CollectTree as _, SharedSort as _};
 use clusterkit_core::control::View;
 use clusterkit_core::member::joining::{ClusterSearch, Greeting, KNOWN_MAX, Peer, SearchState};
@@ -23,7 +25,6 @@ use clusterkit_core::member::{GREET_EVERY, IDENTIFY_LIMIT, Input, ROUND_PAUSE};
 use clusterkit_core::node::Node;
 use clusterkit_core::text::describe;
 use clusterkit_core::time::Instant;
-use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport, TransportError};
 use futures_util::future::join_all;
 
 use crate::config::address::HostPort;
@@ -34,7 +35,6 @@ use crate::member::handle::MemberHandle;
 use crate::member::local::{LocalNode, Phase};
 use crate::member::peer_addresses::Routes;
 use crate::member::raft::RaftHandle;
-use crate::rt::clock::Clock;
 use crate::security::credentials::Credentials;
 use crate::telemetry::notices::Notices;
 

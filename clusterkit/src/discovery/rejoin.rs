@@ -8,11 +8,11 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use clusterkit_base::storage::StorageError;
 use clusterkit_core::id::{ClusterId, Incarnation, RaftId};
 use clusterkit_core::member::ROUND_PAUSE;
 use clusterkit_core::member::joining::{Greeting, Next, Peer, SearchState};
 use clusterkit_core::time::Instant;
-use clusterkit_raft::storage::StorageError;
 use clusterkit_raft::{
     RaftOptions, Rejoin, clear_reverted, find_rejoin, is_reverted, mark_reverted,
 };

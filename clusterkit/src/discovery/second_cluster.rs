@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use clusterkit_base::transport::{PeerAddress, RpcKind, Transport as _};
 use clusterkit_core::collections::SharedSort as _;
 use clusterkit_core::member::joining::{Greeting, Peer, SearchState};
 use clusterkit_core::member::{GREET_EVERY, IDENTIFY_LIMIT};
@@ -14,7 +15,6 @@ use clusterkit_core::notice::{Impact, Notice};
 use clusterkit_core::time::UnixMillis;
 use clusterkit_http::client::ClientLimits;
 use clusterkit_http::transport::HttpTransport;
-use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport as _};
 use clusterkit_tls::TlsNetwork;
 
 use crate::discovery::Discovery;

@@ -5,10 +5,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit_base::disk::Directory;
+use clusterkit_base::tasks::Execution;
 use clusterkit_core::hooks::{HookAcks, HookOrder};
 use clusterkit_core::id::{ClusterId, EventSeq, RaftId};
-use clusterkit_raft::Execution;
-use clusterkit_raft::disk::Directory;
 use tokio_util::sync::CancellationToken;
 
 use crate::hooks::{HookRunner, Host};
@@ -188,7 +188,7 @@ impl CursorFile {
 
 #[cfg(test)]
 mod tests {
-    use clusterkit_raft::disk::OsDirectory;
+    use clusterkit_base::disk::OsDirectory;
 
     use super::*;
 

@@ -16,6 +16,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use clusterkit_base::clock::{SLEEP_MAX, SuspendDetector};
+use clusterkit_base::tasks::{Ended, TaskSet};
+use clusterkit_base::transport::{PeerAddress, RpcKind, Transport, TransportError};
 use clusterkit_core::command::Command;
 use clusterkit_core::control::{ProposeError, View};
 use clusterkit_core::detector::LocalHealth;
@@ -29,7 +32,6 @@ use clusterkit_core::member::{
 use clusterkit_core::notice::{Impact, Notice};
 use clusterkit_core::text::describe;
 use clusterkit_core::time::Instant;
-use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport, TransportError};
 use futures_util::FutureExt;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -42,8 +44,6 @@ use crate::member::handle::Message;
 use crate::member::local::Phase;
 use crate::member::versions::VersionedJoin;
 use crate::node::inner::Inner;
-use crate::rt::clock::{SLEEP_MAX, SuspendDetector};
-use crate::rt::tasks::{Ended, TaskSet};
 use crate::telemetry::metrics::LastHeartbeats;
 
 /// How many waiting messages are read before the next decision.

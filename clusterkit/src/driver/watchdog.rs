@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use clusterkit_base::tasks::Task;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use crate::node::inner::Inner;
-use crate::rt::tasks::Task;
 
 /// How often the node checks the application's runtime.
 const TICK: Duration = Duration::from_millis(250);

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
+use clusterkit_base::tasks::panic_message;
 use clusterkit_core::control::View;
 use clusterkit_core::event::{
     ChangeStage, EventKind, NodeJoined, NodeLeft, NodeRejoined, RebalanceCompleted,
@@ -25,7 +26,6 @@ use super::copying::AwaitedCopy;
 use super::host::{HookSettings, Host};
 use super::payload::{ClusterEvent, PartitionChange};
 use super::{HookResult, Subscriber};
-use crate::rt::tasks::panic_message;
 
 /// The timeout of a hook about nodes or the cluster: the next one waits for it.
 const NODE_HOOK_LIMIT: Duration = Duration::from_secs(60);

@@ -7,6 +7,8 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use clusterkit_base::clock::SLEEP_MAX;
+use clusterkit_base::tasks::{Ended, TaskSet, panic_message};
 use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::control::View;
 use clusterkit_core::hooks::{
@@ -21,8 +23,6 @@ use tracing::Instrument as _;
 
 use super::call::{Called, Context, HookCall};
 use super::payload::ClusterEvent;
-use crate::rt::clock::SLEEP_MAX;
-use crate::rt::tasks::{Ended, TaskSet, panic_message};
 use crate::telemetry::logging;
 
 pub(super) struct Dispatcher {

@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use clusterkit_base::clock::Clock;
 use clusterkit_core::hooks::DispatchCounts;
 use tokio::runtime::Handle;
 
 use super::copying::Copies;
-use crate::rt::clock::Clock;
 use crate::rt::guards::Guards;
 use crate::rt::supervisor::Supervisor;
 use crate::telemetry::metrics::Measured;

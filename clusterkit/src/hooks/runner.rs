@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use clusterkit_base::tasks::{Ended, Task};
 use clusterkit_core::control::View;
 use clusterkit_core::hooks::HookAcks;
 use clusterkit_core::id::{EventSeq, RaftId};
@@ -16,7 +17,6 @@ use super::Subscriber;
 use super::call::Context;
 use super::dispatch::Dispatcher;
 use super::host::{HookSettings, Host};
-use crate::rt::tasks::{Ended, Task};
 
 /// How many batches of acknowledgements may wait to be proposed. More would only be merged later.
 const ACK_BATCHES: usize = 2;

@@ -3,6 +3,7 @@
 use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 
+use clusterkit_base::tasks::{Task, panic_message};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
@@ -15,7 +16,6 @@ use crate::node::handle::NodeHandle;
 use crate::node::inner::Inner;
 use crate::node::{ClusterKit, Life, Running, Stopping};
 use crate::rt::runtime::Runtimes;
-use crate::rt::tasks::{Task, panic_message};
 use crate::security::{external_cert, renewal};
 use crate::service::status::log_findings;
 

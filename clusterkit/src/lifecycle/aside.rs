@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use clusterkit_base::disk::Directory;
+use clusterkit_base::storage::StorageError;
 use clusterkit_core::alarm::{Alarm, AlarmKind};
 use clusterkit_http::api::backup::encode_custom_data;
-use clusterkit_raft::disk::Directory;
-use clusterkit_raft::storage::StorageError;
 use clusterkit_raft::{forget_previous_state, forked_state};
 
 use crate::node::handle::NodeHandle;

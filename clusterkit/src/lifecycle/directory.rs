@@ -6,12 +6,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use clusterkit_base::disk::Directory;
+use clusterkit_base::storage::Identity;
 use clusterkit_core::lease::ProcessRecord;
 use clusterkit_core::notice::{Impact, Notice};
 use clusterkit_core::planted;
 use clusterkit_core::text::canonical_name;
-use clusterkit_raft::disk::Directory;
-use clusterkit_raft::storage::{DATABASE_FILE, Identity, RedbStorage, WAL_FILE};
+use clusterkit_raft::storage::{DATABASE_FILE, RedbStorage, WAL_FILE};
 
 use crate::config::options::Settings;
 use crate::error::StartError;

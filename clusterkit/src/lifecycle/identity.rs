@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use clusterkit_base::storage::{Identity, Storage, StorageError, WriteOp};
 use clusterkit_core::id::{ClusterId, DiskId, RaftId};
 use clusterkit_raft::RaftControlPlane;
-use clusterkit_raft::storage::{Identity, Storage, StorageError, WriteOp};
 
 use crate::config::options::RAFT;
 use crate::error::StartError;

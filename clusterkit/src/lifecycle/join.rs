@@ -5,13 +5,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit_base::transport::PeerAddress;
 use clusterkit_core::id::{ClusterId, RaftId};
 use clusterkit_core::member::message::{JoinRequest, Refusal, Wanted};
 use clusterkit_core::member::{
     ANSWER_LIMIT, Ask, JoinClient, NoReply, PeerReply, PeerRequest, ROUND_PAUSE,
 };
 use clusterkit_core::state::ClusterState;
-use clusterkit_raft::transport::PeerAddress;
 
 use crate::error::{JoinError, StartError};
 use crate::node::inner::Inner;

@@ -9,6 +9,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit_base::tasks::Ended;
+use clusterkit_base::transport::PeerAddress;
 use clusterkit_core::collections::SharedSort as _;
 use clusterkit_core::command::Command;
 use clusterkit_core::control::{ProposeError, View};
@@ -20,7 +22,6 @@ use clusterkit_core::member::message::{JoinReply, JoinRequest, Refusal};
 use clusterkit_core::member::{PeerReply, PeerRequest};
 use clusterkit_core::node::Node;
 use clusterkit_core::time::Instant;
-use clusterkit_raft::transport::PeerAddress;
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 
@@ -31,7 +32,6 @@ use crate::lifecycle::identity;
 use crate::member::local::Phase;
 use crate::node::inner::Inner;
 use crate::node::{ClusterKit, Running};
-use crate::rt::tasks::Ended;
 
 /// How long a removed node keeps running while Raft still needs its vote.
 const VOTE_REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);

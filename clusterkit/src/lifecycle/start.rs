@@ -15,13 +15,15 @@ mod settle;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit_base::storage::{Identity, Storage, StorageError};
+use clusterkit_base::tasks::Task;
 use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::id::{DiskId, Incarnation, NodeId};
 use clusterkit_core::member::joining::{ClusterSearch, LISTEN, Peer, Rules};
 use clusterkit_core::node::NodeSpec;
 use clusterkit_core::text::{canonical_name, shell_word};
 use clusterkit_http::server::RunningServer;
-use clusterkit_raft::storage::{Identity, RedbStorage, Storage, StorageError};
+use clusterkit_raft::storage::RedbStorage;
 
 use crate::config::address::{self, HostPort};
 use crate::config::environment::Environment;
@@ -37,7 +39,6 @@ use crate::member::store_label;
 use crate::node::inner::Inner;
 use crate::rt::cluster_clock::ClusterClock;
 use crate::rt::runtime::Runtimes;
-use crate::rt::tasks::Task;
 use crate::security::credentials::Credentials;
 use crate::security::external_cert;
 use crate::service::{bind, server};

@@ -4,9 +4,8 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit_base::clock::Clock;
 use clusterkit_core::time::Instant;
-
-use crate::rt::clock::Clock;
 
 /// A start that takes longer is logged with its steps.
 const SLOW_START: Duration = Duration::from_secs(1);

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use clusterkit_base::clock::Clock;
 use clusterkit_core::alarm::{Alarm, AlarmKind};
 use clusterkit_core::command::Command;
 use clusterkit_core::health::ApplicationReport;
@@ -14,7 +15,6 @@ use clusterkit_core::time::UnixMillis;
 use tokio::sync::watch;
 
 use crate::member::raft::RaftHandle;
-use crate::rt::clock::Clock;
 
 /// The shortest time between two proposals.
 const PROPOSAL_INTERVAL: Duration = Duration::from_millis(200);

@@ -3,9 +3,9 @@
 //! `clusterkit_core::member` defines them. Raft's own messages are in `clusterkit-raft`.
 
 use bytes::Bytes;
+use clusterkit_base::codec;
+use clusterkit_base::transport::{PeerError, RpcKind};
 use clusterkit_core::id::RaftId;
-use clusterkit_raft::codec;
-use clusterkit_raft::transport::{PeerError, RpcKind};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -67,6 +67,7 @@ mod tests {
     use std::sync::Arc;
     use std::time::Duration;
 
+    use clusterkit_base::testing::{check_own_golden, damaged};
     use clusterkit_core::copying::{CopyProgress, CopyReport};
     use clusterkit_core::hash::HashAlgorithm;
     use clusterkit_core::health::{Health, HealthReport};
@@ -81,7 +82,6 @@ mod tests {
     };
     use clusterkit_core::node::NodeSpec;
     use clusterkit_core::time::UnixMillis;
-    use clusterkit_raft::testing::{check_own_golden, damaged};
 
     use super::*;
     use crate::member::versions::VersionedJoin;

@@ -7,10 +7,10 @@
 use std::ops::Deref;
 use std::sync::Arc;
 
+use clusterkit_base::engine::{ExternalLog, LocalState};
 use clusterkit_core::control::{ControlPlane, View};
 use clusterkit_core::id::RaftId;
 use clusterkit_raft::RaftControlPlane;
-use clusterkit_raft::engine::{ExternalLog, LocalState};
 use non_structural_derive::non_structural_derive;
 
 /// The open control plane of a member. Clones share it.

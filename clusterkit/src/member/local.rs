@@ -3,11 +3,11 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
+use clusterkit_base::storage::{Identity, Storage};
 use clusterkit_core::control::View;
 use clusterkit_core::id::{ClusterId, RaftId};
 use clusterkit_core::node::NodeSpec;
 use clusterkit_core::time::Instant;
-use clusterkit_raft::storage::{Identity, Storage};
 use non_structural_derive::non_structural_derive;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;

@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
+use clusterkit_base::clock::Clock;
+
 use crate::config::options::Settings;
 use crate::member::alarms::OwnAlarms;
 use crate::member::handle::MemberHandle;
 use crate::member::local::LocalNode;
 use crate::member::peer_addresses::Routes;
 use crate::member::raft::RaftHandle;
-use crate::rt::clock::Clock;
 use crate::rt::runtime::Runtimes;
 use crate::telemetry::metrics::Measured;
 use crate::telemetry::notices::Notices;

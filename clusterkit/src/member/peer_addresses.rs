@@ -8,17 +8,17 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use clusterkit_base::net::Network;
+use clusterkit_base::transport::{PeerAddress, RpcKind, Transport, TransportError};
 use clusterkit_core::id::{ClusterId, RaftId};
 use clusterkit_core::member::Addresses;
 use clusterkit_core::member::joining::Peer;
 use clusterkit_core::node::Node;
 use clusterkit_core::state::ClusterState;
 use clusterkit_http::client::ClientLimits;
-use clusterkit_http::net::Network;
 #[cfg(feature = "grpc")]
 use clusterkit_http::transport::GrpcTransport;
 use clusterkit_http::transport::{FramedTransport, HttpTransport, PeerTransport};
-use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport, TransportError};
 use non_structural_derive::non_structural_derive;
 
 /// A transport that sends each request to the current address of its receiver.

@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, OnceLock};
 
+use clusterkit_base::clock::Clock;
 use clusterkit_core::command::{Applied, Command};
 use clusterkit_core::control::{ProposeError, View};
 use clusterkit_core::store::StoreSpec;
@@ -10,7 +11,6 @@ use tracing::Instrument as _;
 
 use crate::member::control::Control;
 use crate::member::takeover;
-use crate::rt::clock::Clock;
 use crate::telemetry::metrics::Measured;
 
 /// The control plane of this node. It opens when the node becomes a member, which is after the server has started.

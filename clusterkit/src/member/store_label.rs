@@ -6,8 +6,8 @@
 
 use std::io;
 
+use clusterkit_base::storage::Identity;
 use clusterkit_core::store::{Label, StoreSpec};
-use clusterkit_raft::storage::Identity;
 
 use crate::config::options::Settings;
 use crate::error::StartError;

@@ -8,12 +8,13 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwapOption;
+use clusterkit_base::clock::Clock;
+use clusterkit_base::storage::{Identity, Storage};
 use clusterkit_core::control::View;
 use clusterkit_core::member::joining::ClusterSearch;
 use clusterkit_core::node::NodeSpec;
 use clusterkit_http::routes::LoopbackGuard;
 use clusterkit_http::server::Handler;
-use clusterkit_raft::storage::{Identity, Storage};
 use non_structural_derive::non_structural_derive;
 use tokio::sync::watch;
 
@@ -40,7 +41,6 @@ use crate::planning::balancer::LoadBalancer;
 use crate::planning::planner::Planner;
 use crate::planning::prestop::StopPreparation;
 use crate::planning::recovery::Recovery;
-use crate::rt::clock::Clock;
 use crate::rt::cluster_clock::ClusterClock;
 use crate::rt::run_queue::RunQueue;
 use crate::rt::runtime::Runtimes;

@@ -7,6 +7,7 @@ use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use clusterkit_base::tasks::{TaskSet, panic_message};
 use clusterkit_core::id::PartitionId;
 use clusterkit_core::lease::NoToken;
 use clusterkit_core::time::Instant;
@@ -15,7 +16,6 @@ use futures_util::FutureExt;
 use crate::error::GuardError;
 use crate::node::ClusterKit;
 use crate::ownership::work::Owned;
-use crate::rt::tasks::{TaskSet, panic_message};
 
 /// The backoff before a job is restarted.
 pub(super) const RESTART_BACKOFF: Duration = Duration::from_millis(50);

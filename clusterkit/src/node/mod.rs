@@ -20,6 +20,7 @@ mod work;
 use std::fmt;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
+use clusterkit_base::tasks::Task;
 use clusterkit_core::command::Command;
 use clusterkit_core::config::AckMode;
 use clusterkit_core::control::{ControlStats, View};
@@ -38,7 +39,6 @@ use crate::hooks::{EventStream, HookStats};
 use crate::member::local::Phase;
 use crate::node::inner::Inner;
 use crate::rt::runtime::OwnRuntime;
-use crate::rt::tasks::Task;
 
 /// A running node of a cluster. Clones share it; call [`shutdown`](Self::shutdown) to stop it.
 ///

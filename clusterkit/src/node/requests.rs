@@ -6,11 +6,11 @@ use std::fmt::Display;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use clusterkit_base::net::{Caller, site};
 use clusterkit_core::notice::{Impact, Notice};
 use clusterkit_core::planted;
 use clusterkit_core::time::Instant;
 use clusterkit_http::limit::ProcessLimit;
-use clusterkit_http::net::{Caller, site};
 use clusterkit_http::server::ServerLimits;
 
 use crate::node::ClusterKit;

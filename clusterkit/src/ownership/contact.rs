@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit_base::clock::Clock;
 use clusterkit_core::time::Instant;
 use tokio::sync::watch;
 
 use crate::member::parts::SharedParts;
 use crate::member::raft::RaftHandle;
 use crate::ownership::lease::OwnershipManager;
-use crate::rt::clock::Clock;
 
 /// An election interrupts the leases for less than so many of them.
 const LEASES_WITHOUT_CONTACT: u32 = 3;

@@ -1,5 +1,6 @@
 //! What an application reports about in-sync replica sets (ISR): lost replicas and unreachable ones.
 
+use clusterkit_base::clock::Clock as _;
 use clusterkit_core::command::{Command, Rejected};
 use clusterkit_core::control::ProposeError;
 use clusterkit_core::id::{Epoch, LogIndex, PartitionId, RaftId};
@@ -7,7 +8,6 @@ use clusterkit_core::member::Input;
 
 use crate::error::NodeError;
 use crate::ownership::lease::OwnershipManager;
-use crate::rt::clock::Clock as _;
 
 impl OwnershipManager {
     /// Reports replicas that this node, their primary, cannot reach.

@@ -8,6 +8,9 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use clusterkit_base::clock::Clock as _;
+use clusterkit_base::codec;
+use clusterkit_base::storage::{StorageError, WriteOp};
 use clusterkit_core::control::View;
 use clusterkit_core::id::{ClusterId, Epoch, Incarnation, PartitionId};
 use clusterkit_core::lease::{
@@ -17,14 +20,11 @@ use clusterkit_core::member::Input;
 use clusterkit_core::planted;
 use clusterkit_core::state::ClusterState;
 use clusterkit_core::time::Instant;
-use clusterkit_raft::codec;
-use clusterkit_raft::storage::{StorageError, WriteOp};
 
 use crate::config::options::Settings;
 use crate::member::handle::MemberHandle;
 use crate::member::local::{LocalNode, Phase};
 use crate::member::raft::RaftHandle;
-use crate::rt::clock::Clock as _;
 use crate::rt::cluster_clock::ClusterClock;
 use crate::rt::guards::Guards;
 use crate::rt::runtime::Runtimes;

@@ -6,12 +6,12 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit_base::clock::Clock as _;
 use clusterkit_core::id::{Epoch, PartitionId};
 use clusterkit_core::lease::{NoToken, OwnershipToken};
 
 use crate::error::GuardError;
 use crate::ownership::lease::OwnershipManager;
-use crate::rt::clock::Clock as _;
 use crate::rt::guards::Running;
 
 /// How long before its token expires a job is stopped.

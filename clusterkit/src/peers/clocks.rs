@@ -4,12 +4,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit_base::clock::Clock;
+use clusterkit_base::transport::{PeerAddress, RpcKind, Transport as _};
 use clusterkit_core::alarm::{Alarm, AlarmKind};
 use clusterkit_core::control::View;
 use clusterkit_core::id::RaftId;
 use clusterkit_core::node::Node;
 use clusterkit_core::time::{Instant, UnixMillis};
-use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport as _};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use serde::{Deserialize, Serialize};
@@ -27,7 +28,6 @@ use crate::member::periods::{PeriodTable, Periods};
 use crate::member::raft::RaftHandle;
 use crate::member::round_trips::RoundTrips;
 use crate::ownership::lease::OwnershipManager;
-use crate::rt::clock::Clock;
 use crate::rt::cluster_clock::ClusterClock;
 use crate::rt::cluster_clock::{Offset, Reading, is_guess, vote};
 

@@ -7,13 +7,13 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit_base::disk::Directory;
 use clusterkit_core::collections::SharedSort as _;
 use clusterkit_core::control::View;
 use clusterkit_core::lease::{DeathNotice, ProcessRecord};
 use clusterkit_core::node::Node;
 use clusterkit_http::api::{Problem, ProblemCode};
 use clusterkit_http::transport::PeerTransport;
-use clusterkit_raft::disk::Directory;
 use clusterkit_tls::{key_id, verify_signature};
 
 use crate::config::options::Settings;

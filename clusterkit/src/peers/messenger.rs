@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use clusterkit_base::transport::{PeerAddress, RpcKind, Transport, TransportError};
 use clusterkit_core::id::RaftId;
 use clusterkit_core::text::describe;
-use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport, TransportError};
 
 use crate::member::codec::write_message;
 use crate::member::local::LocalNode;

@@ -11,13 +11,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use clusterkit_base::clock::Clock;
+use clusterkit_base::transport::{PeerAddress, RpcKind, Transport as _, TransportError};
 use clusterkit_core::collections::SharedSort as _;
 use clusterkit_core::control::View;
 use clusterkit_core::id::RaftId;
 use clusterkit_core::notice::Notice;
 use clusterkit_core::planted;
 use clusterkit_core::time::UnixMillis;
-use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport as _, TransportError};
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesOrdered;
@@ -32,7 +33,6 @@ use crate::member::peer_addresses::Routes;
 use crate::member::raft::RaftHandle;
 use crate::peers::messenger::Messenger;
 use crate::peers::messenger::RpcError;
-use crate::rt::clock::Clock;
 use crate::telemetry::notices::Notices;
 
 pub(crate) const PROTOCOL: &str = "clusterkit-relay-1";

@@ -5,6 +5,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use clusterkit_base::clock::Clock;
+use clusterkit_base::transport::RpcKind;
 use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::command::Command;
 use clusterkit_core::control::ProposeError;
@@ -14,7 +16,6 @@ use clusterkit_core::slowness::{
 };
 use clusterkit_core::text::canonical_name;
 use clusterkit_core::time::Instant;
-use clusterkit_raft::transport::RpcKind;
 use futures_util::StreamExt as _;
 use futures_util::future::{join, join_all};
 use futures_util::stream::FuturesUnordered;
@@ -31,7 +32,6 @@ use crate::member::parts::SharedParts;
 use crate::member::raft::RaftHandle;
 use crate::peers::messenger::Messenger;
 use crate::peers::relays::{self, RelayRequest};
-use crate::rt::clock::Clock;
 use crate::rt::runtime::Runtimes;
 use crate::rt::runtime::run_on;
 

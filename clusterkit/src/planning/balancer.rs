@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
+use clusterkit_base::clock::Clock;
 use clusterkit_core::command::Command;
 use clusterkit_core::id::RaftId;
 use clusterkit_core::load::rules::{LoadBook, LoadReport, Sketch, Summary};
@@ -21,7 +22,6 @@ use crate::member::control::names;
 use crate::member::parts::SharedParts;
 use crate::member::peer_addresses::Routes;
 use crate::member::raft::RaftHandle;
-use crate::rt::clock::Clock;
 use crate::rt::runtime::Runtimes;
 use crate::telemetry::meter::Meter;
 use crate::telemetry::metrics::Measured;

@@ -7,6 +7,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use clusterkit_base::clock::Clock;
+use clusterkit_base::tasks::Execution;
 use clusterkit_core::adjust::{Adjustment, MayStop, dry_run, may_stop};
 use clusterkit_core::command::{Applied, Command, Rejected};
 use clusterkit_core::config::ConfigError;
@@ -19,13 +21,11 @@ use clusterkit_core::id::{Epoch, LogIndex, NodeId, PartitionId, PlanId, RaftId};
 use clusterkit_core::node::Node;
 use clusterkit_core::placement::{Placement, Rows};
 use clusterkit_core::state::ClusterState;
-use clusterkit_raft::Execution;
 
 use crate::config::options::Settings;
 use crate::error::NodeError;
 use crate::member::parts::SharedParts;
 use crate::member::raft::RaftHandle;
-use crate::rt::clock::Clock;
 
 /// The result of a rebalance, or of a preview.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -4,6 +4,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use clusterkit_base::clock::Clock;
 use clusterkit_core::adjust::Adjustment;
 use clusterkit_core::id::RaftId;
 use clusterkit_core::intent::Intent;
@@ -21,7 +22,6 @@ use crate::member::raft::RaftHandle;
 use crate::ownership::lease::OwnershipManager;
 use crate::planning::planner::Planner;
 use crate::planning::recovery::Recovery;
-use crate::rt::clock::Clock;
 use crate::rt::runtime::Runtimes;
 use crate::telemetry::notices::Notices;
 

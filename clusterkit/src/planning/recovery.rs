@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use clusterkit_base::clock::Clock;
 use clusterkit_core::control::ProposeError;
 use clusterkit_core::id::{NodeId, PartitionId, RaftId};
 use clusterkit_core::member::joining::Greeting;
@@ -19,7 +20,6 @@ use crate::member::parts::SharedParts;
 use crate::member::peer_addresses::Routes;
 use crate::member::raft::RaftHandle;
 use crate::ownership::lease::OwnershipManager;
-use crate::rt::clock::Clock;
 
 /// The order to continue without lost members.
 pub(crate) struct Recovery {

@@ -4,11 +4,10 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 
+use clusterkit_base::clock::Clock;
 use clusterkit_core::planted;
 use clusterkit_core::time::{Instant, UnixMillis};
 use tokio::sync::Notify;
-
-use crate::rt::clock::Clock;
 
 /// By how many milliseconds two clocks may differ and still agree. A comparison is uncertain by up to a quarter of that.
 const TOLERANCE_MS: u64 = 2_000;

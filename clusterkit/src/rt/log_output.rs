@@ -6,7 +6,8 @@ use std::process::ExitCode;
 use std::sync::mpsc::{self, SyncSender};
 use std::time::Duration;
 
-use crate::rt::tasks::detached_thread;
+use clusterkit_base::tasks::detached_thread;
+
 use crate::telemetry::logging::count_dropped_line;
 
 /// How many lines may wait for the output.

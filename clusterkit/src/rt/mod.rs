@@ -1,6 +1,5 @@
 //! Threads, tasks, clocks and signals, and the count of the work that is running.
 
-pub(crate) mod clock;
 pub(crate) mod cluster_clock;
 pub(crate) mod guards;
 pub(crate) mod log_output;
@@ -8,4 +7,3 @@ pub(crate) mod run_queue;
 pub(crate) mod runtime;
 pub(crate) mod signals;
 pub(crate) mod supervisor;
-pub(crate) mod tasks;

@@ -9,8 +9,8 @@ use std::sync::{Mutex, PoisonError};
 use std::thread::ThreadId;
 use std::time::Duration;
 
+use clusterkit_base::disk::{Directory, OsDirectory};
 use clusterkit_core::time::Instant;
-use clusterkit_raft::disk::{Directory, OsDirectory};
 
 /// The shortest time between two samples of a thread.
 const INTERVAL: Duration = Duration::from_secs(2);

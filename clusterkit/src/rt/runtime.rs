@@ -8,12 +8,11 @@ use std::cell::RefCell;
 use std::io;
 use std::time::Duration;
 
-use clusterkit_raft::Execution;
+use clusterkit_base::tasks::{Ended, Execution, Task};
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::time::Timeout;
 use tracing::dispatcher::{self, DefaultGuard};
 
-use crate::rt::tasks::{Ended, Task};
 use crate::telemetry::logging;
 
 /// How many threads the runtime of a node has: one may compute while the other serves requests.

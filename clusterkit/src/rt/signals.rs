@@ -7,12 +7,11 @@ use std::io;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use clusterkit_base::clock::Clock;
 use clusterkit_core::time::Instant;
 #[cfg(windows)]
 use tokio::signal::windows;
 use tokio::sync::watch;
-
-use crate::rt::clock::Clock;
 
 /// How long after its start an application may take to call `run_until_signal`, while readiness probes wait.
 const LISTEN_GRACE: Duration = Duration::from_secs(1);

@@ -7,12 +7,11 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use clusterkit_base::tasks::panic_message;
 use clusterkit_core::planted;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use tokio::sync::SetOnce;
-
-use crate::rt::tasks::panic_message;
 
 /// Time is counted in ticks, so that a pause of the whole process does not count.
 const TICK: Duration = Duration::from_secs(1);

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use clusterkit_base::transport::{PeerAddress, PeerError, RpcKind, Transport};
 use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::command::Command;
 use clusterkit_core::config::ConfigError;
@@ -18,7 +19,6 @@ use clusterkit_core::notice::Notice;
 use clusterkit_core::security::{Authority, CaRotation};
 use clusterkit_core::text::describe;
 use clusterkit_core::time::{Instant, UnixMillis};
-use clusterkit_raft::transport::{PeerAddress, PeerError, RpcKind, Transport};
 use clusterkit_tls::{CaKey, KeyError, NodeKey};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};

@@ -10,15 +10,16 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
+use clusterkit_base::clock::Clock;
+use clusterkit_base::codec;
+use clusterkit_base::disk::Directory;
+use clusterkit_base::net::Network;
+use clusterkit_base::storage::{Identity, Storage, StorageError, WriteOp};
 use clusterkit_core::control::ControlPlane;
 use clusterkit_core::id::{KeyId, RaftId, TokenId};
 use clusterkit_core::security::{Authority, Grant, Permission, Security};
 use clusterkit_core::state::ClusterState;
 use clusterkit_core::time::UnixMillis;
-use clusterkit_http::net::Network;
-use clusterkit_raft::codec;
-use clusterkit_raft::disk::Directory;
-use clusterkit_raft::storage::{Identity, Storage, StorageError, WriteOp};
 use clusterkit_tls::{
     CertificateChain, KeyError, Keyring, MEMBER_LIFETIME, NodeKey, TlsNetwork, Token,
     certified_key, introduce, needs_reissue, pem,
@@ -29,7 +30,6 @@ use serde::{Deserialize, Serialize};
 use crate::config::environment::{Entropy, Environment};
 use crate::config::options::{KEYS, Protection, Settings, has_keys};
 use crate::error::StartError;
-use crate::rt::clock::Clock;
 use crate::security::keygen::{new_key, new_token};
 
 mod authenticate;

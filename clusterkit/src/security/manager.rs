@@ -6,17 +6,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use clusterkit_base::clock::Clock;
+use clusterkit_base::transport::{PeerAddress, RpcKind, Transport};
 use clusterkit_core::collections::SharedSort as _;
 use clusterkit_core::control::View;
 use clusterkit_core::id::RaftId;
 use clusterkit_core::text::describe;
-use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::options::Settings;
 use crate::member::peer_addresses::Routes;
 use crate::member::raft::RaftHandle;
-use crate::rt::clock::Clock;
 use crate::security::credentials::Credentials;
 use crate::telemetry::notices::Notices;
 

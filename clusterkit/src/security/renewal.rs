@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use clusterkit_base::transport::{PeerAddress, PeerError, RpcKind};
 use clusterkit_core::command::Command;
 use clusterkit_core::control::{ProposeError, View};
 use clusterkit_core::id::RaftId;
@@ -13,7 +14,6 @@ use clusterkit_core::node::NodeSpec;
 use clusterkit_core::security::{Issuer, Principal, Proof, Security};
 use clusterkit_core::text::describe;
 use clusterkit_core::time::{Instant, UnixMillis};
-use clusterkit_raft::transport::{PeerAddress, PeerError, RpcKind};
 use clusterkit_tls::{MEMBER_LIFETIME, key_id};
 
 use crate::member::codec::{decode, encode, unavailable};

@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use clusterkit_base::transport::PeerHandler;
 use clusterkit_core::adjust::{Adjustment, MayStop};
 use clusterkit_core::command::{Applied, Expected};
 use clusterkit_core::control::{ControlPlane, View};
@@ -34,7 +35,6 @@ use clusterkit_http::backend::{
 };
 use clusterkit_http::calls::CallService;
 use clusterkit_http::server::{Handler, Request};
-use clusterkit_raft::transport::PeerHandler;
 
 use crate::config::address::HostPort;
 use crate::error::NodeError;

@@ -3,6 +3,8 @@
 use std::error::Error;
 
 use bytes::Bytes;
+use clusterkit_base::storage::Storage;
+use clusterkit_base::transport::{PeerAddress, RpcKind, Transport};
 use clusterkit_core::config::ConfigError;
 use clusterkit_core::id::DiskId;
 use clusterkit_core::member::IDENTIFY_LIMIT;
@@ -10,9 +12,7 @@ use clusterkit_core::member::joining::{Greeting, Peer};
 use clusterkit_core::text::describe;
 use clusterkit_http::client::ClientLimits;
 use clusterkit_http::server::Server;
-use clusterkit_http::transport::{HttpTransport, Inbox, PeerTransport};
-use clusterkit_raft::storage::Storage;
-use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport};
+use clusterkit_http::transport::{HttpTransport, PeerTransport, attach_inbox};
 
 use crate::config::address::remote_seed;
 use crate::config::options::{Protection, Settings};
@@ -105,7 +105,7 @@ pub(crate) async fn add_inbox(
         address: format!("{address} with the custom transport"),
         source,
     };
-    let attached = Inbox::attach(server).await;
+    let attached = attach_inbox(server).await;
     let (server, inbox) = attached.map_err(|error| failed(error.into()))?;
     let listening = custom.listen(address, inbox).await;
     listening.map_err(|error| failed(error.into()))?;

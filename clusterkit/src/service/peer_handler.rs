@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use clusterkit_base::transport::{PeerError, PeerHandler, RpcKind};
 use clusterkit_core::hooks::HookKind;
 use clusterkit_core::id::{NodeId, RaftId};
 use clusterkit_core::member::joining::{Greeting, SearchState};
@@ -14,7 +15,6 @@ use clusterkit_core::member::message::{
 use clusterkit_core::member::{PeerReply, PeerRequest};
 use clusterkit_core::notice::Notice;
 use clusterkit_core::security::{Principal, Proof};
-use clusterkit_raft::transport::{PeerError, PeerHandler, RpcKind};
 
 use crate::member::codec::{decode, encode, read_message, unavailable};
 use crate::member::control::Control;

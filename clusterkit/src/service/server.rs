@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use clusterkit_base::tasks::Execution;
+use clusterkit_base::transport::RpcKind;
 use clusterkit_http::calls::CallService;
 use clusterkit_http::routes::{ApiLimits, ClusterApi};
 use clusterkit_http::server::{
     Handler, Request, RequestClass, Response, RunningServer, Server, ServerLimits,
 };
-use clusterkit_raft::Execution;
-use clusterkit_raft::transport::RpcKind;
 use tokio::runtime::Handle;
 
 use crate::config::memory::Pool;

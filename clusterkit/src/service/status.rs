@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit_base::engine::ExternalLog;
 use clusterkit_core::control::View;
 use clusterkit_core::event::{ClusterHealth, HealthStatus};
 use clusterkit_core::health::Health;
@@ -12,7 +13,6 @@ use clusterkit_core::planted;
 use clusterkit_core::status::{ExternalOutage, Finding, LocalFacts, Status, Verdict, Votes};
 use clusterkit_core::time::{Instant, UnixMillis};
 use clusterkit_http::api::v1::StatusDocument;
-use clusterkit_raft::engine::ExternalLog;
 
 use crate::member::control::Control;
 use crate::node::ClusterKit;

@@ -10,9 +10,9 @@ mod requests;
 use std::time::Duration;
 
 use bytes::Bytes;
+use clusterkit_base::transport::{PeerAddress, RpcKind, Transport, TransportError};
 use clusterkit_core::id::RaftId;
 use clusterkit_http::transport::PeerTransport;
-use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport, TransportError};
 use futures_util::future::{try_join, try_join_all};
 use tokio::time::{interval, timeout};
 

@@ -10,7 +10,7 @@ use clusterkit::cluster::{Cas, NodeStatus};
 use clusterkit::event::{ChangeStage, HealthStatus, Role};
 use clusterkit::id::PartitionId;
 use clusterkit::{ClusterKit, Hooks};
-use clusterkit_raft::storage::{
+use clusterkit_base::storage::{
     Identity, LogRecord, MemoryStorage, Storage, StorageError, WriteOp,
 };
 

@@ -7,8 +7,8 @@ use std::time::Duration;
 use clusterkit::cluster::Topology;
 use clusterkit::error::{NodeError, ProposeError};
 use clusterkit::{ClusterKit, Options};
+use clusterkit_base::net::TcpNetwork;
 use clusterkit_http::client::{ClientLimits, HttpClient, HttpRequest};
-use clusterkit_http::net::TcpNetwork;
 
 use crate::support::{LIMIT, Nodes, wait_until};
 
@@ -127,7 +127,7 @@ async fn a_running_node_that_a_recovered_cluster_never_admitted_ends_and_joins_a
     let storage = clusterkit_raft::storage::RedbStorage::open(cluster.dir(1)).unwrap();
     clusterkit_raft::order_recovery(&storage, &[leader], clusterkit_core::time::UnixMillis(1))
         .unwrap();
-    clusterkit_raft::storage::Storage::close(&storage);
+    clusterkit_base::storage::Storage::close(&storage);
     drop(storage);
     let recovered = cluster.restart(1).await;
 

@@ -12,13 +12,13 @@ use clusterkit::error::{JoinError, StartError};
 use clusterkit::id::{LogIndex, RaftId};
 use clusterkit::net::{Expect, TcpNetwork};
 use clusterkit::{ClusterKit, Options};
+use clusterkit_base::codec;
 use clusterkit_core::member::joining::Greeting;
 use clusterkit_core::member::message::{JoinReply, JoinRequest};
 use clusterkit_core::node::NodeSpec;
 use clusterkit_core::security::{Authority, Claim, KeyProof};
 use clusterkit_http::Method;
 use clusterkit_http::api::v1::EventsDocument;
-use clusterkit_raft::codec;
 use clusterkit_tls::{
     Authenticator, CaKey, CertificateChain, Keyring, MemberCertificate, NodeKey, TlsNetwork,
     TrustAnchors, introduce, pem,

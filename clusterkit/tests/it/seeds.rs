@@ -11,8 +11,8 @@ use clusterkit::cluster::NodeStatus;
 use clusterkit::error::StartError;
 use clusterkit::options::Environment;
 use clusterkit::{ClusterKit, Options};
+use clusterkit_base::net::{BoxStream, Destination, Listener, Network, Proof, TcpNetwork};
 use clusterkit_http::client::{HttpClient, HttpRequest};
-use clusterkit_http::net::{BoxStream, Destination, Listener, Network, Proof, TcpNetwork};
 use futures_util::future::join_all;
 use tempfile::TempDir;
 

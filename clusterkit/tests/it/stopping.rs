@@ -346,7 +346,7 @@ async fn a_shutdown_does_not_wait_for_a_round_of_the_search_for_a_slow_node() {
     let view = cluster.nodes[0].log_view();
     let id = |name| view.state.node_by_id(name).unwrap().raft_id;
     let group = ["node-1", "node-2", "node-3"].map(id);
-    let request = clusterkit_raft::codec::encode("request", &SlownessRequest::Measure(group));
+    let request = clusterkit_base::codec::encode("request", &SlownessRequest::Measure(group));
     let request = bytes::Bytes::from(request.unwrap());
     let measure =
         || cluster.nodes[0].ask(group[2], "clusterkit-slowness-1", request.clone(), LIMIT);

@@ -16,7 +16,9 @@ use core_f3c2f78::state::ClusterState;
 use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition, TableError};
 use serde::{Deserialize, Serialize};
 
-use crate::codec::{RECORD, decode_frame};
+use clusterkit_base::codec::RECORD;
+
+use crate::codec::decode_frame;
 use crate::frames::{EntryV1, LogIdV1, MembershipV1, PayloadV1, SnapshotHeadV1};
 use crate::tables::{self, LOG, META, SNAPSHOT, SNAPSHOT_KEY, seed, unseal};
 

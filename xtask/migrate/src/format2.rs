@@ -23,7 +23,9 @@ use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::cluster::Cluster;
-use crate::codec::{encode, encode_frame};
+use clusterkit_base::codec::encode;
+
+use crate::codec::encode_frame;
 use crate::format1::Version;
 use crate::frames::{SnapshotV1, VoteV1};
 use crate::state::label;

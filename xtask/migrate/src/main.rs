@@ -6,8 +6,7 @@
 //! the output, so that it appears whole or not at all.
 
 mod cluster;
-#[allow(dead_code, unused_imports, reason = "shared with clusterkit-raft")]
-#[path = "../../../clusterkit-raft/src/codec/mod.rs"]
+#[path = "../../../clusterkit-raft/src/frames/codec.rs"]
 mod codec;
 mod format1;
 mod format2;

@@ -3,11 +3,12 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use clusterkit_base::clock::Stopwatch;
 use serde_json::Value;
 
 use super::machine::{Machine, load};
-use crate::clock::{Stopwatch, human};
 use crate::harness::{NodeArgs, ProgramArgs};
+use crate::times::human;
 
 #[derive(Args)]
 pub(super) struct CommandArgs {

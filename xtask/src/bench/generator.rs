@@ -10,13 +10,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use clusterkit_base::clock::Stopwatch;
 use mio::net::TcpStream;
 use mio::{Events, Interest, Poll, Token};
 use serde::Serialize;
 
 use super::protocol::{Protocol, Session};
 use super::usage::{cpu_seconds, thread_cpu_seconds};
-use crate::clock::Stopwatch;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 const FILLING_CLIENTS: usize = 64;

@@ -5,11 +5,11 @@ use std::io::Write;
 use std::path::Path;
 use std::process::Command;
 
+use clusterkit_base::clock::Stopwatch;
 use serde::Serialize;
 
 use super::figures::median;
 use super::row::number;
-use crate::clock::Stopwatch;
 use crate::harness::Valkey;
 
 const FSYNCS: usize = 101;

@@ -7,8 +7,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use clusterkit_base::net::TcpNetwork;
 use clusterkit_client::{Client, Grant, Token};
-use clusterkit_http::net::TcpNetwork;
 
 use super::row::{Missing, Outcome};
 use crate::convergence;

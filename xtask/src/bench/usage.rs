@@ -5,8 +5,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use clusterkit_base::clock::Stopwatch;
 
-use crate::clock::Stopwatch;
 use crate::harness::installed;
 use crate::skipped::Skipped;
 

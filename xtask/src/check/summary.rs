@@ -4,10 +4,11 @@ use std::fmt;
 use std::path::Path;
 use std::time::Duration;
 
+use clusterkit_base::clock::Stopwatch;
 use console::style;
 
-use crate::clock::{Stopwatch, cpu_time, human};
 use crate::skipped::Skipped;
+use crate::times::{cpu_time, human};
 use crate::workspace::{metadata, walk};
 
 /// A step that has run.

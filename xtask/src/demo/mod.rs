@@ -13,9 +13,9 @@ use anyhow::Context;
 use clap::Args;
 use console::style;
 
-use crate::clock::human;
 use crate::harness::{Cluster, NodeArgs, ProgramArgs, View};
 use crate::kv::Records;
+use crate::times::human;
 use crate::ui::{self, headline, say};
 use crate::{picture, runtime};
 use input::Input;

@@ -6,13 +6,14 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use clusterkit_base::clock::Stopwatch;
 use console::style;
 use futures_util::{StreamExt, stream};
 
 use super::Demo;
-use crate::clock::{Stopwatch, human};
 use crate::harness::{Cluster, Mark, View};
 use crate::kv::Records;
+use crate::times::human;
 use crate::ui::{self, headline, say};
 use crate::{convergence, picture};
 

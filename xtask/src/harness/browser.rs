@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use clusterkit_base::clock::Stopwatch;
 use clusterkit_http::Method;
 use clusterkit_http::client::{HttpClient, HttpRequest};
 use data_encoding::BASE64;
@@ -13,7 +14,6 @@ use serde_json::{Value, json};
 
 use super::ports::Ports;
 use super::process::{Process, SpawnOptions, installed};
-use crate::clock::Stopwatch;
 
 /// Timeout for the start of the browser, and for each request.
 const TIMEOUT: Duration = Duration::from_secs(30);

@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use anyhow::{Context, ensure};
 use async_trait::async_trait;
+use clusterkit_base::net::{BoxStream, Destination, Listener, Network, Proof, TcpNetwork};
 use clusterkit_client::{Grant, Token};
-use clusterkit_http::net::{BoxStream, Destination, Listener, Network, Proof, TcpNetwork};
 
 use super::build::build_apart;
 use crate::workspace;

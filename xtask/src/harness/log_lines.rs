@@ -7,9 +7,8 @@ use std::fs::File;
 use std::io::{BufRead, BufReader, PipeReader, Write};
 use std::time::Duration;
 
+use clusterkit_base::clock::Stopwatch;
 use tokio::sync::mpsc::{Receiver, Sender, channel};
-
-use crate::clock::Stopwatch;
 
 /// Maximum number of queued lines. Further lines are only in the log file.
 const LINES_MAX: usize = 65_536;

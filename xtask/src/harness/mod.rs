@@ -35,6 +35,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use clusterkit_base::clock::Stopwatch;
 use clusterkit_http::client::HttpClient;
 use tempfile::TempDir;
 
@@ -67,7 +68,6 @@ pub(crate) use systemd::SystemdContainer;
 use tokio::sync::mpsc::Receiver;
 pub(crate) use valkey::{Valkey, resp, valkey_command};
 
-use crate::clock::Stopwatch;
 use crate::skipped::Skipped;
 
 /// Interval between two checks of a condition.

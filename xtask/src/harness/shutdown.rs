@@ -4,10 +4,10 @@ use std::process::ExitStatus;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use clusterkit_base::clock::Stopwatch;
 
 use super::process::Process;
 use super::{Cluster, POLL_EVERY, log_tail};
-use crate::clock::Stopwatch;
 
 impl Cluster {
     fn take_process(&mut self, id: &str) -> anyhow::Result<Process> {

@@ -6,9 +6,9 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use clusterkit_base::clock::Stopwatch;
 
 use super::containers::run;
-use crate::clock::Stopwatch;
 use crate::workspace;
 
 const BOOT_TIMEOUT: Duration = Duration::from_secs(10);

@@ -7,10 +7,10 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use clusterkit_base::clock::Stopwatch;
 use xtask_launcher::command;
 
 use super::target::Target;
-use crate::clock::Stopwatch;
 use crate::convergence;
 use crate::dev::with_three_nodes;
 use crate::harness::{Cluster, ControlPlane, NodeArgs, ProgramArgs, installed};
@@ -65,7 +65,7 @@ pub(crate) fn windows() -> anyhow::Result<()> {
     };
     let mut tests = in_prefix(target.cargo("test")?);
     tests.env("CARGO_TARGET_X86_64_PC_WINDOWS_GNU_RUNNER", "wine");
-    tests.args(["--package", "clusterkit-raft", "--lib", "disk::"]);
+    tests.args(["--package", "clusterkit-base", "--lib", "disk::"]);
     let native_cli = ProgramArgs::of(false, None).prepare_program(CLI.1)?;
     let checked = with_three_nodes(
         &native_cli,

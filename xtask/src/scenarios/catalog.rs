@@ -41,10 +41,10 @@ use indicatif::ProgressBar;
 use super::audit;
 use super::register::Registers;
 use super::writer::Writer;
-use crate::clock::human;
 use crate::convergence;
 use crate::harness::{Cluster, Mark, Network, NetworkArg, NodeArgs, Store};
 use crate::kv::Records;
+use crate::times::human;
 
 use bootstrap::Seeds;
 pub(super) use dashboard::renew_pictures;

@@ -14,10 +14,11 @@ use std::time::Duration;
 
 use anyhow::{bail, ensure};
 use clap::{Args, ValueEnum};
+use clusterkit_base::clock::Stopwatch;
 use console::style;
 
-use crate::clock::{Stopwatch, human, seed_of_now};
 use crate::harness::{NetworkArg, NodeArgs, ProgramArgs};
+use crate::times::{human, seed_of_now};
 use crate::{runtime, ui};
 use catalog::{Scenario, Test};
 

@@ -21,11 +21,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{anyhow, bail, ensure};
+use clusterkit_base::clock::Stopwatch;
 use clusterkit_core::id::{Epoch, PartitionId, RaftId};
 use tokio::task::JoinSet;
 
-use crate::clock::{Stopwatch, human};
 use crate::kv::{Acceptance, Records};
+use crate::times::human;
 use owners::PrimaryClaim;
 use violation::Violation;
 

@@ -8,10 +8,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::bail;
+use clusterkit_base::clock::Stopwatch;
 use tokio::task::JoinSet;
 
-use crate::clock::{Stopwatch, human};
 use crate::kv::Records;
+use crate::times::human;
 
 const WORKERS: u64 = 4;
 /// Timeout for a write, after which its outcome counts as unknown. This is the default of the

@@ -1,4 +1,4 @@
-//! The modules of core, the node and the replica are layers: none imports from a higher one. `uses` finds the imports.
+//! The modules of core, Raft, the node and the replica are layers: none imports from a higher one. `uses` finds the imports.
 
 use std::collections::BTreeMap;
 
@@ -6,13 +6,18 @@ use super::finding::Finding;
 use super::uses;
 
 /// Each crate with the modules at its root, lowest first, as in `docs/source.md`.
-const LAYERS: [(&str, &str); 3] = [
+const LAYERS: [(&str, &str); 4] = [
     (
         "clusterkit-core/src/",
         "bytes collections planted level time row text limits id model alarm notice merge hash \
          config pause intent health store placement node departure event topology partition \
-         command state security copying hooks adjust lease detector platform coordinator slowness \
+         command state security copying hooks adjust voting lease detector platform coordinator slowness \
          operation load explain status control member schema lib",
+    ),
+    (
+        "clusterkit-raft/src/",
+        "options runtime types messages frames storage log rpc member membership observer recovery \
+         supervise handler control_plane channel testing lib",
     ),
     (
         "clusterkit/src/",

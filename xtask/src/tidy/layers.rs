@@ -10,117 +10,35 @@ use super::finding::Finding;
 /// Our crates share internal items, so Cargo must not combine two versions of them.
 const EXACT_VERSION: &str = concat!("=", env!("CARGO_PKG_VERSION"));
 
-/// Our crates, each with those of our crates that it may depend on, also for tests.
-const LAYERS: &[(&str, &[&str])] = &[
-    ("clusterkit-core", &[]),
-    ("clusterkit-base", &[]),
-    ("clusterkit-raft", &["clusterkit-core", "clusterkit-base"]),
-    ("clusterkit-http", &["clusterkit-core", "clusterkit-raft"]),
-    ("clusterkit-tls", &["clusterkit-core", "clusterkit-http"]),
-    (
-        "clusterkit-client",
-        &[
-            "clusterkit-core",
-            "clusterkit-base",
-            "clusterkit-http",
-            "clusterkit-tls",
-        ],
-    ),
-    (
-        "clusterkit-etcd",
-        &[
-            "clusterkit-core",
-            "clusterkit-raft",
-            "clusterkit-http",
-            "clusterkit-tls",
-            "clusterkit-client",
-        ],
-    ),
-    (
-        "clusterkit",
-        &[
-            "clusterkit-etcd",
-            "clusterkit-core",
-            "clusterkit-raft",
-            "clusterkit-http",
-            "clusterkit-tls",
-            "clusterkit-client",
-        ],
-    ),
-    (
-        "clusterkit-replica",
-        &[
-            "clusterkit-core",
-            "clusterkit-base",
-            "clusterkit-raft",
-            "clusterkit-http",
-            "clusterkit",
-        ],
-    ),
-    (
-        "clusterkit-sqlite",
-        &["clusterkit-raft", "clusterkit", "clusterkit-replica"],
-    ),
+/// Our crates, each with those of our crates that it may depend on, also for tests. The names lack `clusterkit-`.
+const LAYERS: &[(&str, &str)] = &[
+    ("clusterkit-core", ""),
+    ("clusterkit-base", "core"),
+    ("clusterkit-raft", "core base"),
+    ("clusterkit-http", "core base raft"),
+    ("clusterkit-tls", "core base http"),
+    ("clusterkit-client", "core base http tls"),
+    ("clusterkit-etcd", "core base http tls client"),
+    ("clusterkit", "core base raft http tls client etcd"),
+    ("clusterkit-replica", "core base http clusterkit"),
+    ("clusterkit-sqlite", "base clusterkit replica"),
+    ("clusterkit-objects", "core base clusterkit replica"),
     (
         "clusterkit-sim",
-        &[
-            "clusterkit-core",
-            "clusterkit-raft",
-            "clusterkit-http",
-            "clusterkit",
-            "clusterkit-tls",
-            "clusterkit-client",
-            "clusterkit-replica",
-            "clusterkit-objects",
-            "clusterkit-examples",
-        ],
+        "core base raft http tls client clusterkit replica objects examples",
     ),
     (
         "clusterkit-examples",
-        &[
-            "clusterkit-core",
-            "clusterkit-http",
-            "clusterkit",
-            "clusterkit-client",
-            "clusterkit-etcd",
-            "clusterkit-replica",
-        ],
+        "core base http client etcd clusterkit replica",
     ),
+    // The last three only for tests, and for the templates of `clusterkit new`.
     (
         "clusterkit-cli",
-        // The last three only for tests, and for the templates of `clusterkit new`.
-        &[
-            "clusterkit-tls",
-            "clusterkit-core",
-            "clusterkit-http",
-            "clusterkit-client",
-            "clusterkit",
-            "clusterkit-replica",
-            "clusterkit-sqlite",
-        ],
+        "core base http tls client clusterkit replica sqlite",
     ),
-    (
-        "clusterkit-objects",
-        &[
-            "clusterkit-core",
-            "clusterkit-raft",
-            "clusterkit",
-            "clusterkit-replica",
-        ],
-    ),
-    ("clusterkit-agent", &["clusterkit", "clusterkit-objects"]),
-    (
-        "xtask",
-        &[
-            "clusterkit-core",
-            "clusterkit-http",
-            "clusterkit-tls",
-            "clusterkit-client",
-            "clusterkit-sim",
-            "xtask-launcher",
-        ],
-    ),
-    ("xtask-launcher", &[]),
+    ("clusterkit-agent", "base clusterkit objects"),
+    ("xtask", "core base http tls client xtask-launcher"),
+    ("xtask-launcher", ""),
 ];
 
 /// Unpublished packages above all layers, which may use every crate.
@@ -193,12 +111,13 @@ pub(super) fn check(metadata: &Value) -> Vec<Finding> {
     findings
 }
 
-fn check_dependency(name: &str, may: &[&str], dependency: &Value) -> Vec<Finding> {
+fn check_dependency(name: &str, may: &str, dependency: &Value) -> Vec<Finding> {
     let mut findings = Vec::new();
     let target = dependency["name"].as_str().unwrap_or_default();
     let of_tests = dependency["kind"].as_str() == Some("dev");
     let ours = LAYERS.iter().any(|(layer, _)| *layer == target);
-    if ours && target != name && !may.contains(&target) {
+    let short_name = target.strip_prefix("clusterkit-").unwrap_or(target);
+    if ours && target != name && !may.split(' ').any(|allowed| allowed == short_name) {
         let message = format!("may not depend on {target}: dependencies point down only");
         findings.push(Finding::error(name, "layers", message));
     }
@@ -227,17 +146,10 @@ fn check_dependency(name: &str, may: &[&str], dependency: &Value) -> Vec<Finding
             .as_array()
             .is_some_and(|features| features.iter().any(|feature| feature == "server"));
         if server || dependency["uses_default_features"].as_bool() != Some(false) {
-            let message = "uses clusterkit-http with the feature `server`, which includes Raft";
+            let message =
+                "uses clusterkit-http with the feature `server`, which a client does not need";
             findings.push(Finding::error(name, "layers", message));
         }
-    }
-    if matches!(name, "clusterkit-http" | "clusterkit-etcd")
-        && target == "clusterkit-raft"
-        && !of_tests
-        && dependency["optional"].as_bool() != Some(true)
-    {
-        let message = "clusterkit-raft must be optional: clients use this crate without it";
-        findings.push(Finding::error(name, "layers", message));
     }
     findings
 }
@@ -295,14 +207,6 @@ mod tests {
             1
         );
         assert_eq!(check_one("clusterkit-client", &with(&[], true)).len(), 1);
-    }
-
-    #[test]
-    fn crates_of_clients_keep_raft_optional() {
-        let raft = |optional| json!({"name": "clusterkit-raft", "optional": optional});
-        assert!(check_one("clusterkit-http", &raft(true)).is_empty());
-        assert_eq!(check_one("clusterkit-http", &raft(false)).len(), 1);
-        assert_eq!(check_one("clusterkit-etcd", &raft(false)).len(), 1);
     }
 
     #[test]

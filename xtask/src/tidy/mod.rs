@@ -18,9 +18,10 @@ mod uses;
 use std::collections::BTreeMap;
 
 use anyhow::ensure;
+use clusterkit_base::clock::Stopwatch;
 use console::style;
 
-use crate::clock::{Stopwatch, human};
+use crate::times::human;
 use crate::workspace::{Files, files, metadata, root};
 
 /// Checks the repository. `cli` is the command line of xtask, whose commands the README may show.

@@ -134,7 +134,7 @@ impl Scan<'_> {
             self.report(name, "walls", "openraft is allowed only in clusterkit-raft");
         }
         if name == "fs" && !in_tests && !may_touch_files(self.path) {
-            let message = "files must be accessed through clusterkit_raft::disk";
+            let message = "files must be accessed through clusterkit_base::disk";
             self.report(name, "disk", message);
         }
     }
@@ -146,7 +146,7 @@ impl Scan<'_> {
 }
 
 fn is_codec(path: &str) -> bool {
-    path.starts_with("clusterkit-raft/src/codec/") || path.starts_with("clusterkit-base/src/codec/")
+    path == "clusterkit-raft/src/frames/codec.rs" || path.starts_with("clusterkit-base/src/codec/")
 }
 
 /// Returns true if this file may access the file system directly. Everywhere else such an access
@@ -162,11 +162,11 @@ fn may_touch_files(path: &str) -> bool {
     ]
     .iter()
     .any(|part| path.contains(part));
-    // A client does not link clusterkit-raft, and a backup is not a node's data.
+    // A client has no `Directory`, and a backup is not a node's data.
     let modules = [
-        "clusterkit-raft/src/disk/claim.rs",
-        "clusterkit-raft/src/disk/os.rs",
-        "clusterkit-raft/src/disk/windows.rs",
+        "clusterkit-base/src/disk/claim.rs",
+        "clusterkit-base/src/disk/os.rs",
+        "clusterkit-base/src/disk/windows.rs",
         "clusterkit-client/src/backup/files.rs",
         "clusterkit-sim/src/full/restores/merge.rs",
         // It only reads the operator's tokens and certificates, which may be pipes.
@@ -275,7 +275,7 @@ mod tests {
         let reads = "fn a() { std::fs::read(PATH) }";
         assert_eq!(rules("clusterkit/src/feed.rs", reads), ["disk"]);
         assert_eq!(rules("clusterkit/src/a.rs", "use std::fs::File;"), ["disk"]);
-        assert!(rules("clusterkit-raft/src/disk/os.rs", reads).is_empty());
+        assert!(rules("clusterkit-base/src/disk/os.rs", reads).is_empty());
         assert!(rules("clusterkit/tests/it/main.rs", reads).is_empty());
         assert!(rules("xtask/src/draw/mod.rs", reads).is_empty());
     }
@@ -284,7 +284,7 @@ mod tests {
     fn bincode_stays_in_one_module_and_openraft_in_one_crate() {
         let encodes = "fn a() { bincode::serde::encode_to_vec(1) }";
         assert_eq!(rules("clusterkit-raft/src/store.rs", encodes), ["codec"]);
-        assert!(rules("clusterkit-raft/src/codec/mod.rs", encodes).is_empty());
+        assert!(rules("clusterkit-raft/src/frames/codec.rs", encodes).is_empty());
         assert!(rules("clusterkit-core/tests/it/state.rs", encodes).is_empty());
         assert_eq!(
             rules("clusterkit/src/lib.rs", "use openraft::Raft;"),

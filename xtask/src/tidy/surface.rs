@@ -78,6 +78,7 @@ const COMPLETE: &[&str] = &[
 /// Our crates whose types the [`COMPLETE`] ones re-export.
 const INNER: &[&str] = &[
     "clusterkit_core",
+    "clusterkit_base",
     "clusterkit_raft",
     "clusterkit_http",
     "clusterkit_etcd",

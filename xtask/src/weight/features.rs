@@ -5,7 +5,7 @@ use std::process::Stdio;
 
 use serde_json::Value;
 
-use super::{code_bytes, count_crates};
+use super::{code_bytes, crates_of};
 use crate::workspace::{cargo, metadata, output_of, root};
 
 /// The libraries that applications depend on.
@@ -59,7 +59,7 @@ fn measure(library: &str, feature: &str) -> anyhow::Result<(u64, f64)> {
         }
     }
     Ok((
-        count_crates(library, &options)?,
+        crates_of(library, &options)?.len() as u64,
         code_bytes(&archives)? as f64 / 1e6,
     ))
 }

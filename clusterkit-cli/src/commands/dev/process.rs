@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
 
-use clusterkit_http::input::escaped;
+use clusterkit_base::input::escaped;
 use console::style;
 use tokio::process::Command;
 use tokio::time::sleep;

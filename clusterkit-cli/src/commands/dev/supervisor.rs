@@ -6,11 +6,12 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use clusterkit_base::clock::Stopwatch;
+use clusterkit_base::input;
 use clusterkit_client::http::{HttpClient, HttpRequest};
 use clusterkit_client::secured_http;
 use clusterkit_http::Method;
 use clusterkit_http::api::v1::StatusDocument;
-use clusterkit_http::input;
 use clusterkit_http::query::escape;
 use console::style;
 use futures_util::future::{join_all, select_all};
@@ -21,10 +22,10 @@ use super::os::StopSignals;
 use super::process::{Node, NodeConfig};
 use crate::args::DevArgs;
 use crate::args::common::USUAL;
-use crate::clock::{Stopwatch, stamp};
 use crate::commands::inspect::headline;
 use crate::failure::{Answer, Failure};
 use crate::output::{note, tell};
+use crate::times::stamp;
 
 /// How often the status is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

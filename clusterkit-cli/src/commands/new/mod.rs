@@ -9,7 +9,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use clusterkit_http::input;
+use clusterkit_base::input;
 
 use crate::failure::{Answer, Failure};
 use crate::output;

@@ -3,8 +3,8 @@
 use std::assert_matches;
 use std::collections::BTreeSet;
 
+use clusterkit_base::command::COMMAND_MAX_BYTES;
 use clusterkit_core::control::ProposeError;
-use clusterkit_raft::COMMAND_MAX_BYTES;
 use tokio::sync::oneshot;
 
 use super::process::{Process, Setup, keys, set, start_etcd, until, within};

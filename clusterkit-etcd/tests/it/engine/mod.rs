@@ -9,8 +9,8 @@ mod proxy;
 mod restore;
 mod setup;
 
+use clusterkit_base::testing::check_engine;
 use clusterkit_etcd::Etcd;
-use clusterkit_raft::testing::check_engine;
 
 use process::{Process, start_etcd};
 

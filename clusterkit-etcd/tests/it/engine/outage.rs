@@ -2,9 +2,9 @@
 
 use std::assert_matches;
 
+use clusterkit_base::engine::EngineError;
 use clusterkit_core::control::ProposeError;
 use clusterkit_etcd::Etcd;
-use clusterkit_raft::engine::EngineError;
 
 use super::process::{PREFIX, Process, Setup, start_etcd, until};
 use crate::etcd_server::EtcdServer;

@@ -4,6 +4,8 @@ use std::assert_matches;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit_base::engine::{ControlEngine, EngineContext, EngineError, ExternalLog};
+use clusterkit_base::storage::MemoryStorage;
 use clusterkit_core::command::{Applied, Command, Expected};
 use clusterkit_core::config::ClusterConfig;
 use clusterkit_core::control::ProposeError;
@@ -12,8 +14,6 @@ use clusterkit_core::node::NodeSpec;
 use clusterkit_core::state::ClusterState;
 use clusterkit_core::time::UnixMillis;
 use clusterkit_etcd::Etcd;
-use clusterkit_raft::engine::{ControlEngine, EngineContext, EngineError, ExternalLog};
-use clusterkit_raft::storage::MemoryStorage;
 
 use crate::etcd_server::EtcdServer;
 pub(super) use crate::published::wait::{wait_until as until, within};

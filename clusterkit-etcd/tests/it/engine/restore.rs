@@ -2,8 +2,8 @@
 
 use std::assert_matches;
 
+use clusterkit_base::engine::EngineError;
 use clusterkit_core::control::ProposeError;
-use clusterkit_raft::engine::EngineError;
 
 use super::process::{PREFIX, Process, Setup, start_etcd, until};
 

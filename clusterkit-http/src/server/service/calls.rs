@@ -6,6 +6,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit_base::clock;
+use clusterkit_base::net::move_socket_here;
 use clusterkit_core::collections::SharedSort as _;
 use clusterkit_core::id::{Epoch, PartitionId};
 use futures_util::future::{BoxFuture, Join, join};
@@ -20,9 +22,7 @@ use crate::calls::{
     CallChannel, CallFrame, CallMode, CallRefusal, CallReplies, CallRequest, CallService,
     REQUEST_MAX_BYTES,
 };
-use crate::clock;
 use crate::limit::ProcessLimit;
-use crate::net::move_socket_here;
 use crate::server::body::SHUTDOWN_IDLE_TIMEOUT;
 use crate::server::budget::Share;
 use crate::server::message::Request;

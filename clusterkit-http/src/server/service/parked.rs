@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use clusterkit_base::net::{Caller, Proof};
 use clusterkit_core::id::KeyId;
 use hyper::Response;
 use hyper::body::Body;
@@ -11,7 +12,6 @@ use tokio::sync::Semaphore;
 
 use crate::headers::FORWARDED;
 use crate::link;
-use crate::net::{Caller, Proof};
 use crate::server::RequestClass;
 use crate::server::body::ResponseBody;
 use crate::server::usage::InFlight;

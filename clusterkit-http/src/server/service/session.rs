@@ -7,6 +7,8 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use clusterkit_base::net::{Caller, move_socket_here};
+use clusterkit_base::tasks::Task;
 use futures_util::FutureExt;
 use http_body_util::{BodyExt, Collected, Limited};
 use hyper::Response;
@@ -20,12 +22,10 @@ use super::parked::{Parked, Ticket, key_of};
 use super::shared::{Shared, finish, overloaded};
 use crate::Method;
 use crate::link::{self, Frame, Kind, Link};
-use crate::net::{Caller, move_socket_here};
 use crate::server::body::{ResponseBody, SHUTDOWN_IDLE_TIMEOUT};
 use crate::server::budget::Share;
 use crate::server::message::{Closing, Request};
 use crate::server::usage::{InFlight, Usage};
-use crate::tasks::OwnedTask;
 
 /// An upgrade that the server has accepted. The link starts once hyper has sent the status 101.
 pub(super) struct PendingLink {
@@ -47,7 +47,7 @@ enum Outcome {
 struct Running<'a> {
     parked: &'a Parked,
     ticket: Option<Ticket>,
-    _task: OwnedTask,
+    _task: Task,
     _in_flight: InFlight,
     _share: Share<'a>,
 }
@@ -191,7 +191,7 @@ impl Session<'_> {
             false => u32::MAX as usize,
         };
         let (shared, outcomes) = (Arc::clone(self.shared), self.outcomes.clone());
-        let task = OwnedTask::spawn(async move {
+        let task = Task::spawn(async move {
             let handling = AssertUnwindSafe(shared.handle_framed(head, body, is_admitted, limit));
             let outcome = handling.catch_unwind().await.unwrap_or(Outcome::Failed);
             let is_parked = matches!(outcome, Outcome::Stream(_));

@@ -12,7 +12,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use clusterkit_http::net::Network;
+use clusterkit_base::net::Network;
 
 use super::site::{HOST, PORT, Site, Step, listen};
 use crate::Fault;

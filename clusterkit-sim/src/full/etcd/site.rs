@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use clusterkit::etcd::Etcd;
-use clusterkit_http::net::{Listener, Network};
+use clusterkit_base::net::{Listener, Network};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::watch;

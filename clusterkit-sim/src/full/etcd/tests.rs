@@ -6,8 +6,8 @@ mod etcd_server;
 use std::time::Duration;
 
 use bytes::Bytes;
+use clusterkit_base::net::{Destination, Expect, TcpNetwork};
 use clusterkit_http::http2::Http2Connection;
-use clusterkit_http::net::{Destination, Expect, TcpNetwork};
 use etcd_server::EtcdServer;
 use futures_util::{StreamExt, stream};
 use hyper::http::uri::PathAndQuery;

@@ -12,8 +12,8 @@ use std::path::Path;
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use clusterkit::load::Balancing;
+use clusterkit_base::codec;
 use clusterkit_examples::kv::Medium;
-use clusterkit_raft::codec;
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 

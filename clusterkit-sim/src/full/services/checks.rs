@@ -8,9 +8,9 @@ use clusterkit_core::id::PartitionId;
 use serde_json::Value;
 
 use crate::coverage::{Cause, Checker};
-use crate::full::clock::BEGINNING;
 use crate::full::losses::Verdict;
 use crate::full::program::SimClient;
+use crate::full::sim_clock::BEGINNING;
 
 const HOUR_MS: u64 = 3_600_000;
 

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use clusterkit_base::engine::ControlEngine;
 use clusterkit_core::config::ConfigError;
-use clusterkit_raft::engine::ControlEngine;
 
 use super::etcd::EtcdVariables;
 use super::{Options, RAFT};

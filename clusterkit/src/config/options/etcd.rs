@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use clusterkit_base::engine::ControlEngine;
+use clusterkit_base::net::Network;
 use clusterkit_core::config::ConfigError;
-use clusterkit_http::net::Network;
-use clusterkit_raft::engine::ControlEngine;
 
 /// The values of `CLUSTERKIT_ETCD` and the variables that belong to it, with the content of their files.
 #[derive(Clone, Default, PartialEq, Eq)]

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit_base::tasks::Execution;
 use clusterkit_core::id::{Epoch, PartitionId};
-use clusterkit_raft::Execution;
 
 use super::Options;
 use crate::config::memory::MemoryBudget;

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use clusterkit_base::disk::Directory;
+use clusterkit_base::storage::Storage;
 use clusterkit_core::placement::PlacementStrategy;
-use clusterkit_raft::disk::Directory;
-use clusterkit_raft::storage::Storage;
 
 use super::Options;
 use crate::config::environment::Environment;

@@ -3,11 +3,12 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use clusterkit_base::disk::Directory;
+use clusterkit_base::input;
+use clusterkit_base::storage::{Identity, Storage, StorageError};
 use clusterkit_core::config::ConfigError;
 use clusterkit_core::security::Grant;
-use clusterkit_http::input;
-use clusterkit_raft::disk::Directory;
-use clusterkit_raft::storage::{Identity, RedbStorage, Storage, StorageError};
+use clusterkit_raft::storage::RedbStorage;
 use clusterkit_tls::Token;
 
 use super::Options;

@@ -6,19 +6,19 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit_base::disk::Directory;
+use clusterkit_base::engine::ControlEngine;
+use clusterkit_base::net::Network;
+use clusterkit_base::storage::Storage;
+use clusterkit_base::tasks::Execution;
 use clusterkit_core::config::{ClusterConfig, ConfigChange, WritePolicy};
 use clusterkit_core::hash::HashAlgorithm;
 use clusterkit_core::health::ApplicationReport;
 use clusterkit_core::id::NodeId;
 use clusterkit_core::load::Balancing;
 use clusterkit_core::placement::PlacementStrategy;
-use clusterkit_http::net::Network;
 use clusterkit_http::routes::LoopbackGuard;
 use clusterkit_http::transport::PeerTransport;
-use clusterkit_raft::Execution;
-use clusterkit_raft::disk::Directory;
-use clusterkit_raft::engine::ControlEngine;
-use clusterkit_raft::storage::Storage;
 use clusterkit_tls::Token;
 use non_structural_derive::non_structural_derive;
 

@@ -3,16 +3,16 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use clusterkit_base::disk::OsDirectory;
+use clusterkit_base::input;
+use clusterkit_base::net::DnsCache;
 use clusterkit_core::config::{ConfigError, NODES_MAX};
 use clusterkit_core::hooks::HookKind;
 use clusterkit_core::id::NodeId;
 use clusterkit_core::level::{FEATURE_LEVEL, FLOOR};
 use clusterkit_core::text::clean;
-use clusterkit_http::input;
-use clusterkit_http::net::DnsCache;
 use clusterkit_http::transport::PeerTransport;
 use clusterkit_raft::STANDBYS_MAX;
-use clusterkit_raft::disk::OsDirectory;
 
 use super::load::LOAD_INTERVALS;
 use super::{Options, Protection, Settings};

@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
+use clusterkit_base::input;
 use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::config::ConfigError;
 use clusterkit_core::hash::HashAlgorithm;
-use clusterkit_http::input;
 use clusterkit_http::transport::PeerTransport;
 
 use super::Options;

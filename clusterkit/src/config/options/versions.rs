@@ -44,7 +44,7 @@ impl Options {
 
     /// Skips the entries in a `list` such as `3:12.7,4:12.9`. Returns `None` if it is malformed.
     pub(super) fn skip_entries(self, list: &str) -> Option<Self> {
-        clusterkit_http::input::list(list)
+        clusterkit_base::input::list(list)
             .ok()?
             .into_iter()
             .try_fold(self, |options, entry| {

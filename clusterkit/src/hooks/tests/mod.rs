@@ -13,6 +13,7 @@ use std::fmt::Write as _;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use clusterkit_base::clock::Clock;
 use clusterkit_core::command::{Applied, Command};
 use clusterkit_core::config::{ClusterConfig, ConfigChange};
 use clusterkit_core::control::{Leadership, View};
@@ -32,7 +33,6 @@ use super::{
     Copies, HookCounters, HookResult, HookRunner, HookSettings, Hooks, Host, PartitionChange,
     Subscriber,
 };
-use crate::rt::clock::Clock;
 
 /// Much longer than any wait in these tests. In paused time, it costs nothing.
 const LIMIT: Duration = Duration::from_secs(300);

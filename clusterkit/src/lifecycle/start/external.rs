@@ -7,6 +7,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit_base::engine::{ControlEngine, EngineContext, EngineError, ExternalLog, LocalState};
+use clusterkit_base::tasks::Task;
 use clusterkit_core::collections::SharedSort as _;
 use clusterkit_core::command::Command;
 use clusterkit_core::hooks::HookKind;
@@ -16,7 +18,6 @@ use clusterkit_core::member::joining::{KNOWN_MAX, Next};
 use clusterkit_core::node::Node;
 use clusterkit_core::state::ClusterState;
 use clusterkit_core::text::describe;
-use clusterkit_raft::engine::{ControlEngine, EngineContext, EngineError, ExternalLog, LocalState};
 
 use super::floor::reach_floor;
 use super::membership::{
@@ -33,7 +34,6 @@ use crate::lifecycle::timing::Steps;
 use crate::member::control::Control;
 use crate::member::takeover;
 use crate::node::inner::Inner;
-use crate::rt::tasks::Task;
 use crate::service::bind::duplicate_directory_error;
 
 /// How long a new node requests admission before it tries to take the cluster over.

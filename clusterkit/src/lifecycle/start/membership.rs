@@ -8,6 +8,8 @@ use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit_base::tasks::Task;
+use clusterkit_base::transport::Transport;
 use clusterkit_core::command::{Command, Rejected};
 use clusterkit_core::config::ConfigChange;
 use clusterkit_core::coordinator::Coordinator;
@@ -15,7 +17,6 @@ use clusterkit_core::id::{ClusterId, DiskId, RaftId};
 use clusterkit_core::member::joining::Next;
 use clusterkit_core::member::{IDENTIFY_LIMIT, Input, Member, MemberSettings, RETURN_LIMIT};
 use clusterkit_core::state::ClusterState;
-use clusterkit_raft::transport::Transport;
 use clusterkit_raft::{RaftControlPlane, RaftOptions, Rejoin, is_recovery_ordered, recover};
 use tokio::sync::mpsc;
 
@@ -35,7 +36,6 @@ use crate::member::local::Phase;
 use crate::member::peer_addresses::Routes;
 use crate::member::versions;
 use crate::node::inner::Inner;
-use crate::rt::tasks::Task;
 use crate::service::bind::duplicate_directory_error;
 
 /// How long a node requests admission from one cluster before it looks for other clusters again.

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use clusterkit_base::transport::{PeerAddress, RpcKind, Transport as _};
 use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::command::{Applied, Command};
 use clusterkit_core::control::ProposeError;
@@ -20,7 +21,6 @@ use clusterkit_core::time::UnixMillis;
 use clusterkit_http::api::load::{LoadDocument, LoadPlanDocument};
 use clusterkit_http::api::{Problem, ProblemCode};
 use clusterkit_http::backend::Balancer;
-use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport as _};
 use futures_util::future::join_all;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

@@ -2,13 +2,13 @@
 //!
 //! The rules are in `clusterkit_core::security`.
 
+use clusterkit_base::net::Expect;
 use clusterkit_core::id::TokenId;
 use clusterkit_core::security::{
     AuthError, Authority, Grant, InvalidToken, Issuer, KeyProof, Principal, Proof, Trust,
 };
 use clusterkit_core::time::UnixMillis;
 use clusterkit_http::backend::Access;
-use clusterkit_http::net::Expect;
 use clusterkit_http::server::Request;
 use clusterkit_tls::{Authenticator, Token, TrustAnchors};
 
@@ -37,7 +37,7 @@ impl Credentials {
     pub(crate) fn access(&self, head: &Request) -> Access {
         // Other values of this header belong to the application.
         let given = head.header("authorization");
-        let given = given.and_then(clusterkit_http::input::bearer);
+        let given = given.and_then(clusterkit_base::input::bearer);
         // A forwarding node has checked its client's token, which may be valid only there. Its own key counts here.
         let is_forwarded = matches!(head.caller().proof, Proof::Key(_))
             && head.header(clusterkit_http::headers::FORWARDED).is_some();

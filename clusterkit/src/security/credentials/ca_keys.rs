@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use clusterkit_base::storage::StorageError;
 use clusterkit_core::id::{ClusterId, LogIndex, RaftId};
 use clusterkit_core::security::{Authority, Claim};
-use clusterkit_raft::storage::StorageError;
 use clusterkit_tls::{CaKey, KeyError, MemberCertificate, NodeKey};
 
 use super::{AUTHORITY, Certified, Credentials, CredentialsError, authorities, lock, save};

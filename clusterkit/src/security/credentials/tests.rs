@@ -3,11 +3,11 @@
 use std::fmt::Debug;
 use std::path::Path;
 
+use clusterkit_base::disk::OsDirectory;
+use clusterkit_base::storage::MemoryStorage;
+use clusterkit_base::testing::check_own_golden;
 use clusterkit_core::id::{ClusterId, Epoch, Incarnation};
 use clusterkit_core::lease::Farewell;
-use clusterkit_raft::disk::OsDirectory;
-use clusterkit_raft::storage::MemoryStorage;
-use clusterkit_raft::testing::check_own_golden;
 use serde::de::DeserializeOwned;
 
 use super::*;

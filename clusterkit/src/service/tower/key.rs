@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
+use clusterkit_base::tasks::TaskSet;
 use clusterkit_core::id::{Epoch, PartitionId};
 use clusterkit_core::lease::OwnershipToken;
 use clusterkit_http::tower::proxy::StreamSlots;
@@ -14,7 +15,6 @@ use tokio::time::sleep;
 use super::RETRY_PAUSE;
 use crate::ownership::lease::OwnershipManager;
 use crate::ownership::work::Owned;
-use crate::rt::tasks::TaskSet;
 
 /// How long a stream may go on after [`OwnedKey::releasing`]. New requests to the partition wait that long.
 const GOODBYE_TIMEOUT: Duration = Duration::from_millis(500);

@@ -2,9 +2,9 @@
 
 use std::task::{Context, Poll};
 
+use clusterkit_base::net::Caller;
 use clusterkit_core::security::Proof;
 use clusterkit_http::headers::FORWARDED;
-use clusterkit_http::net::Caller;
 use http::Request;
 use http::request::Parts;
 use tower_service::Service;

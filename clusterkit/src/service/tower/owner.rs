@@ -2,6 +2,7 @@
 //! streams with the ownership. `forward.rs` takes the requests that this node does not serve.
 
 use bytes::Bytes;
+use clusterkit_base::tasks::Task;
 use clusterkit_core::lease::{NoToken, OwnershipToken};
 use clusterkit_http::api::ProblemCode;
 use clusterkit_http::tower::proxy::{self, Tunnel};
@@ -16,7 +17,6 @@ use super::forward::Unserved;
 use super::key::{self, Overdue};
 use super::{BODY_MAX_BYTES, OwnerLayer, body};
 use crate::rt::guards::Running;
-use crate::rt::tasks::Task;
 
 const STREAMS_OUTLIVE: &str = "responses of unknown length do not end with the ownership, because this build has `panic = \"abort\"`: use axum's body, or watch `OwnedKey::lost`";
 

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use clusterkit_base::tasks::{Ended, Task};
 use clusterkit_http::routes::{ApiLimits, ClusterApi};
 use clusterkit_http::server::{Handler, Request as ServerRequest, Response as ServerResponse};
 use clusterkit_http::tower::{
@@ -24,7 +25,6 @@ use super::origin::OnClusterPort;
 use crate::config::options::Options;
 use crate::node::ClusterKit;
 use crate::rt::runtime::Runtimes;
-use crate::rt::tasks::{Ended, Task};
 use crate::service::backend::NodeBackend;
 
 /// # The application's routes

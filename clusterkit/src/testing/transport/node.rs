@@ -3,11 +3,11 @@
 use std::fmt::Display;
 
 use bytes::Bytes;
+use clusterkit_base::net::TcpNetwork;
+use clusterkit_base::transport::{PeerAddress, RpcKind, Transport, TransportError};
 use clusterkit_core::id::RaftId;
 use clusterkit_core::text::describe;
-use clusterkit_http::net::TcpNetwork;
 use clusterkit_http::transport::PeerTransport;
-use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport, TransportError};
 
 use super::receiver::{CLUSTER, Receiver, echo};
 use crate::config::options::validate::check_peer_transport;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use clusterkit_base::transport::{PeerError, PeerHandler, RpcKind};
 use clusterkit_core::adjust::{Adjustment, MayStop};
 use clusterkit_core::command::{Applied, Expected};
 use clusterkit_core::control::{ControlPlane, View};
@@ -21,7 +22,6 @@ use clusterkit_http::backend::{Backend, NodeInfo, PeerIdentity};
 use clusterkit_http::routes::{ApiLimits, ClusterApi};
 use clusterkit_http::server::{RunningServer, Server, ServerLimits};
 use clusterkit_http::transport::PeerTransport;
-use clusterkit_raft::transport::{PeerError, PeerHandler, RpcKind};
 use tokio::sync::watch;
 
 use crate::service::bind::add_inbox;

@@ -6,8 +6,8 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::Duration;
 
 use bytes::Bytes;
+use clusterkit_base::transport::{PeerAddress, RpcKind, Transport, TransportError};
 use clusterkit_core::id::{ClusterId, RaftId};
-use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport, TransportError};
 use futures_util::TryStreamExt;
 use futures_util::future::{try_join, try_join_all};
 use futures_util::stream::FuturesUnordered;

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::Context;
+use clusterkit_base::clock::Stopwatch;
 use clusterkit_http::client::HttpRequest;
 
 use super::failover::{first_success, millis_until, of_etcd, pause};
@@ -15,7 +16,6 @@ use crate::bench::programs::{Program, Programs};
 use crate::bench::protocol::{Protocol, http};
 use crate::bench::row::{Missing, Outcome, Rounds, Row};
 use crate::bench::turns::{Turns, Workload, generated, on_nodes, rate};
-use crate::clock::Stopwatch;
 use crate::harness::{Nginx, NodeArgs};
 
 const COMMAND: &str = r#"exec "$0" --listen $KV_PORT --upstream $UPSTREAM --stateless --key segment:1 -- nginx -c nginx.conf -e stderr -p "$HOME""#;

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use clusterkit_base::clock::Stopwatch;
 use clusterkit_client::{Client, ReadFrom, Target};
 use clusterkit_http::client::{HttpClient, HttpError, HttpRequest};
 use data_encoding::BASE64;
@@ -18,7 +19,6 @@ use super::writes::VALUE;
 use crate::bench::nodes::{self, Nodes};
 use crate::bench::programs::{Program, Programs};
 use crate::bench::row::{Outcome, Rounds, Row};
-use crate::clock::Stopwatch;
 use crate::harness::{Etcd, NodeArgs};
 
 const PROBE_EVERY: Duration = Duration::from_millis(10);

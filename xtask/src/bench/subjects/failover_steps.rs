@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use clap::Args;
+use clusterkit_base::clock::Stopwatch;
 use fastrand::Rng;
 use serde_json::{Value, json};
 use tokio::sync::mpsc::Receiver;
@@ -19,9 +20,9 @@ use tokio::time::timeout;
 use crate::bench::command::CommandArgs;
 use crate::bench::figures::{millis, print_table};
 use crate::bench::nodes::{Nodes, wait_healthy};
-use crate::clock::{Stopwatch, human, seed_of_now};
 use crate::harness::{Cluster, Line, NodeArgs};
 use crate::kv::Records;
+use crate::times::{human, seed_of_now};
 use crate::{runtime, ui};
 
 /// Number of runs per cluster. Every node then fails about twice within a minute.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
+use clusterkit_base::clock::Stopwatch;
 use serde_json::json;
 use tokio::time::sleep;
 
@@ -13,7 +14,6 @@ use crate::bench::programs::{Program, Programs};
 use crate::bench::row::{Outcome, Rounds, Row};
 use crate::bench::turns::rotate;
 use crate::bench::usage::cpu_seconds;
-use crate::clock::Stopwatch;
 use crate::harness::{Cluster, Member, NodeArgs, Profile};
 use crate::runtime;
 

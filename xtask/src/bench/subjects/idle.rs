@@ -5,13 +5,13 @@
 use std::time::Duration;
 
 use anyhow::ensure;
+use clusterkit_base::clock::Stopwatch;
 use tokio::time::sleep;
 
 use crate::bench::nodes::{self, Nodes};
 use crate::bench::programs::{Program, Programs};
 use crate::bench::row::{Missing, Outcome, Row};
 use crate::bench::usage::{Traffic, cores_during, resident_memory};
-use crate::clock::Stopwatch;
 use crate::harness::{Etcd, NodeArgs};
 
 const CPU_WINDOW: Duration = Duration::from_secs(10);

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use clap::Args;
+use clusterkit_base::clock::Stopwatch;
 use futures_util::future::try_join_all;
 use serde_json::json;
 use tokio::time::sleep;
@@ -18,7 +19,6 @@ use crate::bench::command::CommandArgs;
 use crate::bench::figures::{millis, print_table};
 use crate::bench::nodes::{Nodes, wait_healthy};
 use crate::bench::usage::anonymous_memory;
-use crate::clock::Stopwatch;
 use crate::harness::Cluster;
 use crate::kv::Records;
 use crate::{runtime, ui};

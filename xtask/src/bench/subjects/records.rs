@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::Context;
+use clusterkit_base::clock::Stopwatch;
 use data_encoding::BASE64;
 
 use super::throughput::{KV_CLIENTS, with_store};
@@ -19,7 +20,6 @@ use crate::bench::programs::{Program, Programs};
 use crate::bench::protocol::{Protocol, etcd_put, http};
 use crate::bench::row::{Outcome, Row};
 use crate::bench::usage::anonymous_memory;
-use crate::clock::Stopwatch;
 use crate::harness::Store;
 
 const RECORDS: u64 = 200_000;

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use clap::Args;
+use clusterkit_base::clock::Stopwatch;
 use futures_util::future::join_all;
 use serde_json::json;
 use tokio::time::{MissedTickBehavior, interval, timeout};
@@ -20,7 +21,6 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 use super::failover_steps::{Watched, marks_down};
 use crate::bench::command::CommandArgs;
 use crate::bench::figures::{millis, print_table};
-use crate::clock::Stopwatch;
 use crate::harness::Line;
 use crate::{runtime, ui};
 

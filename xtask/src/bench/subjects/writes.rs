@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use clap::Args;
+use clusterkit_base::clock::Stopwatch;
 use futures_util::future::try_join_all;
 use serde_json::{Value, json};
 use tokio::task::block_in_place;
@@ -19,7 +20,6 @@ use crate::bench::generator::{self, Operation};
 use crate::bench::nodes::Nodes;
 use crate::bench::protocol::{Protocol, http};
 use crate::bench::turns::rotate;
-use crate::clock::Stopwatch;
 use crate::harness::{Cluster, Member};
 use crate::kv::Records;
 use crate::runtime;

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use clusterkit_base::clock::Stopwatch;
 use serde_json::Value;
 
 use super::{RECOVERY_TIMEOUT, Test};
-use crate::clock::Stopwatch;
 use crate::harness::{Cluster, Prometheus};
 use crate::workspace;
 

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use clusterkit_base::clock::Stopwatch;
 
 use super::{RECOVERY_TIMEOUT, Test};
-use crate::clock::Stopwatch;
 use crate::harness::Containers;
 use crate::kv::Records;
 use crate::scenarios::audit;

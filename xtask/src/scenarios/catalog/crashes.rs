@@ -5,9 +5,9 @@
 use std::sync::Arc;
 
 use anyhow::{Context, ensure};
+use clusterkit_base::clock::Stopwatch;
 
 use super::{FAILOVER_TIMEOUT, Test};
-use crate::clock::Stopwatch;
 use crate::harness::{Cluster, PeerTransport};
 use crate::scenarios::audit;
 

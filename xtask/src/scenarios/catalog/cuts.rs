@@ -66,7 +66,7 @@ impl Test {
         self.note(&format!(
             "the leader {leader} and {victim} are cut off from each other"
         ));
-        let watch = crate::clock::Stopwatch::start();
+        let watch = clusterkit_base::clock::Stopwatch::start();
         let network = self.cluster.network()?;
         network.cut(&leader, &victim)?;
         network.cut(&victim, &leader)?;
@@ -239,7 +239,7 @@ impl Test {
     /// Waits until the other nodes have replaced `victim` and accept writes, and until the fault
     /// has lasted long enough.
     pub(super) async fn replaced_and_lasted(&mut self, victim: &str) -> anyhow::Result<()> {
-        let watch = crate::clock::Stopwatch::start();
+        let watch = clusterkit_base::clock::Stopwatch::start();
         let others: Vec<String> = self
             .ids
             .iter()

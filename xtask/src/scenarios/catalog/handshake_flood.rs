@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use clusterkit_base::clock::Stopwatch;
 use clusterkit_client::{Grant, Token, secured_http};
 use clusterkit_core::security::Permission;
 use clusterkit_http::client::HttpRequest;
@@ -14,8 +15,6 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, timeout};
-
-use crate::clock::Stopwatch;
 
 /// Number of clients. Together they begin 2,000 handshakes per second, if the machine can.
 const CLIENTS: u8 = 100;

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::ensure;
+use clusterkit_base::clock::Stopwatch;
 
 use super::{RECOVERY_TIMEOUT, Test};
 use crate::bench::Burners;
-use crate::clock::Stopwatch;
 use crate::harness::{Cluster, HOOK_LOG_FILTER};
 
 /// Number of threads that compute beside the cluster, and their duration.

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use clusterkit_base::clock::Stopwatch;
 
 use super::Test;
-use crate::clock::Stopwatch;
 use crate::convergence;
 use crate::harness::Cluster;
 

@@ -6,10 +6,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use clusterkit_base::net::TcpNetwork;
 use clusterkit_client::{Grant, Token, secured_http};
 use clusterkit_http::Method;
 use clusterkit_http::client::{HttpClient, HttpRequest};
-use clusterkit_http::net::TcpNetwork;
 use tokio::task::JoinSet;
 
 use super::{FAILOVER_TIMEOUT, RECOVERY_TIMEOUT, Test};

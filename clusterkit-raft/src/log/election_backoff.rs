@@ -1,0 +1,72 @@
+//! Election backoff for slow disks.
+//!
+//! An election needs three fsyncs in a row: the vote of the candidate, that of a voter, and that of the new leader. If
+//! they outlast the election timeout, each election interrupts the one before. openraft's timeouts are fixed, but its
+//! elections begin with a pre-vote. So a member neither requests nor grants a pre-vote while it saves a vote, and for a
+//! multiple of that time afterwards. `log/store.rs` reports the saves.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use clusterkit_base::clock;
+use tokio::time::Instant;
+
+/// The longest save that the backoff follows. A longer one was a stall, and says nothing about the next save.
+const SAVE_MAX: Duration = Duration::from_secs(2);
+
+/// Decides when this member takes part in pre-votes.
+#[derive(Debug, Default)]
+pub(crate) struct ElectionBackoff(Mutex<State>);
+
+#[derive(Clone, Copy, Debug, Default)]
+enum State {
+    #[default]
+    Idle,
+    Saving,
+    Saved {
+        grants_at: Instant,
+        campaigns_at: Instant,
+    },
+}
+
+impl ElectionBackoff {
+    /// Waits for `save`, which saves a vote, and backs off by its duration. `is_elected`: the vote is that of a leader.
+    pub(crate) async fn saving<T>(&self, is_elected: bool, save: impl Future<Output = T>) -> T {
+        *self.lock() = State::Saving;
+        let begun = clock::now();
+        let saved = save.await;
+        let now = clock::now();
+        let took = now.saturating_duration_since(begun).min(SAVE_MAX);
+        // Up to two saves of other members follow before the first heartbeat. One more is the margin.
+        let grants_at = now + took * if is_elected { 1 } else { 3 };
+        // The jitter separates the candidates of a split vote.
+        let campaigns_at = grants_at + took * fastrand::u32(..100) / 100;
+        *self.lock() = State::Saved {
+            grants_at,
+            campaigns_at,
+        };
+        saved
+    }
+
+    /// Returns whether this member may grant a pre-vote.
+    pub(crate) fn may_grant(&self) -> bool {
+        match *self.lock() {
+            State::Idle => true,
+            State::Saving => false,
+            State::Saved { grants_at, .. } => grants_at <= clock::now(),
+        }
+    }
+
+    /// Returns whether this member may request pre-votes.
+    pub(crate) fn may_campaign(&self) -> bool {
+        match *self.lock() {
+            State::Idle => true,
+            State::Saving => false,
+            State::Saved { campaigns_at, .. } => campaigns_at <= clock::now(),
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
