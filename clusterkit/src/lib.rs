@@ -212,6 +212,23 @@ pub mod metrics {
     pub use crate::node::NodeMetrics;
 }
 
+pub mod transport {
+    //! How nodes reach each other. You can replace one of two layers:
+    //!
+    //! | implement | to replace | and pass it to |
+    //! | --- | --- | --- |
+    //! | [`Network`] | the connections below HTTP and TLS, as for a proxy, a tunnel or an overlay | [`Options::environment`](crate::Options::environment) |
+    //! | [`CustomTransport`] | the RPCs between nodes, as for a message bus. The cluster then cannot be secured | [`Options::peer_transport`](crate::Options::peer_transport) |
+    //!
+    //! [`PeerTransport`] also selects between the built-in transports. [`net`](crate::net) has the types that a network uses.
+
+    pub use clusterkit_base::net::Network;
+    pub use clusterkit_base::transport::{
+        CustomTransport, Inbox, PeerAddress, RpcKind, TransportError,
+    };
+    pub use clusterkit_http::transport::PeerTransport;
+}
+
 /// What the other crates of ClusterKit need from this one beyond its API. Any release may change it.
 #[doc(hidden)]
 pub mod internal {
@@ -240,7 +257,6 @@ pub use clusterkit_core::merge;
 pub use clusterkit_core::placement;
 #[cfg(feature = "etcd")]
 pub use clusterkit_etcd as etcd;
-pub use clusterkit_http::transport;
 pub use clusterkit_raft::storage;
 pub use config::options::Options;
 #[doc(inline)]

@@ -55,7 +55,7 @@ fn certificate(bytes: &[u8]) {
     let _ = certified_key(&changed);
 }
 
-/// Each golden file of `clusterkit-raft` is a list of messages, and so a valid input.
+/// Each golden file `peer-*` of `clusterkit` is a list of messages, and so a valid input.
 fn messages(bytes: &[u8]) {
     let _ = codec::decode::<Vec<Greeting>>("greeting", bytes);
     let _ = codec::decode::<Vec<JoinRequest>>("join", bytes);

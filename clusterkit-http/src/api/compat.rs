@@ -1,7 +1,7 @@
 //! The documents of the Go releases.
 //!
 //! Clients, scripts and dashboards read them. Fields may be added, but never renamed or removed. The field order is
-//! that of the Go releases. `routes/legacy.rs` builds the documents.
+//! that of the Go releases. `routes/go_api.rs` builds most of the documents.
 
 use std::collections::BTreeMap;
 

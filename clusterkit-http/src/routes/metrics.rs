@@ -1,4 +1,4 @@
-//! `GET /metrics` as Prometheus text. Each request reads the values from the current view.
+//! `GET /metrics` as Prometheus text, or as the JSON document of the Go releases. Each request reads the values from the current view.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -22,10 +22,12 @@ use prometheus_client::registry::{Registry, Unit};
 
 use super::ClusterApi;
 use super::exposition::Exposition;
+use crate::api::compat::MetricsDocument;
+use crate::api::rfc3339;
 use crate::api::v1::StatusDocument;
 use crate::backend::MetricData;
 use crate::limit::ProcessLimit;
-use crate::server::Response;
+use crate::server::{Request, Response};
 
 /// All statuses of a node. Each one is always reported, so that its series exists even if the count is zero.
 const STATUSES: [NodeStatus; 4] = [
@@ -36,8 +38,32 @@ const STATUSES: [NodeStatus; 4] = [
 ];
 
 impl ClusterApi {
+    pub(super) fn metrics(&self, request: &Request) -> Response {
+        let format = Exposition::of(request);
+        if format != Exposition::Json {
+            return self.metrics_text(format);
+        }
+        let info = self.backend.info();
+        let control = self.backend.control();
+        let view = control.as_ref().map(|control| control.view());
+        let stats = control.as_ref().map(|control| control.stats());
+        Response::json(
+            200,
+            &MetricsDocument {
+                node_count: view.as_ref().map_or(0, |v| v.state.nodes().len()),
+                partition_count: view.as_ref().map_or(0, |v| v.state.partitions().len()),
+                request_count: self.request_count(),
+                error_count: self.error_count(),
+                last_sync: rfc3339(info.last_sync),
+                is_leader: view.as_ref().is_some_and(|v| self.leadership(v).is_leader),
+                raft_state: stats.map_or_else(|| String::from("Joining"), |stats| stats.state),
+                uptime_seconds: info.uptime.as_secs(),
+            },
+        )
+    }
+
     /// Returns all metrics as text.
-    pub(super) fn metrics_text(&self, format: Exposition) -> Response {
+    fn metrics_text(&self, format: Exposition) -> Response {
         let mut registry = Registry::with_prefix("clusterkit");
         let version = vec![("version", env!("CARGO_PKG_VERSION"))];
         registry.register("build", "The running build", Info::new(version));

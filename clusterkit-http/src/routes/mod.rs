@@ -11,9 +11,10 @@ mod calls;
 mod data;
 mod endpoint;
 mod exposition;
+mod go_api;
 #[cfg(feature = "grpc")]
 mod grpc;
-mod legacy;
+mod health;
 mod load;
 mod loopback;
 mod metrics;
@@ -281,7 +282,7 @@ impl ClusterApi {
             self.refuse_in_second_cluster()?;
         }
         match endpoint {
-            Endpoint::Health => Ok(legacy::health()),
+            Endpoint::Health => Ok(health::health()),
             Endpoint::Ready => self.ready(request),
             Endpoint::HealthDetailed => Ok(self.health_detailed()),
             Endpoint::Metrics => Ok(self.metrics(request)),

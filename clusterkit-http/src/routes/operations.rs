@@ -9,7 +9,7 @@ use clusterkit_core::pause::Work;
 use clusterkit_core::platform::DesiredSize;
 use clusterkit_core::state::ClusterState;
 
-use super::legacy::NO_EPOCH;
+use super::watch::NO_EPOCH;
 use super::{ClusterApi, RouteResult, params};
 use crate::Method;
 use crate::api::v1::{

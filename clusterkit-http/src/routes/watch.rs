@@ -19,7 +19,6 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::access::Reader;
 use super::endpoint::Endpoint;
-use super::legacy::NO_EPOCH;
 use super::params::{self, accepts, etag, none_match, not_modified, prefers};
 use super::rendered::{Encoding, Rendered};
 use super::{ClusterApi, Formed, RouteResult};
@@ -27,6 +26,9 @@ use crate::api::v1::{EventDocument, EventsDocument, event_kinds};
 use crate::api::{Problem, ProblemCode};
 use crate::limit::ProcessLimit;
 use crate::server::{Request, Response};
+
+/// An epoch below that of every cluster, for watchers without a topology.
+pub(super) const NO_EPOCH: Epoch = Epoch(0);
 
 const EVENT_STREAM: &str = "text/event-stream";
 const KEEP_ALIVE: Bytes = Bytes::from_static(b": keep-alive\n\n");

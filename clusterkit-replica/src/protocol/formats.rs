@@ -37,7 +37,7 @@ const QUORUM: Quorum = Quorum {
 };
 
 fn check<T: Serialize + DeserializeOwned + Debug>(name: &str, samples: &[T]) {
-    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../clusterkit-raft/tests/golden");
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
     if let Err(violation) = check_own_golden(&directory, &format!("replica-{name}"), samples) {
         panic!("{name}: {violation}");
     }

@@ -88,8 +88,7 @@ mod tests {
     use crate::security::ca::{AboutAuthority, Replaced};
 
     fn check<T: Serialize + DeserializeOwned + Debug>(name: &str, samples: &[T]) {
-        let directory =
-            Path::new(env!("CARGO_MANIFEST_DIR")).join("../clusterkit-raft/tests/golden");
+        let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
         if let Err(violation) = check_own_golden(&directory, &format!("peer-{name}"), samples) {
             panic!("{name}: {violation}");
         }

@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 use super::*;
 
 fn check<T: Serialize + DeserializeOwned + Debug>(name: &str, record: T) {
-    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../clusterkit-raft/tests/golden");
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
     if let Err(violation) = check_own_golden(&directory, name, &[record]) {
         panic!("{name}: {violation}");
     }

@@ -1,117 +1,27 @@
-//! The endpoints of the Go releases. `api/compat.rs` defines their documents.
+//! The endpoints of the Go releases that describe the cluster. `api/compat.rs` defines their documents.
 
 use std::collections::BTreeMap;
 
 use clusterkit_core::collections::CollectTree as _;
-use clusterkit_core::id::{Epoch, PartitionId};
+use clusterkit_core::id::PartitionId;
 use clusterkit_core::node::Node;
 use clusterkit_core::topology::Topology;
 
-use super::exposition::Exposition;
 use super::params::{self, etag, none_match, not_modified};
 use super::{ClusterApi, RouteResult};
 use crate::api::compat::{
     ClusterBody, ClusterConfigDocument, ClusterDocument, ConsensusStatsDocument,
-    DetailedHealthDocument, HashConfigDocument, HealthDocument, KeyDocument, LeaderDocument,
-    MetricsDocument, NodeDocument, NodesDocument, PartitionDocument, PartitionMapDocument,
-    PartitionStatsDocument, PartitionsDocument, ReadyDocument,
+    HashConfigDocument, KeyDocument, LeaderDocument, NodeDocument, NodesDocument,
+    PartitionDocument, PartitionMapDocument, PartitionStatsDocument, PartitionsDocument,
 };
-use crate::api::v1::{PausesDocument, UnhealthyDocument};
-use crate::api::{Problem, ProblemCode, go_duration, rfc3339};
+use crate::api::{Problem, ProblemCode, rfc3339};
 use crate::server::{Request, Response};
 
 /// Largest and default number of nodes on a page.
 const NODES_PAGE_MAX: usize = 1_000;
 const NODES_PAGE_DEFAULT: usize = 50;
 
-pub(super) fn health() -> Response {
-    Response::json(
-        200,
-        &HealthDocument {
-            success: true,
-            message: String::from("healthy"),
-        },
-    )
-}
-
 impl ClusterApi {
-    pub(super) fn ready(&self, request: &Request) -> RouteResult {
-        let synced = params::flag(request, "synced")?;
-        let view = self.backend.control().map(|control| control.view());
-        let unsynced = || synced.then(|| self.backend.unsynced_because()).flatten();
-        let message = self.backend.unready_because().or_else(unsynced);
-        let state = view.as_ref().map(|view| &view.state);
-        let document = ReadyDocument {
-            ready: message.is_none(),
-            message,
-            nodes: state.map_or(0, |state| state.nodes().len()),
-            partitions: state.map_or(0, |state| state.partitions().len()),
-            valid_partitions: state.map_or(0, |state| {
-                let with_primary = state.partitions().iter().filter(|p| p.primary.is_some());
-                with_primary.count()
-            }),
-        };
-        Ok(Response::json(
-            if document.ready { 200 } else { 503 },
-            &document,
-        ))
-    }
-
-    pub(super) fn health_detailed(&self) -> Response {
-        let info = self.backend.info();
-        let control = self.backend.control();
-        let view = control.as_ref().map(|control| control.view());
-        let stats = control.as_ref().map(|control| control.stats());
-        let message = self.backend.unhealthy_because();
-        let unhealthy = (view.as_ref()).map_or_default(|view| UnhealthyDocument::all(&view.state));
-        Response::json(
-            200,
-            &DetailedHealthDocument {
-                healthy: message.is_none(),
-                node_id: info.id.to_string(),
-                node_name: info.name.to_string(),
-                is_leader: view.as_ref().is_some_and(|v| self.leadership(v).is_leader),
-                node_count: view.as_ref().map_or(0, |v| v.state.nodes().len()),
-                partition_count: view.as_ref().map_or(0, |v| v.state.partitions().len()),
-                raft_state: stats.map_or_else(|| String::from("Joining"), |stats| stats.state),
-                last_sync: rfc3339(info.last_sync),
-                uptime: go_duration(info.uptime),
-                paused: view
-                    .as_ref()
-                    .map_or_default(|view| PausesDocument::from(&*view.state).paused),
-                unhealthy_nodes: unhealthy,
-                message,
-                cluster: view
-                    .filter(|view| view.state.cluster().is_some())
-                    .map(|view| self.backend.status(&view)),
-            },
-        )
-    }
-
-    pub(super) fn metrics(&self, request: &Request) -> Response {
-        let format = Exposition::of(request);
-        if format != Exposition::Json {
-            return self.metrics_text(format);
-        }
-        let info = self.backend.info();
-        let control = self.backend.control();
-        let view = control.as_ref().map(|control| control.view());
-        let stats = control.as_ref().map(|control| control.stats());
-        Response::json(
-            200,
-            &MetricsDocument {
-                node_count: view.as_ref().map_or(0, |v| v.state.nodes().len()),
-                partition_count: view.as_ref().map_or(0, |v| v.state.partitions().len()),
-                request_count: self.request_count(),
-                error_count: self.error_count(),
-                last_sync: rfc3339(info.last_sync),
-                is_leader: view.as_ref().is_some_and(|v| self.leadership(v).is_leader),
-                raft_state: stats.map_or_else(|| String::from("Joining"), |stats| stats.state),
-                uptime_seconds: info.uptime.as_secs(),
-            },
-        )
-    }
-
     pub(super) fn cluster(&self, request: &Request) -> RouteResult {
         let view = self.formed()?.view;
         let topology = &view.topology;
@@ -303,6 +213,3 @@ fn count(per_node: &mut BTreeMap<String, usize>, node: &Node) {
         *counted += 1;
     }
 }
-
-/// An epoch below that of every cluster, for watchers without a topology.
-pub(super) const NO_EPOCH: Epoch = Epoch(0);
