@@ -14,7 +14,7 @@ use crate::harness::View;
 
 /// Checks that every node has its share of replicas and primaries by weight and zone, and that a new
 /// plan would change nothing.
-pub(crate) fn balanced(view: &View) -> anyhow::Result<()> {
+pub fn balanced(view: &View) -> anyhow::Result<()> {
     let input = input(view, view)?;
     let shares = shares(&input)?;
     for (id, share) in view.nodes.keys().zip(&shares.nodes) {
@@ -53,7 +53,7 @@ pub(crate) fn balanced(view: &View) -> anyhow::Result<()> {
 
 /// Returns the smallest number of new replicas that lead from the rows of `before` to a balanced
 /// placement on the nodes of `after`. A certificate proves the number and is checked here.
-pub(crate) fn minimum(before: &View, after: &View) -> anyhow::Result<usize> {
+pub fn minimum(before: &View, after: &View) -> anyhow::Result<usize> {
     Ok(prove(&input(before, after)?)?.moves as usize)
 }
 

@@ -10,17 +10,17 @@ use anyhow::{Context, bail, ensure};
 use clap::{Args, ValueEnum};
 use clusterkit_base::clock::Stopwatch;
 use console::style;
+use xtask::harness::{ControlPlane, Etcd, ProgramArgs};
+use xtask::skipped::{Skipped, needs};
+use xtask::times::human;
+use xtask::workspace::{self, PYTEST, run_command};
 use xtask_launcher::command;
 use xtask_launcher::suite::{self, MIGRATED, OUTSIDE, Tests};
 
 use crate::clippy_build::{cargo_as_clippy, deny_warnings};
-use crate::harness::{ControlPlane, Etcd, ProgramArgs};
 use crate::migrate::converter_cargo;
 use crate::platforms::target::Target;
 use crate::platforms::{dist, emulated};
-use crate::skipped::{Skipped, needs};
-use crate::times::human;
-use crate::workspace::{self, PYTEST, run_command};
 use crate::{compat, dev, features, packages, tidy, weight};
 use summary::{Incomplete, Report, summarize};
 

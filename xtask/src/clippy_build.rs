@@ -4,8 +4,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::Context;
-
-use crate::workspace::{cargo, run_command};
+use xtask::workspace::{cargo, run_command};
 
 /// Runs a command of cargo, which fails if it prints a warning about the workspace.
 pub(crate) fn deny_warnings(command: &mut Command) -> anyhow::Result<()> {

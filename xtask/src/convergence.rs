@@ -12,7 +12,7 @@ use crate::harness::{Movement, PartitionRow, View};
 
 /// Checks that all views are equal and show a fully recovered cluster with exactly the nodes
 /// `expected`.
-pub(crate) fn healed(views: &BTreeMap<String, View>, expected: &[String]) -> anyhow::Result<()> {
+pub fn healed(views: &BTreeMap<String, View>, expected: &[String]) -> anyhow::Result<()> {
     let expected: BTreeSet<&str> = expected.iter().map(String::as_str).collect();
     let asked: BTreeSet<&str> = views.keys().map(String::as_str).collect();
     ensure!(
@@ -28,7 +28,7 @@ pub(crate) fn healed(views: &BTreeMap<String, View>, expected: &[String]) -> any
 }
 
 /// Checks that every node sees the same topology at the same epoch.
-pub(crate) fn agreed(views: &BTreeMap<String, View>) -> anyhow::Result<()> {
+pub fn agreed(views: &BTreeMap<String, View>) -> anyhow::Result<()> {
     let Some((first, view)) = views.first_key_value() else {
         bail!("no node shows a topology");
     };
@@ -72,7 +72,7 @@ pub(crate) fn agreed(views: &BTreeMap<String, View>) -> anyhow::Result<()> {
 
 /// Checks that every partition has a primary and all its replicas, in sync and on different live nodes, and that no
 /// move is in progress.
-pub(crate) fn whole(view: &View, expected: &BTreeSet<&str>) -> anyhow::Result<()> {
+pub fn whole(view: &View, expected: &BTreeSet<&str>) -> anyhow::Result<()> {
     let active = view.active();
     ensure!(
         active == *expected,
@@ -122,7 +122,7 @@ pub(crate) fn whole(view: &View, expected: &BTreeSet<&str>) -> anyhow::Result<()
 /// Checks that the cluster copied no more replicas than necessary, and returns their number. The plans must prove their
 /// minimum. Their sum must be the smallest number of transfers that leads from `before` to a balanced placement on the
 /// nodes of `after`.
-pub(crate) fn moved_the_minimum(
+pub fn moved_the_minimum(
     before: &View,
     after: &View,
     movement: &Movement,
@@ -149,7 +149,7 @@ pub(crate) fn moved_the_minimum(
 
 /// Returns the number of in-sync replicas on the right nodes, and the number that there should be. This shows the
 /// progress of the recovery. Replicas beyond a node's share by weight do not count.
-pub(crate) fn replicas_in_place(view: &View, expected: &[String]) -> (usize, usize) {
+pub fn replicas_in_place(view: &View, expected: &[String]) -> (usize, usize) {
     let nodes = expected.len().max(1);
     let wanted = view.partitions.len() * view.replication_factor.min(nodes);
     let weight = |id: &String| view.nodes.get(id).map_or(1, |node| node.weight as usize);
@@ -168,7 +168,7 @@ pub(crate) fn replicas_in_place(view: &View, expected: &[String]) -> (usize, usi
 }
 
 /// Checks that every partition has a live primary, even if the cluster has not fully recovered.
-pub(crate) fn served(view: &View, dead: &str) -> anyhow::Result<()> {
+pub fn served(view: &View, dead: &str) -> anyhow::Result<()> {
     let active = view.active();
     for (partition, row) in view.partitions.iter().enumerate() {
         match &row.primary {
@@ -183,7 +183,7 @@ pub(crate) fn served(view: &View, dead: &str) -> anyhow::Result<()> {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
+pub mod tests {
     use clusterkit_http::api::v1::PlanDocument;
 
     use super::*;
@@ -191,7 +191,7 @@ pub(crate) mod tests {
 
     /// Returns a view with the active nodes `nodes`. Each partition has the given holders, the
     /// primary first.
-    pub(crate) fn view(nodes: &[&str], partitions: &[&[&str]]) -> View {
+    pub fn view(nodes: &[&str], partitions: &[&[&str]]) -> View {
         let node = |id: &&str| {
             let row = NodeRow {
                 status: "active".into(),

@@ -11,12 +11,11 @@ use anyhow::{Context, anyhow, ensure};
 use clap::{Args, ValueEnum};
 use clusterkit_base::clock::Stopwatch;
 use serde_json::Value;
-
-use crate::harness::{ControlPlane, Etcd, ProgramArgs};
-use crate::kv::Records;
-use crate::os::{self, Signal};
-use crate::runtime;
-use crate::skew::{self, Skew};
+use xtask::harness::{ControlPlane, Etcd, ProgramArgs};
+use xtask::kv::Records;
+use xtask::os::{self, Signal};
+use xtask::runtime;
+use xtask::skew::{self, Skew};
 
 /// The base port of the clusters that [`check_three_nodes`] starts: above those of a developer's own cluster.
 const CHECK_PORT: u16 = 28_200;
@@ -175,7 +174,7 @@ pub(crate) fn check(control_plane: ControlPlane) -> anyhow::Result<()> {
     let cli = build("clusterkit")?;
     // Built here, so that compiling does not count against the timeout.
     build("kv")?;
-    let mut xtask = crate::workspace::cargo();
+    let mut xtask = xtask::workspace::cargo();
     check_three_nodes(&cli, xtask.arg("xtask"), control_plane, None)
 }
 

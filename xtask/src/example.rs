@@ -18,12 +18,11 @@ use futures_util::StreamExt;
 use futures_util::stream;
 use serde_json::{Value, json};
 use tokio::time::sleep;
+use xtask::harness::{Cluster, NodeArgs, ProgramArgs};
+use xtask::times::{human, percentile};
+use xtask::{convergence, runtime, ui};
 
 use self::copies_client::{CopiesClient, Mode};
-use crate::bench::percentile;
-use crate::harness::{Cluster, NodeArgs, ProgramArgs};
-use crate::times::human;
-use crate::{convergence, runtime, ui};
 
 /// Timeout for one message.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);

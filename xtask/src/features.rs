@@ -4,9 +4,9 @@
 
 use anyhow::ensure;
 use serde_json::Value;
+use xtask::workspace::{cargo, metadata};
 
 use crate::clippy_build::deny_warnings;
-use crate::workspace::{cargo, metadata};
 
 pub(crate) fn check() -> anyhow::Result<()> {
     let mut failed = Vec::new();

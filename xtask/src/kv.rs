@@ -20,24 +20,24 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_000);
 
 /// The records of a running cluster.
 #[derive(Debug)]
-pub(crate) struct Records {
+pub struct Records {
     client: Client,
     http: HttpClient,
 }
 
 /// The response of a primary to an accepted write.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Acceptance {
+pub struct Acceptance {
     /// The node.
-    pub(crate) node: String,
+    pub node: String,
     /// The partition of the key.
-    pub(crate) partition: u64,
+    pub partition: u64,
     /// The epoch of the partition for which the write was accepted.
-    pub(crate) epoch: u64,
+    pub epoch: u64,
     /// The number of the write within that epoch.
-    pub(crate) seq: u64,
+    pub seq: u64,
     /// The epoch of the ownership token at the time of the acknowledgement.
-    pub(crate) token: u64,
+    pub token: u64,
 }
 
 impl Acceptance {
@@ -55,7 +55,7 @@ impl Acceptance {
 
 impl Records {
     /// Connects to the cluster through any of `seeds`.
-    pub(crate) async fn connect(seeds: &[String]) -> anyhow::Result<Self> {
+    pub async fn connect(seeds: &[String]) -> anyhow::Result<Self> {
         let client = Client::connect(seeds.iter().map(String::as_str))
             .await
             .with_context(|| format!("cannot connect through {}", seeds.join(", ")))?;
@@ -66,7 +66,7 @@ impl Records {
     }
 
     /// Connects to a secured cluster over `network`.
-    pub(crate) async fn connect_over(
+    pub async fn connect_over(
         network: Arc<dyn Network>,
         token: &Token,
         seeds: &[String],
@@ -81,12 +81,7 @@ impl Records {
     }
 
     /// Writes a record. `Ok` means that the write is acknowledged.
-    pub(crate) async fn put(
-        &self,
-        key: &str,
-        value: &[u8],
-        timeout: Duration,
-    ) -> anyhow::Result<()> {
+    pub async fn put(&self, key: &str, value: &[u8], timeout: Duration) -> anyhow::Result<()> {
         let document = json!({"key": key, "value": encode(value)});
         self.client
             .call(key.as_bytes())
@@ -99,7 +94,7 @@ impl Records {
 
     /// Writes a record directly to its primary, with the epoch of the topology that the client
     /// used. Other nodes refuse the write. Returns the accepting node and the version.
-    pub(crate) async fn write(
+    pub async fn write(
         &self,
         key: &str,
         value: &[u8],
@@ -134,11 +129,7 @@ impl Records {
     }
 
     /// Reads a record. `None` means that it does not exist.
-    pub(crate) async fn get(
-        &self,
-        key: &str,
-        timeout: Duration,
-    ) -> anyhow::Result<Option<Vec<u8>>> {
+    pub async fn get(&self, key: &str, timeout: Duration) -> anyhow::Result<Option<Vec<u8>>> {
         let found = self
             .client
             .call(key.as_bytes())
@@ -172,7 +163,7 @@ impl Records {
     }
 
     /// Returns the partition of `key` and its primary in the topology of this client.
-    pub(crate) fn locate(&self, key: &str) -> (usize, Option<String>) {
+    pub fn locate(&self, key: &str) -> (usize, Option<String>) {
         let topology = self.client.topology();
         let partition = topology.partition(key.as_bytes());
         (
@@ -184,7 +175,7 @@ impl Records {
 
 /// Returns `value` as text: with the prefix `t` if it is text, otherwise in hexadecimal with the
 /// prefix `x`.
-pub(crate) fn encode(value: &[u8]) -> String {
+pub fn encode(value: &[u8]) -> String {
     match std::str::from_utf8(value) {
         Ok(text) => format!("t{text}"),
         Err(_) => {
@@ -201,7 +192,7 @@ pub(crate) fn encode(value: &[u8]) -> String {
 }
 
 /// Returns the bytes for a text from [`encode`].
-pub(crate) fn decode(text: &str) -> anyhow::Result<Vec<u8>> {
+pub fn decode(text: &str) -> anyhow::Result<Vec<u8>> {
     match text.split_at_checked(1) {
         Some(("t", text)) => Ok(text.as_bytes().to_vec()),
         Some(("x", digits)) => {

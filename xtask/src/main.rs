@@ -9,40 +9,30 @@
     reason = "a command-line program talks to its terminal"
 )]
 
-mod balance;
 mod bench;
 mod check;
 mod clippy_build;
 mod compat;
-mod convergence;
 mod demo;
 mod dev;
 mod draw;
 mod example;
 mod features;
-mod harness;
-mod kv;
 mod migrate;
-mod os;
 mod packages;
 mod picture;
 mod place;
 mod platforms;
 mod release;
-mod runtime;
 mod scenarios;
 mod sim;
-mod skew;
-mod skipped;
 mod tidy;
-mod times;
-mod ui;
 mod weight;
-mod workspace;
 
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
+use xtask::runtime;
 
 /// Development tasks of ClusterKit.
 #[derive(Parser)]
@@ -108,17 +98,10 @@ fn main() -> ExitCode {
     };
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("{} {error:#}", console::style("error:").red().bold());
-            // The exit code that shells report for a program that SIGINT ended.
-            let code = if error.is::<runtime::Interrupted>() {
-                130
-            } else if error.is::<place::Malformed>() {
-                2
-            } else {
-                1
-            };
-            ExitCode::from(code)
+        Err(error) if error.is::<place::Malformed>() => {
+            runtime::report(&error);
+            ExitCode::from(2)
         }
+        Err(error) => runtime::report(&error),
     }
 }

@@ -9,9 +9,8 @@ use std::process::Command;
 
 use anyhow::{Context, ensure};
 use clap::Args;
-
-use crate::harness::{FORMAT_1_RELEASE, check_out};
-use crate::workspace::{cargo, root};
+use xtask::harness::{FORMAT_1_RELEASE, check_out};
+use xtask::workspace::{cargo, root};
 
 /// The options of `cargo xtask migrate`.
 #[derive(Args)]

@@ -4,7 +4,7 @@ use std::io;
 use std::process::Command;
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Signal {
+pub enum Signal {
     Terminate,
     Kill,
     Stop,
@@ -12,7 +12,7 @@ pub(crate) enum Signal {
 }
 
 #[cfg(unix)]
-pub(crate) fn send(pid: u32, signal: Signal) -> anyhow::Result<()> {
+pub fn send(pid: u32, signal: Signal) -> anyhow::Result<()> {
     use anyhow::Context as _;
     use nix::sys::signal::{SIGCONT, SIGKILL, SIGSTOP, SIGTERM, kill};
     let signal = match signal {
@@ -26,13 +26,13 @@ pub(crate) fn send(pid: u32, signal: Signal) -> anyhow::Result<()> {
 }
 
 #[cfg(windows)]
-pub(crate) fn send(pid: u32, signal: Signal) -> anyhow::Result<()> {
+pub fn send(pid: u32, signal: Signal) -> anyhow::Result<()> {
     let reason = format!("cannot send {signal:?} to {pid}: signals need Unix");
     Err(crate::skipped::Skipped(reason).into())
 }
 
 /// Keeps Ctrl-C in the terminal from the process of `command`.
-pub(crate) fn in_own_process_group(command: &mut Command) -> &mut Command {
+pub fn in_own_process_group(command: &mut Command) -> &mut Command {
     #[cfg(unix)]
     return std::os::unix::process::CommandExt::process_group(command, 0);
     #[cfg(windows)]
@@ -44,7 +44,7 @@ pub(crate) fn in_own_process_group(command: &mut Command) -> &mut Command {
 
 /// Starts to catch the signals that end xtask. The future returns the name of the first one.
 #[cfg(unix)]
-pub(crate) fn stop_signal() -> io::Result<impl Future<Output = &'static str>> {
+pub fn stop_signal() -> io::Result<impl Future<Output = &'static str>> {
     use tokio::signal::unix::{SignalKind, signal};
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
@@ -59,7 +59,7 @@ pub(crate) fn stop_signal() -> io::Result<impl Future<Output = &'static str>> {
 }
 
 #[cfg(windows)]
-pub(crate) fn stop_signal() -> io::Result<impl Future<Output = &'static str>> {
+pub fn stop_signal() -> io::Result<impl Future<Output = &'static str>> {
     let mut interrupt = tokio::signal::windows::ctrl_c()?;
     Ok(async move {
         interrupt.recv().await;

@@ -7,9 +7,10 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+use xtask::harness::ControlPlane;
+use xtask::workspace::{self, root, run_command};
+
 use crate::dev::check_three_nodes;
-use crate::harness::ControlPlane;
-use crate::workspace::{self, root, run_command};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const CLI: &str = "clusterkit-cli";

@@ -6,8 +6,7 @@
 use std::collections::BTreeSet;
 
 use console::{Color, style};
-
-use crate::harness::{PartitionRow, View};
+use xtask::harness::{PartitionRow, View};
 
 const COLORS: [Color; 6] = [
     Color::Cyan,
@@ -177,8 +176,9 @@ fn counts(view: &View, id: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use xtask::convergence::tests::view;
+
     use super::*;
-    use crate::convergence::tests::view;
 
     #[test]
     fn a_cell_shows_the_role() {

@@ -4,6 +4,7 @@
 //! started.
 
 use std::fmt;
+use std::process::ExitCode;
 
 use anyhow::Context;
 
@@ -11,7 +12,7 @@ use crate::os;
 
 /// A signal stopped the program: Ctrl-C, SIGTERM or a closed terminal.
 #[derive(Debug)]
-pub(crate) struct Interrupted(&'static str);
+pub struct Interrupted(&'static str);
 
 impl fmt::Display for Interrupted {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -22,7 +23,7 @@ impl fmt::Display for Interrupted {
 impl std::error::Error for Interrupted {}
 
 /// Runs `task`. If a signal comes first, drops the task and returns [`Interrupted`].
-pub(crate) fn run<F, T>(task: F) -> anyhow::Result<T>
+pub fn run<F, T>(task: F) -> anyhow::Result<T>
 where
     F: Future<Output = anyhow::Result<T>>,
 {
@@ -38,4 +39,15 @@ where
             name = stop_signal => Err(Interrupted(name).into()),
         }
     })
+}
+
+/// Prints the `error` that ends the program, and returns its exit code.
+pub fn report(error: &anyhow::Error) -> ExitCode {
+    eprintln!("{} {error:#}", console::style("error:").red().bold());
+    if error.is::<Interrupted>() {
+        // What shells report for a program that SIGINT ended.
+        ExitCode::from(130)
+    } else {
+        ExitCode::FAILURE
+    }
 }

@@ -4,8 +4,7 @@
 //! `cargo xtask sim --help`, and so that `tidy` can check the commands in documents.
 
 use clap::Args;
-
-use crate::workspace::run_command;
+use xtask::workspace::run_command;
 
 /// Options of `cargo xtask sim`.
 #[derive(Args)]

@@ -20,17 +20,17 @@ const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The load of the busiest node over the mean, at which the cluster counts as balanced.
-pub(crate) const BALANCED: f64 = 1.15;
+pub const BALANCED: f64 = 1.15;
 const BALANCE_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// The variables with which nodes balance within seconds.
-pub(crate) const OPTIONS: [(&str, &str); 2] = [
+pub const OPTIONS: [(&str, &str); 2] = [
     ("CLUSTERKIT_LOAD_INTERVAL_MS", "1000"),
     ("CLUSTERKIT_HOT_KEY_NAMES", "true"),
 ];
 
 /// Writers that each write one key at a constant rate. Dropping this value stops them.
-pub(crate) struct Skew {
+pub struct Skew {
     records: Arc<Records>,
     keys: Vec<String>,
     is_over: Arc<AtomicBool>,
@@ -39,7 +39,7 @@ pub(crate) struct Skew {
 
 impl Skew {
     /// Starts to write keys whose primary is `node`.
-    pub(crate) fn start(records: &Arc<Records>, node: &str) -> Self {
+    pub fn start(records: &Arc<Records>, node: &str) -> Self {
         let mut partitions = BTreeSet::new();
         let is_new_there = |key: &String| {
             let (partition, primary) = records.locate(key);
@@ -71,7 +71,7 @@ impl Skew {
     }
 
     /// Returns the load of the busiest of `nodes` nodes over the mean. It follows from the topology alone.
-    pub(crate) fn imbalance(&self, nodes: usize) -> f64 {
+    pub fn imbalance(&self, nodes: usize) -> f64 {
         let mut keys = BTreeMap::<_, usize>::new();
         for key in &self.keys {
             *keys.entry(self.records.locate(key).1).or_default() += 1;
@@ -80,7 +80,7 @@ impl Skew {
     }
 
     /// Turns balancing on, and waits until it has spread the keys.
-    pub(crate) async fn balance(&self, cluster: &mut Cluster) -> anyhow::Result<()> {
+    pub async fn balance(&self, cluster: &mut Cluster) -> anyhow::Result<()> {
         cluster.set_balancing("primaries").await?;
         let is_balanced = async |cluster: &Cluster| {
             let imbalance = self.imbalance(cluster.up().len());
@@ -92,7 +92,7 @@ impl Skew {
     }
 
     /// Stops the writers. Checks that no write has failed, and that each key has its last value. Returns their number.
-    pub(crate) async fn finish(mut self) -> anyhow::Result<u64> {
+    pub async fn finish(mut self) -> anyhow::Result<u64> {
         self.is_over.store(true, Ordering::Relaxed);
         let mut writes = 0;
         while let Some(ended) = self.writers.join_next().await {

@@ -7,7 +7,7 @@ use xtask_launcher::works;
 
 /// The error of a step that cannot run on this machine, with the reason. It is a failure only with `--deny-skips`.
 #[derive(Debug)]
-pub(crate) struct Skipped(pub(crate) String);
+pub struct Skipped(pub String);
 
 impl fmt::Display for Skipped {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -18,7 +18,7 @@ impl fmt::Display for Skipped {
 impl std::error::Error for Skipped {}
 
 /// Skips the step unless the command `probe` succeeds.
-pub(crate) fn needs(probe: &str) -> anyhow::Result<()> {
+pub fn needs(probe: &str) -> anyhow::Result<()> {
     ensure!(
         works(probe),
         Skipped(format!("`{probe}` does not work here"))

@@ -6,7 +6,7 @@ use clusterkit_base::clock::wall;
 use jiff::{SignedDuration, Unit};
 
 /// Returns the CPU time of this process and of its children that have ended. Windows does not sum that up.
-pub(crate) fn cpu_time() -> Option<Duration> {
+pub fn cpu_time() -> Option<Duration> {
     #[cfg(unix)]
     {
         use nix::sys::resource::{UsageWho, getrusage};
@@ -23,12 +23,20 @@ pub(crate) fn cpu_time() -> Option<Duration> {
 }
 
 /// Returns a short number that changes from run to run.
-pub(crate) fn seed_of_now() -> u64 {
+pub fn seed_of_now() -> u64 {
     wall().0 / 1_000 % 1_000_000
 }
 
+/// Returns the smallest of `times` that is not exceeded by `percent` of them (nearest rank).
+pub fn percentile(times: &[Duration], percent: usize) -> Option<Duration> {
+    let mut sorted = times.to_vec();
+    sorted.sort_unstable();
+    let rank = (sorted.len() * percent).div_ceil(100).max(1);
+    sorted.get(rank - 1).copied()
+}
+
 /// Formats a duration for humans: `38ms`, `1s 426ms`, `3m 7s`.
-pub(crate) fn human(took: Duration) -> String {
+pub fn human(took: Duration) -> String {
     let smallest = match took.as_millis() {
         0 => Unit::Microsecond,
         1..60_000 => Unit::Millisecond,

@@ -9,12 +9,12 @@ use console::{Term, style};
 use indicatif::{ProgressBar, ProgressStyle};
 
 /// Returns true if standard output supports colours and pictures.
-pub(crate) fn is_terminal() -> bool {
+pub fn is_terminal() -> bool {
     Term::stdout().is_term() && console::colors_enabled()
 }
 
 /// Returns the width of standard output in columns.
-pub(crate) fn columns() -> usize {
+pub fn columns() -> usize {
     let (_, columns) = Term::stdout().size();
     if Term::stdout().is_term() {
         usize::from(columns)
@@ -24,17 +24,17 @@ pub(crate) fn columns() -> usize {
 }
 
 /// Prints the headline of a step.
-pub(crate) fn headline(text: &str) {
+pub fn headline(text: &str) {
     println!("\n{}", style(text).bold().cyan());
 }
 
 /// Prints one line about an event.
-pub(crate) fn say(text: &str) {
+pub fn say(text: &str) {
     println!("  {text}");
 }
 
 /// Returns a progress bar for `total` items.
-pub(crate) fn bar(what: &'static str, total: u64) -> ProgressBar {
+pub fn bar(what: &'static str, total: u64) -> ProgressBar {
     let template = "  {msg:<28} [{bar:40}] {human_pos}/{human_len} {elapsed}";
     let look = ProgressStyle::with_template(template)
         .unwrap_or_else(|_| ProgressStyle::default_bar())
@@ -45,7 +45,7 @@ pub(crate) fn bar(what: &'static str, total: u64) -> ProgressBar {
 }
 
 /// Returns a line that shows what the program waits for.
-pub(crate) fn spinner(what: String) -> ProgressBar {
+pub fn spinner(what: String) -> ProgressBar {
     let look = ProgressStyle::with_template("  {spinner} {msg} ({elapsed})")
         .unwrap_or_else(|_| ProgressStyle::default_spinner());
     let spinner = ProgressBar::new_spinner().with_style(look);
@@ -56,7 +56,7 @@ pub(crate) fn spinner(what: String) -> ProgressBar {
 
 /// Formats rows as a table. The first row is the header. All columns except the first are
 /// right-aligned.
-pub(crate) fn table(rows: &[Vec<String>]) -> String {
+pub fn table(rows: &[Vec<String>]) -> String {
     let mut table = Table::new();
     table.load_style(TableStyle::new().header_separator(LineStyle::none().fill('-')));
     if let [header, body @ ..] = rows {

@@ -10,10 +10,9 @@ use std::process::Command;
 
 use anyhow::{Context, bail, ensure};
 use clap::Args;
-
-use crate::harness::{build_example, installed};
-use crate::skipped::Skipped;
-use crate::workspace::{cargo, metadata, output_of, root};
+use xtask::harness::{build_example, installed};
+use xtask::skipped::Skipped;
+use xtask::workspace::{cargo, metadata, output_of, root};
 
 const BUDGETS: &str = "xtask/budgets.txt";
 

@@ -5,29 +5,29 @@ use std::process::Command;
 
 use anyhow::{Context, ensure};
 use serde_json::Value;
-pub(crate) use xtask_launcher::{cargo, root};
+pub use xtask_launcher::{cargo, root};
 
 /// The command line of pytest, with which it leaves no files in the workspace.
-pub(crate) const PYTEST: &str = "python3 -B -m pytest -q -p no:cacheprovider";
+pub const PYTEST: &str = "python3 -B -m pytest -q -p no:cacheprovider";
 
 /// Runs `command` in the root of the workspace, with its output on the terminal.
-pub(crate) fn run_command(command: &mut Command) -> anyhow::Result<()> {
+pub fn run_command(command: &mut Command) -> anyhow::Result<()> {
     Ok(xtask_launcher::run_command(command)?)
 }
 
 /// Returns what `cargo metadata` says about the members of the workspace.
-pub(crate) fn metadata() -> anyhow::Result<Value> {
+pub fn metadata() -> anyhow::Result<Value> {
     let output = cargo_output(&["metadata", "--no-deps", "--format-version", "1", "--locked"])?;
     serde_json::from_str(&output).context("cargo metadata wrote no JSON")
 }
 
 /// Runs cargo in the root of the workspace, and returns its output.
-pub(crate) fn cargo_output(args: &[&str]) -> anyhow::Result<String> {
+pub fn cargo_output(args: &[&str]) -> anyhow::Result<String> {
     output_of(cargo().args(args).current_dir(root()?))
 }
 
 /// Runs `command`, and returns its output.
-pub(crate) fn output_of(command: &mut Command) -> anyhow::Result<String> {
+pub fn output_of(command: &mut Command) -> anyhow::Result<String> {
     let output = command.output();
     let output = output.with_context(|| format!("cannot run {command:?}"))?;
     let errors = String::from_utf8_lossy(&output.stderr);
@@ -37,7 +37,7 @@ pub(crate) fn output_of(command: &mut Command) -> anyhow::Result<String> {
 
 /// The set of files to list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Files {
+pub enum Files {
     /// Files that git tracks.
     Tracked,
     /// Also new files that git does not ignore.
@@ -45,7 +45,7 @@ pub(crate) enum Files {
 }
 
 /// Lists the files of the repository as git knows them. Without git, lists all files.
-pub(crate) fn files(root: &Path, which: Files) -> anyhow::Result<Vec<String>> {
+pub fn files(root: &Path, which: Files) -> anyhow::Result<Vec<String>> {
     let mut command = Command::new("git");
     command.args(["ls-files", "-z", "--cached"]);
     if which == Files::NotIgnored {
@@ -67,7 +67,7 @@ pub(crate) fn files(root: &Path, which: Files) -> anyhow::Result<Vec<String>> {
 }
 
 /// Lists the files below `root` in order, without those of builds, git and nodes.
-pub(crate) fn walk(root: &Path) -> anyhow::Result<Vec<String>> {
+pub fn walk(root: &Path) -> anyhow::Result<Vec<String>> {
     let mut found = Vec::new();
     walk_below(root, root, &mut found)?;
     found.sort();

@@ -162,7 +162,7 @@ async fn leave(node: ClusterKit) {
     }
 }
 
-/// `cargo xtask bench failover` reads this line.
+/// Logs the changes of the partitions that this node holds.
 async fn log_partition_change(change: PartitionChange) -> clusterkit::hooks::HookResult {
     if change.local {
         tracing::debug!(

@@ -6,10 +6,9 @@ use std::time::Duration;
 
 use clusterkit_base::clock::Stopwatch;
 use console::style;
-
-use crate::skipped::Skipped;
-use crate::times::{cpu_time, human};
-use crate::workspace::{metadata, walk};
+use xtask::skipped::Skipped;
+use xtask::times::{cpu_time, human};
+use xtask::workspace::{metadata, walk};
 
 /// A step that has run.
 pub(super) struct Report {

@@ -5,8 +5,7 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, ensure};
-
-use crate::workspace::walk;
+use xtask::workspace::walk;
 
 /// The texts of files, by their paths.
 pub(super) type Files = BTreeMap<String, String>;

@@ -13,9 +13,9 @@ mod steps;
 use std::fs;
 
 use anyhow::anyhow;
+use xtask::harness::{PREVIOUS_RELEASE, check_out};
+use xtask::workspace::root;
 
-use crate::harness::{PREVIOUS_RELEASE, check_out};
-use crate::workspace::root;
 use steps::UpgradeSteps;
 
 /// The pages for those who change ClusterKit. They promise nothing to users.

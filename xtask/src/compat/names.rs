@@ -162,8 +162,9 @@ fn is_metric(text: &str, after: &[&str]) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use xtask::workspace::root;
+
     use super::*;
-    use crate::workspace::root;
 
     fn names(package: &'static str, text: &str) -> BTreeSet<Name> {
         let source = Source {

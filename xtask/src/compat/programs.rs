@@ -5,14 +5,14 @@
 use std::path::Path;
 
 use anyhow::Context;
+use xtask::harness::ProgramArgs;
+use xtask::skipped::needs;
+use xtask::workspace::{PYTEST, run_command};
 use xtask_launcher::command;
 use xtask_launcher::suite::FEATURES;
 
 use super::files::{Files, mirror, read};
 use super::steps::{HEADING, UpgradeSteps};
-use crate::harness::ProgramArgs;
-use crate::skipped::needs;
-use crate::workspace::{PYTEST, run_command};
 
 const VARIABLE: &str = "RELEASED_MANUAL";
 /// The folder with the sources that `clusterkit new` writes.

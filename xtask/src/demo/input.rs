@@ -3,8 +3,7 @@
 use std::path::Path;
 
 use anyhow::{Context, ensure};
-
-use crate::workspace::{Files, files, root};
+use xtask::workspace::{Files, files, root};
 
 /// The records to load.
 #[derive(Debug)]

@@ -12,12 +12,13 @@ use std::time::Duration;
 use anyhow::Context;
 use clap::Args;
 use console::style;
+use xtask::harness::{Cluster, NodeArgs, ProgramArgs, View};
+use xtask::kv::Records;
+use xtask::runtime;
+use xtask::times::human;
+use xtask::ui::{self, headline, say};
 
-use crate::harness::{Cluster, NodeArgs, ProgramArgs, View};
-use crate::kv::Records;
-use crate::times::human;
-use crate::ui::{self, headline, say};
-use crate::{picture, runtime};
+use crate::picture;
 use input::Input;
 
 /// Options of `cargo xtask demo`.

@@ -9,13 +9,14 @@ use anyhow::{Context, bail, ensure};
 use clusterkit_base::clock::Stopwatch;
 use console::style;
 use futures_util::{StreamExt, stream};
+use xtask::convergence;
+use xtask::harness::{Cluster, Mark, View};
+use xtask::kv::Records;
+use xtask::times::human;
+use xtask::ui::{self, headline, say};
 
 use super::Demo;
-use crate::harness::{Cluster, Mark, View};
-use crate::kv::Records;
-use crate::times::human;
-use crate::ui::{self, headline, say};
-use crate::{convergence, picture};
+use crate::picture;
 
 /// Timeout for the recovery after a step.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);

@@ -11,8 +11,7 @@ use std::path::Path;
 
 use anyhow::{Context, bail};
 use clap::Args;
-
-use crate::workspace::root;
+use xtask::workspace::root;
 
 /// Directory of the pictures.
 const DIRECTORY: &str = "docs/img";

@@ -24,7 +24,7 @@ const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
 
 /// A browser with one page.
 #[derive(Debug)]
-pub(crate) struct Browser {
+pub struct Browser {
     http: HttpClient,
     /// The address of `chromedriver`.
     address: String,
@@ -35,7 +35,7 @@ pub(crate) struct Browser {
 
 impl Browser {
     /// Starts a browser that opens `url`. Its log is in `directory`.
-    pub(crate) async fn open(directory: &Path, url: &str) -> anyhow::Result<Self> {
+    pub async fn open(directory: &Path, url: &str) -> anyhow::Result<Self> {
         let mut ports = Ports::default();
         let port = ports.reserve()?;
         let options = SpawnOptions {
@@ -79,7 +79,7 @@ impl Browser {
     }
 
     /// Opens the page again, and runs `script` before its own scripts.
-    pub(crate) async fn reopen_after(&self, script: &str) -> anyhow::Result<()> {
+    pub async fn reopen_after(&self, script: &str) -> anyhow::Result<()> {
         let command = "Page.addScriptToEvaluateOnNewDocument";
         let body = json!({"cmd": command, "params": {"source": script}});
         self.session_call(Method::Post, "/goog/cdp/execute", &body)
@@ -90,21 +90,21 @@ impl Browser {
     }
 
     /// Runs `script` in the page, and returns its result.
-    pub(crate) async fn run(&self, script: &str, args: &[&str]) -> anyhow::Result<Value> {
+    pub async fn run(&self, script: &str, args: &[&str]) -> anyhow::Result<Value> {
         let script = json!({"script": script, "args": args});
         self.session_call(Method::Post, "/execute/sync", &script)
             .await
     }
 
     /// Returns the text of the element that `selector` (CSS) finds.
-    pub(crate) async fn text(&self, selector: &str) -> anyhow::Result<String> {
+    pub async fn text(&self, selector: &str) -> anyhow::Result<String> {
         let script = "return document.querySelector(arguments[0])?.textContent ?? ''";
         let text = self.run(script, &[selector]).await?;
         Ok(text.as_str().unwrap_or_default().to_owned())
     }
 
     /// Emulates a phone in dark mode.
-    pub(crate) async fn emulate_phone(&self) -> anyhow::Result<()> {
+    pub async fn emulate_phone(&self) -> anyhow::Result<()> {
         let size = json!({"width": 390, "height": 844, "deviceScaleFactor": 1, "mobile": true});
         let dark = json!({"features": [{"name": "prefers-color-scheme", "value": "dark"}]});
         for (command, params) in [
@@ -119,7 +119,7 @@ impl Browser {
     }
 
     /// Returns the width of the page, and the colour of its background.
-    pub(crate) async fn look(&self) -> anyhow::Result<(u64, String)> {
+    pub async fn look(&self) -> anyhow::Result<(u64, String)> {
         let script = "return [document.documentElement.scrollWidth, getComputedStyle(document.documentElement).backgroundColor]";
         let seen = self.run(script, &[]).await?;
         let colour = seen[1].as_str().unwrap_or_default().to_owned();
@@ -127,7 +127,7 @@ impl Browser {
     }
 
     /// Clicks the button with `text` within the element `part`.
-    pub(crate) async fn click(&self, part: &str, text: &str) -> anyhow::Result<()> {
+    pub async fn click(&self, part: &str, text: &str) -> anyhow::Result<()> {
         let watch = Stopwatch::start();
         loop {
             let clicked = self.click_once(part, text).await;
@@ -153,7 +153,7 @@ impl Browser {
     }
 
     /// Presses one key after the other, wherever the focus is.
-    pub(crate) async fn press(&self, keys: &str) -> anyhow::Result<()> {
+    pub async fn press(&self, keys: &str) -> anyhow::Result<()> {
         let stroke = |key| ["keyDown", "keyUp"].map(|it| json!({"type": it, "value": key}));
         let strokes: Vec<Value> = keys.chars().flat_map(stroke).collect();
         let actions = json!({"actions": [{"type": "key", "id": "keyboard", "actions": strokes}]});
@@ -163,7 +163,7 @@ impl Browser {
     }
 
     /// Saves a screenshot of the page.
-    pub(crate) async fn picture(&self, file: &Path) -> anyhow::Result<()> {
+    pub async fn picture(&self, file: &Path) -> anyhow::Result<()> {
         let picture = self
             .session_call(Method::Get, "/screenshot", &Value::Null)
             .await?;
@@ -176,7 +176,7 @@ impl Browser {
     }
 
     /// Closes the browser.
-    pub(crate) async fn close(self) -> anyhow::Result<()> {
+    pub async fn close(self) -> anyhow::Result<()> {
         self.session_call(Method::Delete, "", &Value::Null)
             .await
             .map(drop)

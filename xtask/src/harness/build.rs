@@ -13,7 +13,7 @@ use crate::workspace::{cargo, root};
 
 /// The binary that the nodes run.
 #[derive(Args)]
-pub(crate) struct ProgramArgs {
+pub struct ProgramArgs {
     /// Build the nodes in release mode.
     #[arg(long)]
     release: bool,
@@ -24,17 +24,17 @@ pub(crate) struct ProgramArgs {
 
 impl ProgramArgs {
     /// Returns the options for a release or debug build, or for the given `program`.
-    pub(crate) const fn of(release: bool, program: Option<PathBuf>) -> Self {
+    pub const fn of(release: bool, program: Option<PathBuf>) -> Self {
         Self { release, program }
     }
 
     /// Builds `kv`, as [`Self::prepare_program`] does.
-    pub(crate) fn prepare(&self) -> anyhow::Result<PathBuf> {
+    pub fn prepare(&self) -> anyhow::Result<PathBuf> {
         self.prepare_program("kv")
     }
 
     /// Builds the example `name`, with the output of cargo on the terminal, and returns its path.
-    pub(crate) fn prepare_program(&self, name: &str) -> anyhow::Result<PathBuf> {
+    pub fn prepare_program(&self, name: &str) -> anyhow::Result<PathBuf> {
         if let Some(program) = &self.program {
             return std::path::absolute(program)
                 .with_context(|| format!("cannot find {}", program.display()));
@@ -45,7 +45,7 @@ impl ProgramArgs {
     }
 
     /// Returns the options as text, to repeat the command.
-    pub(crate) fn shown(&self) -> String {
+    pub fn shown(&self) -> String {
         match &self.program {
             Some(program) => format!(" --program {}", program.display()),
             None if self.release => " --release".to_owned(),
@@ -55,7 +55,7 @@ impl ProgramArgs {
 }
 
 /// Builds `program` in release mode, optimised for size.
-pub(crate) fn build_small(program: &str) -> anyhow::Result<PathBuf> {
+pub fn build_small(program: &str) -> anyhow::Result<PathBuf> {
     headline("build");
     build(&root()?, program, &["--profile", "small"])
 }
@@ -85,7 +85,7 @@ pub(super) fn build_apart(
 }
 
 /// Builds the cargo example `name`, with these further options of cargo.
-pub(crate) fn build_example(name: &str, options: &[&str]) -> anyhow::Result<PathBuf> {
+pub fn build_example(name: &str, options: &[&str]) -> anyhow::Result<PathBuf> {
     build_target(
         &root()?,
         "--example",

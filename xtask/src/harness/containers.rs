@@ -31,7 +31,7 @@ const ADDRESS: &str = "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}"
 
 /// A running cluster. Dropping it saves the log of its containers, and removes them with their networks and disks.
 #[derive(Debug)]
-pub(crate) struct Containers {
+pub struct Containers {
     root: PathBuf,
     log: PathBuf,
     project: String,
@@ -40,7 +40,7 @@ pub(crate) struct Containers {
 
 impl Containers {
     /// Builds the image, and starts three nodes. `directory` is for the files of the image, and for the log.
-    pub(crate) fn start(directory: &Path) -> anyhow::Result<Self> {
+    pub fn start(directory: &Path) -> anyhow::Result<Self> {
         let root = workspace::root()?;
         let image = directory.join("image");
         std::fs::create_dir_all(image.join("data"))?;
@@ -70,7 +70,7 @@ impl Containers {
     }
 
     /// Runs `docker-compose` for a cluster of this version.
-    pub(crate) fn compose(&self, version: &str, args: &[&str]) -> anyhow::Result<String> {
+    pub fn compose(&self, version: &str, args: &[&str]) -> anyhow::Result<String> {
         let mut command = Command::new("docker-compose");
         command
             .arg("--file")
@@ -83,13 +83,13 @@ impl Containers {
     }
 
     /// Runs the command `clusterkit` in the container of `node`.
-    pub(crate) fn clusterkit(&self, node: &str, args: &[&str]) -> anyhow::Result<String> {
+    pub fn clusterkit(&self, node: &str, args: &[&str]) -> anyhow::Result<String> {
         let exec = ["exec", "-T", node, "/clusterkit"];
         self.compose("old", &[&exec, args].concat())
     }
 
     /// Runs `docker` with the name of the container of `node` as the last argument.
-    pub(crate) fn docker(&self, node: &str, args: &[&str]) -> anyhow::Result<String> {
+    pub fn docker(&self, node: &str, args: &[&str]) -> anyhow::Result<String> {
         run(Command::new("docker").args(args).arg(self.container(node)))
     }
 
@@ -98,23 +98,23 @@ impl Containers {
     }
 
     /// Returns the address of `node` in the network between the nodes.
-    pub(crate) fn address(&self, node: &str) -> anyhow::Result<IpAddr> {
+    pub fn address(&self, node: &str) -> anyhow::Result<IpAddr> {
         let address = self.docker(node, &["inspect", "--format", ADDRESS])?;
         Ok(address.trim().parse()?)
     }
 
     /// Returns the name of the network between the nodes.
-    pub(crate) fn network(&self) -> String {
+    pub fn network(&self) -> String {
         format!("{}_default", self.project)
     }
 
     /// Returns a network that reaches the nodes from this machine, by their host names.
-    pub(crate) fn names(&self) -> Arc<dyn Network> {
+    pub fn names(&self) -> Arc<dyn Network> {
         Arc::new(Names(self.project.clone()))
     }
 
     /// Returns a token with which a client may use the data of the cluster.
-    pub(crate) fn client_token(&self) -> anyhow::Result<Token> {
+    pub fn client_token(&self) -> anyhow::Result<Token> {
         let args = ["token", "create", "--role", "data", "--name", "load"];
         let made = self.clusterkit("node-1", &args)?;
         made.trim().parse().context("the command printed no token")

@@ -24,19 +24,19 @@ impl Cluster {
     }
 
     /// Deletes the data directory of `id`, which must not run.
-    pub(crate) fn wipe(&mut self, id: &str) -> anyhow::Result<()> {
+    pub fn wipe(&mut self, id: &str) -> anyhow::Result<()> {
         let data = &self.stopped_member(id, "its disk cannot be wiped")?.data;
         std::fs::remove_dir_all(data).with_context(|| format!("cannot delete {}", data.display()))
     }
 
     /// Deletes the records of `id`, which must not run. Its Raft log and its identity stay.
-    pub(crate) fn lose_store(&mut self, id: &str) -> anyhow::Result<()> {
+    pub fn lose_store(&mut self, id: &str) -> anyhow::Result<()> {
         let store = self.stopped_member(id, "its store cannot be lost")?.store();
         std::fs::remove_file(&store).with_context(|| format!("cannot delete {}", store.display()))
     }
 
     /// Copies the records of `id` at one moment, like a snapshot of its disk.
-    pub(crate) fn back_up_store(&mut self, id: &str) -> anyhow::Result<PathBuf> {
+    pub fn back_up_store(&mut self, id: &str) -> anyhow::Result<PathBuf> {
         let store = self.member(id)?.store();
         let backup = self.directory().join(id).join("backup");
         self.while_paused(id, || copy(&store, &backup))?;
@@ -44,7 +44,7 @@ impl Cluster {
     }
 
     /// Replaces the records of `id`, which must not run, by `backup`.
-    pub(crate) fn restore_store(&mut self, id: &str, backup: &Path) -> anyhow::Result<()> {
+    pub fn restore_store(&mut self, id: &str, backup: &Path) -> anyhow::Result<()> {
         let store = self
             .stopped_member(id, "its store cannot be replaced")?
             .store();
@@ -53,7 +53,7 @@ impl Cluster {
 
     /// Adds the member `copy_id`: a second process of the node `id`, with its own ports and a copy
     /// of the data directory, which is made while the node runs.
-    pub(crate) fn duplicate(&mut self, id: &str, copy_id: &str) -> anyhow::Result<()> {
+    pub fn duplicate(&mut self, id: &str, copy_id: &str) -> anyhow::Result<()> {
         self.add(copy_id)?;
         let (from, to) = (
             self.member(id)?.data.clone(),

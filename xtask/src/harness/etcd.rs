@@ -27,43 +27,43 @@ const FILLER_BYTES: usize = 512 << 10;
 const FILLER_KEY: &str = "/filler";
 
 /// A running etcd, which starts with three members. Dropping it ends them, and deletes their data.
-pub(crate) struct Etcd(EtcdServer);
+pub struct Etcd(EtcdServer);
 
 /// Counters from the metrics of etcd.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Counters {
+pub struct Counters {
     /// The newest revision of any member.
-    pub(crate) revision: f64,
+    pub revision: f64,
     /// The gRPC calls that clients have made to all members.
-    pub(crate) requests: f64,
+    pub requests: f64,
 }
 
 impl Etcd {
     /// Returns an error that says how to install etcd, unless it is on PATH.
-    pub(crate) fn check_installed() -> anyhow::Result<()> {
+    pub fn check_installed() -> anyhow::Result<()> {
         let mut programs = ["etcd", "etcdctl"].into_iter();
         programs.try_for_each(|program| installed(program, "etcd-server etcd-client").map(drop))
     }
 
     /// Starts the members, and waits until they are ready.
-    pub(crate) fn start() -> anyhow::Result<Self> {
+    pub fn start() -> anyhow::Result<Self> {
         Ok(Self(EtcdServer::start(MEMBERS, &FLAGS)?))
     }
 
     /// Starts an etcd with its own default timeouts.
-    pub(crate) fn start_with_defaults() -> anyhow::Result<Self> {
+    pub fn start_with_defaults() -> anyhow::Result<Self> {
         Ok(Self(EtcdServer::start(MEMBERS, &[])?))
     }
 
     /// Starts an etcd with a quota that [`Self::fill`] reaches quickly.
-    pub(crate) fn start_small() -> anyhow::Result<Self> {
+    pub fn start_small() -> anyhow::Result<Self> {
         let quota = format!("--quota-backend-bytes={SMALL_QUOTA_BYTES}");
         let flags = [&FLAGS[..], &[&quota]].concat();
         Ok(Self(EtcdServer::start(MEMBERS, &flags)?))
     }
 
     /// Returns the client URLs, separated by commas.
-    pub(crate) fn urls(&self) -> String {
+    pub fn urls(&self) -> String {
         self.0.endpoints()
     }
 
@@ -80,13 +80,13 @@ impl Etcd {
     }
 
     /// Returns the client addresses of the leader and of the other members.
-    pub(crate) fn leader_and_followers(&self) -> anyhow::Result<(String, Vec<String>)> {
+    pub fn leader_and_followers(&self) -> anyhow::Result<(String, Vec<String>)> {
         let mut addresses = self.addresses();
         Ok((addresses.remove(self.0.leader()?), addresses))
     }
 
     /// Returns the process ids of the running members.
-    pub(crate) fn pids(&self) -> Vec<u32> {
+    pub fn pids(&self) -> Vec<u32> {
         (0..self.0.size()).filter_map(|it| self.0.pid(it)).collect()
     }
 
@@ -100,14 +100,14 @@ impl Etcd {
     }
 
     /// Kills the leader with SIGKILL.
-    pub(crate) fn kill_leader(&mut self) -> anyhow::Result<()> {
+    pub fn kill_leader(&mut self) -> anyhow::Result<()> {
         let leader = self.0.leader()?;
         self.0.kill(leader);
         Ok(())
     }
 
     /// Kills the member with this client address with SIGKILL.
-    pub(crate) fn kill(&mut self, address: &str) -> anyhow::Result<()> {
+    pub fn kill(&mut self, address: &str) -> anyhow::Result<()> {
         let member = self.addresses().iter().position(|it| it == address);
         self.0
             .kill(member.with_context(|| format!("etcd has no member at {address}"))?);
@@ -115,27 +115,27 @@ impl Etcd {
     }
 
     /// Kills every member with SIGKILL.
-    pub(crate) fn kill_all(&mut self) {
+    pub fn kill_all(&mut self) {
         (0..self.0.size()).for_each(|member| self.0.kill(member));
     }
 
     /// Starts the killed members on their data, and waits until they are ready.
-    pub(crate) fn restart(&mut self) -> anyhow::Result<()> {
+    pub fn restart(&mut self) -> anyhow::Result<()> {
         Ok(self.0.restart_all()?)
     }
 
     /// Pauses every member with SIGSTOP.
-    pub(crate) fn pause(&mut self) -> anyhow::Result<()> {
+    pub fn pause(&mut self) -> anyhow::Result<()> {
         Ok((0..self.0.size()).try_for_each(|member| self.0.pause(member))?)
     }
 
     /// Continues every member with SIGCONT.
-    pub(crate) fn resume(&mut self) -> anyhow::Result<()> {
+    pub fn resume(&mut self) -> anyhow::Result<()> {
         Ok((0..self.0.size()).try_for_each(|member| self.0.resume(member))?)
     }
 
     /// Writes until etcd raises its alarm `NOSPACE`.
-    pub(crate) fn fill(&self) -> anyhow::Result<()> {
+    pub fn fill(&self) -> anyhow::Result<()> {
         let filler = vec![b'x'; FILLER_BYTES];
         for _ in 0..4 * SMALL_QUOTA_BYTES / FILLER_BYTES {
             let is_refused = self.0.put(FILLER_KEY, &filler).is_err();
@@ -147,7 +147,7 @@ impl Etcd {
     }
 
     /// Undoes [`Self::fill`], as an operator does: compacts, defragments and clears the alarm.
-    pub(crate) fn free(&self) -> anyhow::Result<()> {
+    pub fn free(&self) -> anyhow::Result<()> {
         self.0.compact()?;
         self.0.etcdctl(&["defrag"])?;
         self.0.etcdctl(&["alarm", "disarm"])?;
@@ -155,29 +155,29 @@ impl Etcd {
     }
 
     /// Saves a backup, and returns its file.
-    pub(crate) fn back_up(&self) -> anyhow::Result<PathBuf> {
+    pub fn back_up(&self) -> anyhow::Result<PathBuf> {
         Ok(self.0.snapshot()?)
     }
 
     /// Kills the members, and starts them on the data of `backup`.
-    pub(crate) fn restore(&mut self, backup: &Path) -> anyhow::Result<()> {
+    pub fn restore(&mut self, backup: &Path) -> anyhow::Result<()> {
         Ok(self.0.restore(backup)?)
     }
 
     /// Continues as one member with etcd's default cluster id, which a restore on other ports can have too.
-    pub(crate) fn use_default_id(&mut self) -> anyhow::Result<()> {
+    pub fn use_default_id(&mut self) -> anyhow::Result<()> {
         Ok(self.0.restore_with_default_id(&self.back_up()?)?)
     }
 
     /// Enables authentication, with a `user` that may use only the keys of ClusterKit.
-    pub(crate) fn require_password(&mut self, user: &str, password: &str) -> anyhow::Result<()> {
+    pub fn require_password(&mut self, user: &str, password: &str) -> anyhow::Result<()> {
         self.0
             .add_user(user, password, "readwrite", "/clusterkit/")?;
         Ok(self.0.enable_auth()?)
     }
 
     /// Changes the password of `user`, which ends its sessions.
-    pub(crate) fn change_password(&self, user: &str, password: &str) -> anyhow::Result<()> {
+    pub fn change_password(&self, user: &str, password: &str) -> anyhow::Result<()> {
         let change = ["user", "passwd", "--interactive=false", user];
         let line = format!("{password}\n");
         self.0.etcdctl_with_input(&change, line.as_bytes())?;
@@ -185,7 +185,7 @@ impl Etcd {
     }
 
     /// Reads the counters of all members.
-    pub(crate) async fn counters(&self) -> anyhow::Result<Counters> {
+    pub async fn counters(&self) -> anyhow::Result<Counters> {
         let (http, mut counters) = (HttpClient::default(), Counters::default());
         for address in self.addresses() {
             let response = http.send(&address, HttpRequest::get("/metrics")).await?;

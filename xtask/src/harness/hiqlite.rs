@@ -14,7 +14,7 @@ use crate::workspace::root;
 /// For the start of the nodes.
 const MARGIN: Duration = Duration::from_secs(60);
 
-pub(crate) fn build_hiqlite(program: &str) -> anyhow::Result<PathBuf> {
+pub fn build_hiqlite(program: &str) -> anyhow::Result<PathBuf> {
     let (root, target) = (root()?, "../../target/hiqlite");
     build(
         &root.join("xtask/hiqlite"),
@@ -24,10 +24,7 @@ pub(crate) fn build_hiqlite(program: &str) -> anyhow::Result<PathBuf> {
 }
 
 /// Returns the inserts and the reads per second, of 1 and of 64 callers. Each load `lasts` so long.
-pub(crate) async fn hiqlite_rates(
-    program: &Path,
-    lasts: Duration,
-) -> anyhow::Result<[[f64; 2]; 2]> {
+pub async fn hiqlite_rates(program: &Path, lasts: Duration) -> anyhow::Result<[[f64; 2]; 2]> {
     let (directory, mut ports) = (tempfile::tempdir()?, Ports::default());
     let addresses = (0..6).map(|_| Ok(format!("127.0.0.1:{}", ports.reserve()?)));
     let addresses = addresses.collect::<anyhow::Result<Vec<_>>>()?.join(",");

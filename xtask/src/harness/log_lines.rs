@@ -15,13 +15,13 @@ const LINES_MAX: usize = 65_536;
 
 /// A line of the output of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Line {
+pub struct Line {
     /// The node that wrote it.
-    pub(crate) node: String,
+    pub node: String,
     /// Time at which it was read, on the stopwatch of the collector.
-    pub(crate) at: Duration,
+    pub at: Duration,
     /// The text of the line.
-    pub(crate) text: String,
+    pub text: String,
 }
 
 /// Sends the output lines of one node to the collector.

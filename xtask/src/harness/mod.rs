@@ -7,6 +7,7 @@
 
 mod browser;
 mod build;
+mod burners;
 mod containers;
 mod disk;
 mod etcd;
@@ -39,34 +40,35 @@ use clusterkit_base::clock::Stopwatch;
 use clusterkit_http::client::HttpClient;
 use tempfile::TempDir;
 
-pub(crate) use browser::Browser;
-pub(crate) use build::{ProgramArgs, build_example, build_small};
-pub(crate) use containers::Containers;
-pub(crate) use etcd::Etcd;
-pub(crate) use hiqlite::{build_hiqlite, hiqlite_rates};
-pub(crate) use log_lines::Line;
+pub use browser::Browser;
+pub use build::{ProgramArgs, build_example, build_small};
+pub use burners::Burners;
+pub use containers::Containers;
+pub use etcd::Etcd;
+pub use hiqlite::{build_hiqlite, hiqlite_rates};
+pub use log_lines::Line;
 use log_lines::LineCollector;
-pub(crate) use movement::{Mark, Movement};
+pub use movement::{Mark, Movement};
 use net::Endpoint;
-pub(crate) use net::{Network, NetworkArg};
-pub(crate) use nginx::Nginx;
-pub(crate) use node_args::{ControlPlane, NodeArgs, PeerTransport, Profile, Store};
+pub use net::{Network, NetworkArg};
+pub use nginx::Nginx;
+pub use node_args::{ControlPlane, NodeArgs, PeerTransport, Profile, Store};
 #[cfg(test)]
-pub(crate) use observe::NodeRow;
-pub(crate) use observe::{PartitionRow, View};
-pub(crate) use old_builds::{
+pub use observe::NodeRow;
+pub use observe::{PartitionRow, View};
+pub use old_builds::{
     Builds, FORMAT_1_RELEASE, PREVIOUS_RELEASE, build_released_kv, check_history, check_out,
 };
 use ports::Ports;
-pub(crate) use process::installed;
+pub use process::installed;
 use process::{Process, SpawnOptions};
-pub(crate) use prometheus::Prometheus;
-pub(crate) use python::PythonServer;
-pub(crate) use secured::build_key_eraser;
+pub use prometheus::Prometheus;
+pub use python::PythonServer;
+pub use secured::build_key_eraser;
 use service_proxy::ServiceProxy;
-pub(crate) use systemd::SystemdContainer;
+pub use systemd::SystemdContainer;
 use tokio::sync::mpsc::Receiver;
-pub(crate) use valkey::{Valkey, resp, valkey_command};
+pub use valkey::{Valkey, resp, valkey_command};
 
 use crate::skipped::Skipped;
 
@@ -78,17 +80,17 @@ const POLL_LATER_EVERY: Duration = Duration::from_millis(100);
 const POLL_CLOSELY: Duration = Duration::from_secs(2);
 
 /// Log filter with which `kv` logs the calls of its hooks.
-pub(crate) const HOOK_LOG_FILTER: &str = "info,openraft=warn,kv=debug";
+pub const HOOK_LOG_FILTER: &str = "info,openraft=warn,kv=debug";
 
 /// One member of a [`Cluster`], running or not.
 #[derive(Debug)]
-pub(crate) struct Member {
+pub struct Member {
     /// The node's id.
-    pub(crate) id: String,
+    pub id: String,
     /// The port of the node's HTTP address.
-    pub(crate) http_port: u16,
+    pub http_port: u16,
     /// The port of the key-value service.
-    pub(crate) kv_port: u16,
+    pub kv_port: u16,
     /// The node id that its process uses. The clone of a node uses the id of the original.
     node_id: String,
     endpoint: Endpoint,
@@ -107,23 +109,23 @@ pub(crate) struct Member {
 
 impl Member {
     /// Returns the node's HTTP address.
-    pub(crate) fn address(&self) -> String {
+    pub fn address(&self) -> String {
         format!("{}:{}", self.endpoint.host, self.http_port)
     }
 
     /// Returns the address of the node's key-value service.
-    pub(crate) fn kv_address(&self) -> String {
+    pub fn kv_address(&self) -> String {
         format!("{}:{}", self.endpoint.host, self.kv_port)
     }
 
     /// Returns the process id while the process runs.
-    pub(crate) fn pid(&self) -> Option<u32> {
+    pub fn pid(&self) -> Option<u32> {
         self.process.as_ref().map(Process::pid)
     }
 
     /// Returns every partition for which the hook of this node was called. `kv` needs a log with
     /// [`HOOK_LOG_FILTER`].
-    pub(crate) fn partitions_with_hooks(&self) -> anyhow::Result<BTreeSet<usize>> {
+    pub fn partitions_with_hooks(&self) -> anyhow::Result<BTreeSet<usize>> {
         let log = self.read_log()?;
         let partitions = log.lines().filter_map(|line| {
             let (_, value) = line.split_once(" hook partition=")?;
@@ -133,13 +135,13 @@ impl Member {
     }
 
     /// Returns the output of all its processes.
-    pub(crate) fn read_log(&self) -> anyhow::Result<String> {
+    pub fn read_log(&self) -> anyhow::Result<String> {
         let log = std::fs::read_to_string(&self.log);
         log.with_context(|| format!("cannot read {}", self.log.display()))
     }
 
     /// Returns the binary that the process runs, as the kernel reports it.
-    pub(crate) fn program(&self) -> anyhow::Result<PathBuf> {
+    pub fn program(&self) -> anyhow::Result<PathBuf> {
         let pid = self.pid();
         let pid = pid.with_context(|| format!("{} is not running", self.id))?;
         let program = std::fs::read_link(format!("/proc/{pid}/exe"));
@@ -147,14 +149,14 @@ impl Member {
     }
 
     /// Returns true if the process runs and is not paused.
-    pub(crate) fn is_up(&self) -> bool {
+    pub fn is_up(&self) -> bool {
         self.process.is_some() && !self.paused
     }
 }
 
 /// The processes of one cluster with their directories and logs.
 #[derive(Debug)]
-pub(crate) struct Cluster {
+pub struct Cluster {
     binary: PathBuf,
     /// The command-line arguments of the binary.
     args: Vec<String>,
@@ -182,7 +184,7 @@ enum Directory {
 
 impl Cluster {
     /// Prepares a cluster of processes of `binary` in a new temporary directory, and starts its etcd if it needs one.
-    pub(crate) fn new(binary: &Path, node_args: NodeArgs) -> anyhow::Result<Self> {
+    pub fn new(binary: &Path, node_args: NodeArgs) -> anyhow::Result<Self> {
         let directory = tempfile::Builder::new()
             .prefix("clusterkit-")
             .tempdir()
@@ -206,24 +208,24 @@ impl Cluster {
     }
 
     /// Returns the binary that the nodes run.
-    pub(crate) fn binary(&self) -> &Path {
+    pub fn binary(&self) -> &Path {
         &self.binary
     }
 
     /// Lets the nodes that are started from now on run `binary`, without command-line arguments.
-    pub(crate) fn run_program(&mut self, binary: &Path) {
+    pub fn run_program(&mut self, binary: &Path) {
         self.binary = binary.to_owned();
         self.args.clear();
     }
 
     /// Starts nodes with the shell command `script` from now on, in which `$0` is the binary.
-    pub(crate) fn run_script(&mut self, script: &str) {
+    pub fn run_script(&mut self, script: &str) {
         let binary = std::mem::replace(&mut self.binary, PathBuf::from("sh"));
         self.args = vec!["-c".into(), script.into(), binary.display().to_string()];
     }
 
     /// Starts nodes as children of `clusterkit run` from now on. `cli` is the path of that command.
-    pub(crate) fn run_under(&mut self, cli: &Path) -> anyhow::Result<()> {
+    pub fn run_under(&mut self, cli: &Path) -> anyhow::Result<()> {
         if !process::has_setpriv() {
             let reason = "setpriv is missing: without it, a node could outlive its parent";
             bail!(Skipped(reason.to_owned()));
@@ -236,7 +238,7 @@ impl Cluster {
     }
 
     /// Connects the members that are added from now on to `network`.
-    pub(crate) fn connect(&mut self, mut network: Network) -> anyhow::Result<()> {
+    pub fn connect(&mut self, mut network: Network) -> anyhow::Result<()> {
         if let Some(etcd) = &self.etcd {
             network.add_etcd(&etcd.ports())?;
         }
@@ -245,12 +247,12 @@ impl Cluster {
     }
 
     /// Returns the etcd of the cluster.
-    pub(crate) fn etcd(&self) -> anyhow::Result<&Etcd> {
+    pub fn etcd(&self) -> anyhow::Result<&Etcd> {
         self.etcd.as_ref().context("the cluster runs on Raft")
     }
 
     /// Returns the etcd of the cluster, to inject a fault.
-    pub(crate) fn etcd_mut(&mut self) -> anyhow::Result<&mut Etcd> {
+    pub fn etcd_mut(&mut self) -> anyhow::Result<&mut Etcd> {
         self.etcd.as_mut().context("the cluster runs on Raft")
     }
 
@@ -262,26 +264,26 @@ impl Cluster {
     }
 
     /// Gives the members that are added from now on the same ports, each on its own host.
-    pub(crate) fn share_ports(&mut self) {
+    pub fn share_ports(&mut self) {
         self.same_ports = true;
     }
 
     /// Returns the network between the members.
-    pub(crate) fn network(&self) -> anyhow::Result<&Network> {
+    pub fn network(&self) -> anyhow::Result<&Network> {
         let network = self.network.as_ref();
         network.context("the nodes share the network of this machine")
     }
 
     /// Returns the output lines of nodes that are started from now on. Each has the time on `watch`
     /// at which it was read.
-    pub(crate) fn listen(&mut self, watch: Stopwatch) -> Receiver<Line> {
+    pub fn listen(&mut self, watch: Stopwatch) -> Receiver<Line> {
         let (collector, lines) = LineCollector::start(watch);
         self.collector = Some(collector);
         lines
     }
 
     /// Returns the directory with the data and the logs.
-    pub(crate) fn directory(&self) -> &Path {
+    pub fn directory(&self) -> &Path {
         match &self.directory {
             Directory::Temporary(directory) => directory.path(),
             Directory::Kept(path) => path,
@@ -289,7 +291,7 @@ impl Cluster {
     }
 
     /// Keeps the data and the logs when the cluster is dropped, and returns their directory.
-    pub(crate) fn keep_directory(&mut self) -> PathBuf {
+    pub fn keep_directory(&mut self) -> PathBuf {
         let path = self.directory().to_owned();
         let before = std::mem::replace(&mut self.directory, Directory::Kept(path.clone()));
         if let Directory::Temporary(directory) = before {
@@ -302,7 +304,7 @@ impl Cluster {
     }
 
     /// Adds a member with its own ports, without starting it.
-    pub(crate) fn add(&mut self, id: &str) -> anyhow::Result<()> {
+    pub fn add(&mut self, id: &str) -> anyhow::Result<()> {
         let home = self.directory().join(id);
         let first = self.members.values().next().filter(|_| self.same_ports);
         let (http_port, kv_port) = match first {
@@ -336,7 +338,7 @@ impl Cluster {
     }
 
     /// Starts the process of `id` with these seeds. Without seeds it bootstraps a cluster. On etcd it gets none.
-    pub(crate) fn start(&mut self, id: &str, seeds: &[String]) -> anyhow::Result<()> {
+    pub fn start(&mut self, id: &str, seeds: &[String]) -> anyhow::Result<()> {
         let binary = self.binary.clone();
         let args = self.args.clone();
         let partitions = self.node_args.partitions;
@@ -410,7 +412,7 @@ impl Cluster {
     }
 
     /// Sets an environment variable for every start of `id` from now on.
-    pub(crate) fn set_option(
+    pub fn set_option(
         &mut self,
         id: &str,
         name: &'static str,
@@ -422,7 +424,7 @@ impl Cluster {
     }
 
     /// Sets variables for the next start of every node.
-    pub(crate) fn set_for_all(&mut self, options: &[(&'static str, &str)]) -> anyhow::Result<()> {
+    pub fn set_for_all(&mut self, options: &[(&'static str, &str)]) -> anyhow::Result<()> {
         for id in Vec::from_iter(self.members().map(|it| it.id.clone())) {
             for &(name, value) in options {
                 self.set_option(&id, name, value)?;
@@ -432,7 +434,7 @@ impl Cluster {
     }
 
     /// Sets the control plane of `id` for its next start.
-    pub(crate) fn set_control_plane(
+    pub fn set_control_plane(
         &mut self,
         id: &str,
         control_plane: ControlPlane,
@@ -442,7 +444,7 @@ impl Cluster {
     }
 
     /// Sets the peer transport of `id` for its next start.
-    pub(crate) fn set_peer_transport(
+    pub fn set_peer_transport(
         &mut self,
         id: &str,
         peer_transport: PeerTransport,
@@ -452,19 +454,19 @@ impl Cluster {
     }
 
     /// Sets the seeds of `id` for its next start.
-    pub(crate) fn set_seeds(&mut self, id: &str, seeds: &[String]) -> anyhow::Result<()> {
+    pub fn set_seeds(&mut self, id: &str, seeds: &[String]) -> anyhow::Result<()> {
         self.member_mut(id)?.seeds = seeds.to_vec();
         Ok(())
     }
 
     /// Starts `id` with its current seeds.
-    pub(crate) fn restart(&mut self, id: &str) -> anyhow::Result<()> {
+    pub fn restart(&mut self, id: &str) -> anyhow::Result<()> {
         let seeds = self.member(id)?.seeds.clone();
         self.start(id, &seeds)
     }
 
     /// Pauses the process of `id` with SIGSTOP.
-    pub(crate) fn pause(&mut self, id: &str) -> anyhow::Result<()> {
+    pub fn pause(&mut self, id: &str) -> anyhow::Result<()> {
         let member = self.member_mut(id)?;
         member
             .process
@@ -476,7 +478,7 @@ impl Cluster {
     }
 
     /// Continues a paused process with SIGCONT.
-    pub(crate) fn resume(&mut self, id: &str) -> anyhow::Result<()> {
+    pub fn resume(&mut self, id: &str) -> anyhow::Result<()> {
         let member = self.member_mut(id)?;
         member
             .process
@@ -488,7 +490,7 @@ impl Cluster {
     }
 
     /// Gives `id` new ports for its next start.
-    pub(crate) fn readdress(&mut self, id: &str) -> anyhow::Result<()> {
+    pub fn readdress(&mut self, id: &str) -> anyhow::Result<()> {
         self.stopped_member(id, "its address cannot change")?;
         let (http_port, kv_port) = (self.ports.reserve()?, self.ports.reserve()?);
         let member = self.member_mut(id)?;
@@ -497,7 +499,7 @@ impl Cluster {
     }
 
     /// Gives every member the ports of another one for its next start.
-    pub(crate) fn swap_addresses(&mut self) -> anyhow::Result<()> {
+    pub fn swap_addresses(&mut self) -> anyhow::Result<()> {
         let ids: Vec<String> = self.members.keys().cloned().collect();
         for id in &ids {
             self.stopped_member(id, "its address cannot change")?;
@@ -512,7 +514,7 @@ impl Cluster {
     }
 
     /// Returns the member `id`.
-    pub(crate) fn member(&self, id: &str) -> anyhow::Result<&Member> {
+    pub fn member(&self, id: &str) -> anyhow::Result<&Member> {
         self.members
             .get(id)
             .with_context(|| format!("the cluster has no member {id}"))
@@ -525,12 +527,12 @@ impl Cluster {
     }
 
     /// Returns every member by id, running or not.
-    pub(crate) fn members(&self) -> impl Iterator<Item = &Member> {
+    pub fn members(&self) -> impl Iterator<Item = &Member> {
         self.members.values()
     }
 
     /// Returns the ids of the members that run and are not paused.
-    pub(crate) fn up(&self) -> Vec<String> {
+    pub fn up(&self) -> Vec<String> {
         self.members
             .values()
             .filter(|member| member.is_up())
@@ -539,12 +541,12 @@ impl Cluster {
     }
 
     /// Returns the process ids of the running members.
-    pub(crate) fn pids(&self) -> Vec<u32> {
+    pub fn pids(&self) -> Vec<u32> {
         self.members().filter_map(Member::pid).collect()
     }
 
     /// Returns the HTTP addresses of the members that run and are not paused.
-    pub(crate) fn seeds(&self) -> Vec<String> {
+    pub fn seeds(&self) -> Vec<String> {
         self.members
             .values()
             .filter(|member| member.is_up())
@@ -553,7 +555,7 @@ impl Cluster {
     }
 
     /// Returns an error with the tail of the log if a process has exited unexpectedly.
-    pub(crate) fn check_alive(&mut self) -> anyhow::Result<()> {
+    pub fn check_alive(&mut self) -> anyhow::Result<()> {
         for member in self.members.values_mut() {
             let Some(process) = &mut member.process else {
                 continue;
@@ -571,7 +573,7 @@ impl Cluster {
     }
 
     /// Returns an error if the members have shown more than one cluster.
-    pub(crate) fn check_one_cluster(&self) -> anyhow::Result<()> {
+    pub fn check_one_cluster(&self) -> anyhow::Result<()> {
         let clusters = self.clusters.lock().unwrap_or_else(PoisonError::into_inner);
         if clusters.len() > 1 {
             bail!(
@@ -582,7 +584,7 @@ impl Cluster {
     }
 
     /// Returns an error if a process has panicked, even if it continued.
-    pub(crate) fn check_no_panic(&self) -> anyhow::Result<()> {
+    pub fn check_no_panic(&self) -> anyhow::Result<()> {
         for member in self.members.values() {
             let log = std::fs::read(&member.log).unwrap_or_default();
             let log = String::from_utf8_lossy(&log);
@@ -595,7 +597,7 @@ impl Cluster {
 
     /// Polls `condition` until it returns `Ok`, for at most `timeout`. Returns the time taken, or the error of the last
     /// poll.
-    pub(crate) async fn wait_until<F>(
+    pub async fn wait_until<F>(
         &mut self,
         what: &str,
         timeout: Duration,
@@ -639,7 +641,7 @@ impl Drop for Cluster {
 }
 
 /// Returns the last `lines` lines of a log.
-pub(crate) fn log_tail(log: &Path, lines: usize) -> String {
+pub fn log_tail(log: &Path, lines: usize) -> String {
     let content = std::fs::read(log).unwrap_or_default();
     let content = String::from_utf8_lossy(&content);
     let all: Vec<&str> = content.lines().collect();

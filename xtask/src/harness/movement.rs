@@ -19,25 +19,25 @@ type Event = EventKind<String, String>;
 
 /// A moment from which transfers are counted.
 #[derive(Clone, Debug)]
-pub(crate) struct Mark {
+pub struct Mark {
     /// The view of the cluster at that moment.
-    pub(crate) view: View,
+    pub view: View,
     event: u64,
     plan: u64,
 }
 
 /// The transfers and plans since a [`Mark`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Movement {
+pub struct Movement {
     /// Transfers started to nodes that did not have the partition before, including cancelled ones.
-    pub(crate) copied: usize,
+    pub copied: usize,
     /// The plans since then.
-    pub(crate) plans: Vec<PlanDocument>,
+    pub plans: Vec<PlanDocument>,
 }
 
 impl Movement {
     /// Returns the smallest number of transfers that the plans needed, as their certificates prove.
-    pub(crate) fn minimum(&self) -> anyhow::Result<usize> {
+    pub fn minimum(&self) -> anyhow::Result<usize> {
         let proven = self.plans.iter().map(|plan| {
             plan.minimum
                 .with_context(|| format!("the minimum of plan {:?} is not proven", plan.plan))
@@ -48,7 +48,7 @@ impl Movement {
 
 impl Cluster {
     /// Returns the current moment as a [`Mark`].
-    pub(crate) async fn mark(&self) -> anyhow::Result<Mark> {
+    pub async fn mark(&self) -> anyhow::Result<Mark> {
         let id = self.up().into_iter().next().context("no node runs")?;
         let end: EventsDocument = self.read(&id, &events_after(u64::MAX)).await?;
         let plans: PlansDocument = self.read(&id, "/v1/plans").await?;
@@ -61,7 +61,7 @@ impl Cluster {
     }
 
     /// Returns the transfers and plans since `mark`. All running nodes must agree, on the plans as far as they remember.
-    pub(crate) async fn moved_since(&self, mark: &Mark) -> anyhow::Result<Movement> {
+    pub async fn moved_since(&self, mark: &Mark) -> anyhow::Result<Movement> {
         let mut seen = Vec::new();
         for id in self.up() {
             let (after, plans) = self.plans_since(&id, mark).await?;
@@ -83,7 +83,7 @@ impl Cluster {
 
     /// Checks that no running node has an event since `mark` that a node left or was marked down,
     /// except `absent`.
-    pub(crate) async fn no_node_left_since(
+    pub async fn no_node_left_since(
         &self,
         mark: &Mark,
         absent: Option<&str>,
@@ -103,7 +103,7 @@ impl Cluster {
     }
 
     /// Checks that no event since `mark` asks a node to copy a partition that it did not have.
-    pub(crate) async fn nothing_copied_since(&self, mark: &Mark) -> anyhow::Result<()> {
+    pub async fn nothing_copied_since(&self, mark: &Mark) -> anyhow::Result<()> {
         for id in self.up() {
             let copied = self.copied_since(&id, mark).await?;
             ensure!(copied == 0, "{id} has events about {copied} new replicas");
@@ -112,7 +112,7 @@ impl Cluster {
     }
 
     /// Returns the number of new replicas whose transfer has begun since `mark`, by the events of the node `id`.
-    pub(crate) async fn copied_since(&self, id: &str, mark: &Mark) -> anyhow::Result<usize> {
+    pub async fn copied_since(&self, id: &str, mark: &Mark) -> anyhow::Result<usize> {
         let copied = |event: &Event| new_copies(event, &mark.view);
         self.count_events_since(id, mark, copied).await
     }

@@ -16,8 +16,8 @@ use crate::os::{self, Signal};
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The configuration of a single process, and that process if [`Self::start`] has started it.
-pub(crate) struct Nginx {
-    pub(crate) address: String,
+pub struct Nginx {
+    pub address: String,
     process: Option<Process>,
     directory: TempDir,
     _ports: Ports,
@@ -25,17 +25,17 @@ pub(crate) struct Nginx {
 
 impl Nginx {
     /// Returns the path of nginx, or an error that says how to install it.
-    pub(crate) fn program() -> anyhow::Result<PathBuf> {
+    pub fn program() -> anyhow::Result<PathBuf> {
         installed("nginx", "nginx")
     }
 
     /// Prepares a server that responds to every request with a small JSON document.
-    pub(crate) fn application() -> anyhow::Result<Self> {
+    pub fn application() -> anyhow::Result<Self> {
         Self::prepare("", r#"return 200 '{"ok":true}';"#)
     }
 
     /// Prepares a reverse proxy that keeps its connections to `upstream`.
-    pub(crate) fn proxy(upstream: &str) -> anyhow::Result<Self> {
+    pub fn proxy(upstream: &str) -> anyhow::Result<Self> {
         Self::prepare(
             &format!(
                 "upstream app {{ server {upstream}; keepalive 256; keepalive_requests 100000000; }}"
@@ -65,11 +65,11 @@ impl Nginx {
     }
 
     /// Returns the directory for `nginx -c nginx.conf -e stderr -p`.
-    pub(crate) fn home(&self) -> String {
+    pub fn home(&self) -> String {
         self.directory.path().display().to_string()
     }
 
-    pub(crate) async fn start(mut self) -> anyhow::Result<Self> {
+    pub async fn start(mut self) -> anyhow::Result<Self> {
         let log = self.directory.path().join("log.txt");
         let options = SpawnOptions {
             args: &["-c", "nginx.conf", "-e", "stderr", "-p", &self.home()],
@@ -90,12 +90,12 @@ impl Nginx {
     }
 
     /// Returns the id of the process, whoever has started it.
-    pub(crate) fn pid(&self) -> anyhow::Result<u32> {
+    pub fn pid(&self) -> anyhow::Result<u32> {
         let text = std::fs::read_to_string(self.directory.path().join("pid"))?;
         Ok(text.trim().parse()?)
     }
 
-    pub(crate) fn kill(&self) -> anyhow::Result<()> {
+    pub fn kill(&self) -> anyhow::Result<()> {
         os::send(self.pid()?, Signal::Kill)
     }
 }

@@ -8,7 +8,7 @@ use super::etcd::Etcd;
 
 /// Where `kv` stores its records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Store {
+pub enum Store {
     /// In memory. A restarted process has no records.
     Memory,
     /// In a file in the data directory.
@@ -19,7 +19,7 @@ pub(crate) enum Store {
 
 /// How fast nodes detect failures.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Profile {
+pub enum Profile {
     /// For one data centre. This is the default of the library.
     Lan,
     /// For machines without other load and a fast network.
@@ -30,7 +30,7 @@ pub(crate) enum Profile {
 
 /// What orders the commands of a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum ControlPlane {
+pub enum ControlPlane {
     /// Embedded Raft.
     Raft,
     /// A local etcd of three members, which starts and ends with the cluster. Needs `etcd` and `etcdctl` on PATH.
@@ -39,7 +39,7 @@ pub(crate) enum ControlPlane {
 
 /// How nodes send requests to each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum PeerTransport {
+pub enum PeerTransport {
     /// The default of the library.
     Http,
     /// gRPC.
@@ -48,23 +48,23 @@ pub(crate) enum PeerTransport {
 
 /// Options of every node in a cluster.
 #[derive(Clone, Copy, Debug, Args)]
-pub(crate) struct NodeArgs {
+pub struct NodeArgs {
     /// Where the nodes store their records.
     #[arg(long, value_enum, default_value = "disk")]
-    pub(crate) store: Store,
+    pub store: Store,
     /// How fast the nodes detect failures.
     #[arg(long, value_enum, default_value = "lan")]
-    pub(crate) profile: Profile,
+    pub profile: Profile,
     /// Number of partitions [default: 240 in the demo, so that three, four and five nodes can share
     /// them evenly; otherwise the default of the library].
     #[arg(long)]
-    pub(crate) partitions: Option<u32>,
+    pub partitions: Option<u32>,
     /// The control plane of the cluster.
     #[arg(long, value_enum, default_value = "raft")]
-    pub(crate) control_plane: ControlPlane,
+    pub control_plane: ControlPlane,
     /// How the nodes send requests to each other.
     #[arg(long, value_enum, default_value = "http")]
-    pub(crate) peer_transport: PeerTransport,
+    pub peer_transport: PeerTransport,
 }
 
 impl Default for NodeArgs {
@@ -81,7 +81,7 @@ impl Default for NodeArgs {
 
 impl NodeArgs {
     /// Checks that the programs for these options are installed, so that no build is in vain.
-    pub(crate) fn check_tools(self) -> anyhow::Result<()> {
+    pub fn check_tools(self) -> anyhow::Result<()> {
         match self.control_plane {
             ControlPlane::Raft => Ok(()),
             ControlPlane::Etcd => Etcd::check_installed(),
@@ -99,7 +99,7 @@ impl NodeArgs {
     }
 
     /// Returns the options that differ from the defaults, as text to repeat the command.
-    pub(crate) fn shown(self) -> String {
+    pub fn shown(self) -> String {
         let mut shown = String::new();
         if self.store != Store::Disk {
             shown.push_str(&format!(" --store {}", self.store.name()));
@@ -121,7 +121,7 @@ impl NodeArgs {
 }
 
 impl Store {
-    pub(crate) const fn name(self) -> &'static str {
+    pub const fn name(self) -> &'static str {
         match self {
             Self::Memory => "memory",
             Self::Disk => "disk",
@@ -133,7 +133,7 @@ impl Store {
 impl Profile {
     /// Returns the time from the last heartbeat of a node until it is marked down: lease, margin and window of the
     /// library's profile with this name.
-    pub(crate) const fn removal(self) -> Duration {
+    pub const fn removal(self) -> Duration {
         Duration::from_millis(match self {
             Self::Lan => 1_350,
             Self::Fast => 220,
@@ -141,7 +141,7 @@ impl Profile {
         })
     }
 
-    pub(crate) const fn name(self) -> &'static str {
+    pub const fn name(self) -> &'static str {
         match self {
             Self::Lan => "lan",
             Self::Fast => "fast",

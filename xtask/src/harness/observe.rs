@@ -24,69 +24,69 @@ pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// One node's view of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct View {
+pub struct View {
     /// The identity of the cluster.
-    pub(crate) cluster: String,
+    pub cluster: String,
     /// The epoch of the published topology.
-    pub(crate) epoch: u64,
+    pub epoch: u64,
     /// The replication factor.
-    pub(crate) replication_factor: usize,
+    pub replication_factor: usize,
     /// The nodes, by id.
-    pub(crate) nodes: BTreeMap<String, NodeRow>,
+    pub nodes: BTreeMap<String, NodeRow>,
     /// The partitions, in order.
-    pub(crate) partitions: Vec<PartitionRow>,
+    pub partitions: Vec<PartitionRow>,
 }
 
 /// One node of a [`View`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct NodeRow {
+pub struct NodeRow {
     /// `joining`, `active`, `draining`, `down` or `left`.
-    pub(crate) status: String,
+    pub status: String,
     /// The HTTP address that the node announced.
-    pub(crate) address: String,
+    pub address: String,
     /// The address of the service `kv`, if the node announced one.
-    pub(crate) kv: Option<String>,
+    pub kv: Option<String>,
     /// Its weight.
-    pub(crate) weight: u32,
+    pub weight: u32,
     /// Its zone, empty for none.
-    pub(crate) zone: String,
+    pub zone: String,
     /// The feature level that it announced.
-    pub(crate) feature_level: u32,
+    pub feature_level: u32,
     /// How often the last plan halved its share of primaries because of its outages. Only set in the
     /// views of [`Cluster::views`].
-    pub(crate) primary_halvings: u8,
+    pub primary_halvings: u8,
 }
 
 /// One partition of a [`View`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct PartitionRow {
+pub struct PartitionRow {
     /// The primary.
-    pub(crate) primary: Option<String>,
+    pub primary: Option<String>,
     /// The replicas, in order.
-    pub(crate) replicas: Vec<String>,
+    pub replicas: Vec<String>,
     /// Nodes that are joining the partition.
-    pub(crate) joining: Vec<String>,
+    pub joining: Vec<String>,
     /// Nodes that are leaving the partition.
-    pub(crate) leaving: Vec<String>,
+    pub leaving: Vec<String>,
     /// Replicas that are out of sync.
-    pub(crate) behind: Vec<String>,
+    pub behind: Vec<String>,
 }
 
 impl PartitionRow {
     /// Returns the holders, the primary first.
-    pub(crate) fn holders(&self) -> impl Iterator<Item = &String> {
+    pub fn holders(&self) -> impl Iterator<Item = &String> {
         self.primary.iter().chain(&self.replicas)
     }
 
     /// Returns true if a move is in progress.
-    pub(crate) fn is_moving(&self) -> bool {
+    pub fn is_moving(&self) -> bool {
         !self.joining.is_empty() || !self.leaving.is_empty()
     }
 }
 
 impl View {
     /// Returns the view for a topology.
-    pub(crate) fn of(topology: &Topology) -> Self {
+    pub fn of(topology: &Topology) -> Self {
         let ids = |nodes: Vec<&Node>| nodes.iter().map(|node| node.id.to_string()).collect();
         let node = |node: &Arc<Node>| {
             let row = NodeRow {
@@ -121,7 +121,7 @@ impl View {
     }
 
     /// Returns the ids of the active nodes.
-    pub(crate) fn active(&self) -> BTreeSet<&str> {
+    pub fn active(&self) -> BTreeSet<&str> {
         let active = self
             .nodes
             .iter()
@@ -130,7 +130,7 @@ impl View {
     }
 
     /// Returns the number of partitions with `node` as the primary.
-    pub(crate) fn primaries_of(&self, node: &str) -> usize {
+    pub fn primaries_of(&self, node: &str) -> usize {
         self.partitions
             .iter()
             .filter(|row| row.primary.as_deref() == Some(node))
@@ -138,7 +138,7 @@ impl View {
     }
 
     /// Returns the number of partitions with `node` as a replica.
-    pub(crate) fn replicas_of(&self, node: &str) -> usize {
+    pub fn replicas_of(&self, node: &str) -> usize {
         self.partitions
             .iter()
             .filter(|row| row.replicas.iter().any(|id| id == node))
@@ -146,7 +146,7 @@ impl View {
     }
 
     /// Returns the number of replicas that did not exist in `before`.
-    pub(crate) fn copies_since(&self, before: &Self) -> usize {
+    pub fn copies_since(&self, before: &Self) -> usize {
         let pairs = self.partitions.iter().zip(&before.partitions);
         pairs
             .map(|(now, before)| {
@@ -159,13 +159,13 @@ impl View {
 
 /// The response to `/ready`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Readiness {
+pub struct Readiness {
     /// Whether the node is ready.
-    pub(crate) ready: bool,
+    pub ready: bool,
     /// Number of nodes in its topology.
-    pub(crate) nodes: u64,
+    pub nodes: u64,
     /// Why it is not ready, empty if it is.
-    pub(crate) reason: String,
+    pub reason: String,
 }
 
 impl Cluster {
@@ -180,7 +180,7 @@ impl Cluster {
     }
 
     /// Returns the readiness of `id`.
-    pub(crate) async fn readiness(&self, id: &str) -> anyhow::Result<Readiness> {
+    pub async fn readiness(&self, id: &str) -> anyhow::Result<Readiness> {
         let (status, document) = self.get_json(id, "/ready").await?;
         if status != 200 && status != 503 {
             bail!("{id} responded {status} to /ready: {document}");
@@ -194,7 +194,7 @@ impl Cluster {
 
     /// Returns the epoch of `id`, or an error with the pending work unless the cluster has settled. Returns `None`
     /// for 0.1.0, which cannot tell.
-    pub(crate) async fn settled_epoch(&self, id: &str) -> anyhow::Result<Option<u64>> {
+    pub async fn settled_epoch(&self, id: &str) -> anyhow::Result<Option<u64>> {
         let (status, document) = self.get_json(id, "/v1/settled").await?;
         let epoch = document["epoch"].as_u64().filter(|_| status == 200);
         ensure!(
@@ -205,7 +205,7 @@ impl Cluster {
     }
 
     /// Returns true if `id` reports itself as healthy.
-    pub(crate) async fn is_healthy(&self, id: &str) -> anyhow::Result<bool> {
+    pub async fn is_healthy(&self, id: &str) -> anyhow::Result<bool> {
         let (_, document) = self.get_json(id, "/health/detailed").await?;
         let healthy = document["healthy"].as_bool();
         healthy.with_context(|| {
@@ -214,7 +214,7 @@ impl Cluster {
     }
 
     /// Returns the document `/v1/status` of `id`.
-    pub(crate) async fn status_of(&self, id: &str) -> anyhow::Result<Value> {
+    pub async fn status_of(&self, id: &str) -> anyhow::Result<Value> {
         let (status, document) = self.get_json(id, "/v1/status").await?;
         ensure!(
             status == 200,
@@ -224,7 +224,7 @@ impl Cluster {
     }
 
     /// Returns the leader that `id` knows.
-    pub(crate) async fn leader_seen_by(&self, id: &str) -> anyhow::Result<Option<String>> {
+    pub async fn leader_seen_by(&self, id: &str) -> anyhow::Result<Option<String>> {
         let (status, document) = self.get_json(id, "/consensus/leader").await?;
         match status {
             200 => Ok(document["leader_id"].as_str().map(str::to_owned)),
@@ -234,7 +234,7 @@ impl Cluster {
     }
 
     /// Returns the leader. All running members must know the same one.
-    pub(crate) async fn leader(&self) -> anyhow::Result<String> {
+    pub async fn leader(&self) -> anyhow::Result<String> {
         let mut named: Option<String> = None;
         for id in self.up() {
             let leader = self.leader_seen_by(&id).await?;
@@ -250,7 +250,7 @@ impl Cluster {
     }
 
     /// Checks that every running member is ready and knows the same leader.
-    pub(crate) async fn all_ready(&self) -> anyhow::Result<()> {
+    pub async fn all_ready(&self) -> anyhow::Result<()> {
         for id in self.up() {
             let seen = self.readiness(&id).await?;
             ensure!(seen.ready, "{id} is not ready: {}", seen.reason);
@@ -259,7 +259,7 @@ impl Cluster {
     }
 
     /// Returns the view of `id`.
-    pub(crate) async fn view_of(&self, id: &str) -> anyhow::Result<View> {
+    pub async fn view_of(&self, id: &str) -> anyhow::Result<View> {
         let address = self.member(id)?.address();
         let request = HttpRequest::get("/v1/topology").timeout(REQUEST_TIMEOUT);
         let document: TopologyDocument = self.http.json(&address, request).await?;
@@ -273,7 +273,7 @@ impl Cluster {
     }
 
     /// Returns the views of all running members.
-    pub(crate) async fn views(&self) -> anyhow::Result<BTreeMap<String, View>> {
+    pub async fn views(&self) -> anyhow::Result<BTreeMap<String, View>> {
         let mut views = BTreeMap::new();
         for id in self.up() {
             let view = self.view_of(&id).await?;
@@ -300,7 +300,7 @@ impl Cluster {
     }
 
     /// Returns the newest view of the running members that respond.
-    pub(crate) async fn newest_view(&self) -> anyhow::Result<View> {
+    pub async fn newest_view(&self) -> anyhow::Result<View> {
         let mut newest: Option<View> = None;
         for id in self.up() {
             if let Ok(view) = self.view_of(&id).await
@@ -316,11 +316,7 @@ impl Cluster {
 
     /// Reads the custom data of `key` through the node `id`, with all writes that were committed
     /// before. `None` means that it does not exist.
-    pub(crate) async fn data_through(
-        &self,
-        id: &str,
-        key: &str,
-    ) -> anyhow::Result<Option<Vec<u8>>> {
+    pub async fn data_through(&self, id: &str, key: &str) -> anyhow::Result<Option<Vec<u8>>> {
         let path = format!("/v1/data/{}?consistent=true", escape(key));
         let request = HttpRequest::get(path).timeout(REQUEST_TIMEOUT);
         let address = self.member(id)?.address();
@@ -333,11 +329,7 @@ impl Cluster {
 
     /// Reads the record `key` through the node `id`, which forwards the request if necessary.
     /// `None` means that it does not exist.
-    pub(crate) async fn record_through(
-        &self,
-        id: &str,
-        key: &str,
-    ) -> anyhow::Result<Option<Vec<u8>>> {
+    pub async fn record_through(&self, id: &str, key: &str) -> anyhow::Result<Option<Vec<u8>>> {
         let path = format!("/kv/get?key={}", escape(key));
         let request = HttpRequest::get(path).timeout(REQUEST_TIMEOUT);
         let address = self.service(id)?;
@@ -359,7 +351,7 @@ impl Cluster {
     }
 
     /// Reads every record of `partition` in the replica on `id`.
-    pub(crate) async fn replica_records(
+    pub async fn replica_records(
         &self,
         id: &str,
         partition: usize,

@@ -13,23 +13,23 @@ use crate::ui::headline;
 use crate::workspace::root;
 
 /// The commit of the previous release, 0.1.6. Its manual and its nodes must work with this build.
-pub(crate) const PREVIOUS_RELEASE: &str = "485d4729";
+pub const PREVIOUS_RELEASE: &str = "485d4729";
 /// The release with format 1. `xtask/migrate/core-f3c2f78/Cargo.toml` has the path of its checkout.
-pub(crate) const FORMAT_1_RELEASE: &str = "f3c2f78e7e0effaedb2336a9ece22b7c42fc5eca";
+pub const FORMAT_1_RELEASE: &str = "f3c2f78e7e0effaedb2336a9ece22b7c42fc5eca";
 
 /// The two builds of `kv`.
 #[derive(Clone, Debug)]
-pub(crate) struct Builds {
+pub struct Builds {
     /// The binary of the previous release.
-    pub(crate) old: PathBuf,
+    pub old: PathBuf,
     /// The binary of this build.
-    pub(crate) new: PathBuf,
+    pub new: PathBuf,
 }
 
 impl Builds {
     /// Builds both, with the output of cargo on the terminal. The first build of the release takes
     /// some minutes, because it compiles all dependencies.
-    pub(crate) fn of_kv() -> anyhow::Result<Self> {
+    pub fn of_kv() -> anyhow::Result<Self> {
         let checkout = check_out(&root()?, PREVIOUS_RELEASE)?;
         headline("build");
         let new = build(&root()?, "kv", &[])?;
@@ -41,7 +41,7 @@ impl Builds {
 }
 
 /// Builds `kv` of the commit `release`, in release mode.
-pub(crate) fn build_released_kv(release: &str) -> anyhow::Result<PathBuf> {
+pub fn build_released_kv(release: &str) -> anyhow::Result<PathBuf> {
     let checkout = check_out(&root()?, release)?;
     headline(&format!("build in {}", checkout.display()));
     build(&checkout, "kv", &["--release", &target_option(&checkout)])
@@ -53,7 +53,7 @@ fn target_option(checkout: &Path) -> String {
 }
 
 /// Returns [`Skipped`] unless `repository` has `commit`.
-pub(crate) fn check_history(repository: &Path, commit: &str) -> anyhow::Result<()> {
+pub fn check_history(repository: &Path, commit: &str) -> anyhow::Result<()> {
     let mut find = git(repository);
     find.args(["cat-file", "-e", &format!("{commit}^{{commit}}")]);
     let found = find.stderr(Stdio::null()).status();
@@ -68,7 +68,7 @@ pub(crate) fn check_history(repository: &Path, commit: &str) -> anyhow::Result<(
 
 /// Writes the files of `commit` to a directory below `target`, and returns it. Writes only files that
 /// are missing or changed there.
-pub(crate) fn check_out(repository: &Path, commit: &str) -> anyhow::Result<PathBuf> {
+pub fn check_out(repository: &Path, commit: &str) -> anyhow::Result<PathBuf> {
     check_history(repository, commit)?;
     let home = repository.join("target/upgrade");
     let checkout = home.join(commit);

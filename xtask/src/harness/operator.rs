@@ -13,7 +13,7 @@ use super::observe::REQUEST_TIMEOUT;
 
 impl Cluster {
     /// Drains `id`: its data moves to other nodes.
-    pub(crate) async fn drain(&self, id: &str) -> anyhow::Result<()> {
+    pub async fn drain(&self, id: &str) -> anyhow::Result<()> {
         let path = format!("/v1/nodes/{id}/drain");
         self.change(&self.other_than(id)?, &path, None).await
     }
@@ -25,7 +25,7 @@ impl Cluster {
     }
 
     /// Hands the primaries of `id` over to other nodes, or cancels the handover.
-    pub(crate) async fn hand_over(&self, id: &str, on: bool) -> anyhow::Result<()> {
+    pub async fn hand_over(&self, id: &str, on: bool) -> anyhow::Result<()> {
         let method = if on { Method::Post } else { Method::Delete };
         let path = format!("/v1/nodes/{id}/handover");
         let through = self.other_than(id)?;
@@ -33,7 +33,7 @@ impl Cluster {
     }
 
     /// Pauses or resumes the moves that balance the cluster.
-    pub(crate) async fn pause_balance(&self, on: bool) -> anyhow::Result<()> {
+    pub async fn pause_balance(&self, on: bool) -> anyhow::Result<()> {
         let method = if on { Method::Put } else { Method::Delete };
         let through = self.up().into_iter().next().context("no node runs")?;
         let sent = self.send(method, &through, "/v1/pauses/balance", None);
@@ -46,38 +46,38 @@ impl Cluster {
     }
 
     /// Sets the weight of `id`.
-    pub(crate) async fn set_weight(&self, id: &str, weight: u32) -> anyhow::Result<()> {
+    pub async fn set_weight(&self, id: &str, weight: u32) -> anyhow::Result<()> {
         let body = json!({"weight": weight});
         self.change(id, &format!("/v1/nodes/{id}"), Some(body))
             .await
     }
 
     /// Puts `id` into another zone.
-    pub(crate) async fn set_zone(&self, id: &str, zone: &str) -> anyhow::Result<()> {
+    pub async fn set_zone(&self, id: &str, zone: &str) -> anyhow::Result<()> {
         let body = json!({"zone": zone});
         self.change(id, &format!("/v1/nodes/{id}"), Some(body))
             .await
     }
 
     /// Sets the replication factor.
-    pub(crate) async fn set_replication_factor(&self, copies: usize) -> anyhow::Result<()> {
+    pub async fn set_replication_factor(&self, copies: usize) -> anyhow::Result<()> {
         self.configure(json!({"replication_factor": copies})).await
     }
 
     /// Sets how long a node may be down before its partitions are copied to other nodes.
-    pub(crate) async fn set_repair_delay(&self, delay: Duration) -> anyhow::Result<()> {
+    pub async fn set_repair_delay(&self, delay: Duration) -> anyhow::Result<()> {
         let millis = u64::try_from(delay.as_millis())?;
         self.configure(json!({"repair_delay_ms": millis})).await
     }
 
     /// Sets how many moves the cluster runs at once.
-    pub(crate) async fn set_moves_in_flight(&self, moves: u32) -> anyhow::Result<()> {
+    pub async fn set_moves_in_flight(&self, moves: u32) -> anyhow::Result<()> {
         self.configure(json!({"moves_in_flight": moves})).await
     }
 
     /// Forces recovery from the loss of the quorum: the one of `survivors` with the most up-to-date Raft log continues
     /// without the nodes `lost`. Returns this node, and the partitions that lose writes.
-    pub(crate) async fn force_recovery(
+    pub async fn force_recovery(
         &self,
         lost: &[String],
         survivors: &[String],
@@ -106,7 +106,7 @@ impl Cluster {
     }
 
     /// Sets the mode of the balancer.
-    pub(crate) async fn set_balancing(&self, mode: &str) -> anyhow::Result<()> {
+    pub async fn set_balancing(&self, mode: &str) -> anyhow::Result<()> {
         let (leader, change) = (self.leader().await?, json!({ "mode": mode }));
         self.change(&leader, "/v1/load/balancing", Some(change))
             .await
@@ -117,7 +117,7 @@ impl Cluster {
         sent.await.map(drop)
     }
 
-    pub(crate) async fn send(
+    pub async fn send(
         &self,
         method: Method,
         through: &str,

@@ -154,7 +154,7 @@ impl Drop for Process {
 }
 
 /// Returns the path of an installed program. `package` is the package of Debian that has it.
-pub(crate) fn installed(program: &str, package: &str) -> anyhow::Result<PathBuf> {
+pub fn installed(program: &str, package: &str) -> anyhow::Result<PathBuf> {
     let places = std::env::var_os("PATH").unwrap_or_default();
     let mut places = std::env::split_paths(&places).map(|place| place.join(program));
     places.find(|path| path.is_file()).with_context(|| {

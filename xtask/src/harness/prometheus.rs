@@ -22,7 +22,7 @@ const RULE_TESTS: &str = "deploy/prometheus/clusterkit.test.yml";
 
 /// A running Prometheus.
 #[derive(Debug)]
-pub(crate) struct Prometheus {
+pub struct Prometheus {
     http: HttpClient,
     address: String,
     _process: Process,
@@ -31,7 +31,7 @@ pub(crate) struct Prometheus {
 
 impl Prometheus {
     /// Tests the alerts in simulated time, then starts a server that scrapes all members of `cluster` each second.
-    pub(crate) fn start(cluster: &Cluster) -> anyhow::Result<Self> {
+    pub fn start(cluster: &Cluster) -> anyhow::Result<Self> {
         let root = workspace::root()?;
         let tests = Command::new(installed("promtool", "prometheus")?)
             .args(["test", "rules"])
@@ -80,7 +80,7 @@ impl Prometheus {
     }
 
     /// Returns the names of the alerts that fire.
-    pub(crate) async fn firing(&self) -> anyhow::Result<BTreeSet<String>> {
+    pub async fn firing(&self) -> anyhow::Result<BTreeSet<String>> {
         let alerts = self.call("/api/v1/alerts").await?;
         let alerts = alerts["alerts"].as_array().context("no alerts")?;
         let firing = alerts.iter().filter(|alert| alert["state"] == "firing");
@@ -89,7 +89,7 @@ impl Prometheus {
     }
 
     /// Returns the names of the alerts that have fired in the last `span`, as Prometheus has recorded them.
-    pub(crate) async fn fired_within(&self, span: Duration) -> anyhow::Result<BTreeSet<String>> {
+    pub async fn fired_within(&self, span: Duration) -> anyhow::Result<BTreeSet<String>> {
         let query = format!("ALERTS{{alertstate='firing'}}[{}ms]", span.as_millis() + 1);
         let series = self.query(&query).await?.into_iter();
         let name = |series: Value| Some(series["metric"]["alertname"].as_str()?.to_owned());
@@ -97,7 +97,7 @@ impl Prometheus {
     }
 
     /// Returns how many nodes were up at the last scrape.
-    pub(crate) async fn scraped(&self) -> anyhow::Result<usize> {
+    pub async fn scraped(&self) -> anyhow::Result<usize> {
         let targets = self.call("/api/v1/targets").await?;
         let targets = targets["activeTargets"].as_array().context("no targets")?;
         let up = targets.iter().filter(|target| target["health"] == "up");
@@ -105,7 +105,7 @@ impl Prometheus {
     }
 
     /// Returns how many series `query` finds.
-    pub(crate) async fn count(&self, query: &str) -> anyhow::Result<usize> {
+    pub async fn count(&self, query: &str) -> anyhow::Result<usize> {
         Ok(self.query(query).await?.len())
     }
 

@@ -15,17 +15,17 @@ use super::{POLL_EVERY, log_tail};
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Dropping it ends the process.
-pub(crate) struct PythonServer {
-    pub(crate) address: String,
+pub struct PythonServer {
+    pub address: String,
     /// A free address for the local API of its agent, which it finds in `CLUSTERKIT_AGENT_API`.
-    pub(crate) api_address: String,
+    pub api_address: String,
     process: Process,
     _ports: Ports,
 }
 
 impl PythonServer {
     /// Starts `script` with these further variables, and waits until it listens.
-    pub(crate) async fn start(script: &Path, env: &[(&str, String)]) -> anyhow::Result<Self> {
+    pub async fn start(script: &Path, env: &[(&str, String)]) -> anyhow::Result<Self> {
         let (mut ports, log) = (Ports::default(), NamedTempFile::new()?);
         let port = ports.reserve()?;
         let (address, api_address) = (
@@ -67,7 +67,7 @@ impl PythonServer {
         })
     }
 
-    pub(crate) fn pid(&self) -> u32 {
+    pub fn pid(&self) -> u32 {
         self.process.pid()
     }
 }

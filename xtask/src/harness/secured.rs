@@ -16,24 +16,19 @@ use super::observe::REQUEST_TIMEOUT;
 use crate::workspace::root;
 
 /// Builds the tool that deletes the CA key in a data directory, and returns its path.
-pub(crate) fn build_key_eraser() -> anyhow::Result<PathBuf> {
+pub fn build_key_eraser() -> anyhow::Result<PathBuf> {
     build(&root()?, "lose_authority", &[])
 }
 
 impl Cluster {
     /// Sends `token` with all requests from now on.
-    pub(crate) fn authenticate_with(&mut self, token: &str) -> anyhow::Result<()> {
+    pub fn authenticate_with(&mut self, token: &str) -> anyhow::Result<()> {
         (self.http, self.is_secured) = (secured_http(token)?, true);
         Ok(())
     }
 
     /// Creates a token through `id`, whose data directory has an operator token.
-    pub(crate) async fn create_token(
-        &self,
-        id: &str,
-        grant: &str,
-        name: &str,
-    ) -> anyhow::Result<String> {
+    pub async fn create_token(&self, id: &str, grant: &str, name: &str) -> anyhow::Result<String> {
         let member = self.member(id)?;
         let operator = std::fs::read_to_string(member.data.join("operator"));
         let http = secured_http(&operator.context("the node has no file `operator`")?)?;
@@ -45,7 +40,7 @@ impl Cluster {
     }
 
     /// Repeats [`Self::create_token`] until the cluster can serve it.
-    pub(crate) async fn wait_for_token(
+    pub async fn wait_for_token(
         &mut self,
         id: &str,
         grant: &str,
@@ -62,11 +57,7 @@ impl Cluster {
     }
 
     /// Rotates the CA through `id`. Returns until when clients trust the previous one.
-    pub(crate) async fn rotate_ca(
-        &self,
-        id: &str,
-        overlap: Duration,
-    ) -> anyhow::Result<Option<String>> {
+    pub async fn rotate_ca(&self, id: &str, overlap: Duration) -> anyhow::Result<Option<String>> {
         let (path, body) = (
             "/v1/authority/rotate",
             json!({ "overlap_s": overlap.as_secs() }),
@@ -76,7 +67,7 @@ impl Cluster {
     }
 
     /// Returns the CA certificates that `id` serves to every caller.
-    pub(crate) async fn ca_certificates(&self, id: &str) -> anyhow::Result<Vec<String>> {
+    pub async fn ca_certificates(&self, id: &str) -> anyhow::Result<Vec<String>> {
         let address = self.member(id)?.address();
         let request = HttpRequest::get("/v1/authority").timeout(REQUEST_TIMEOUT);
         let response = self.http.send(&address, request).await?;
@@ -86,7 +77,7 @@ impl Cluster {
     }
 
     /// Returns how many running nodes have the CA key.
-    pub(crate) async fn ca_key_copies(&self) -> anyhow::Result<usize> {
+    pub async fn ca_key_copies(&self) -> anyhow::Result<usize> {
         let mut copies = 0;
         for id in self.up() {
             let address = self.member(&id)?.address();
@@ -99,7 +90,7 @@ impl Cluster {
     }
 
     /// Deletes the CA key on the disk of `id`, which must not run. `program` comes from [`build_key_eraser`].
-    pub(crate) fn erase_ca_key(&self, id: &str, program: &Path) -> anyhow::Result<()> {
+    pub fn erase_ca_key(&self, id: &str, program: &Path) -> anyhow::Result<()> {
         let data = &self.stopped_member(id, "its keys cannot be lost")?.data;
         let erased = Command::new(program).arg(data).output();
         let erased = erased.with_context(|| format!("cannot run {}", program.display()))?;
@@ -109,7 +100,7 @@ impl Cluster {
     }
 
     /// Removes `id` at once, with its data.
-    pub(crate) async fn remove(&self, id: &str) -> anyhow::Result<()> {
+    pub async fn remove(&self, id: &str) -> anyhow::Result<()> {
         let path = format!("/v1/nodes/{id}/remove?force=true");
         let through = self.other_than(id)?;
         self.send(Method::Post, &through, &path, None)

@@ -48,7 +48,7 @@ async fn serve(listener: TcpListener, port: u16) {
 
 impl Cluster {
     /// Makes the other nodes reach the service of `id` through a proxy, from its next start on.
-    pub(crate) async fn start_service_proxy(&mut self, id: &str) -> anyhow::Result<()> {
+    pub async fn start_service_proxy(&mut self, id: &str) -> anyhow::Result<()> {
         let (service_proxy, address) = ServiceProxy::open(self.member(id)?.kv_port).await?;
         self.set_option(id, "KV_ADVERTISE_ADDR", address)?;
         self.member_mut(id)?.service_proxy = Some(service_proxy);
@@ -56,7 +56,7 @@ impl Cluster {
     }
 
     /// Closes every connection to the service of `id` and refuses new ones. Its process continues.
-    pub(crate) fn stop_service_proxy(&mut self, id: &str) -> anyhow::Result<()> {
+    pub fn stop_service_proxy(&mut self, id: &str) -> anyhow::Result<()> {
         self.member_mut(id)?.service_proxy = None;
         Ok(())
     }

@@ -18,25 +18,25 @@ impl Cluster {
     }
 
     /// Kills `id` with SIGKILL, and waits until the process has exited.
-    pub(crate) fn kill(&mut self, id: &str) -> anyhow::Result<()> {
+    pub fn kill(&mut self, id: &str) -> anyhow::Result<()> {
         self.take_process(id).map(drop)
     }
 
     /// Kills the node `id` with SIGKILL, but not its parent, which [`Self::run_under`] has set.
-    pub(crate) fn kill_application(&self, id: &str) -> anyhow::Result<()> {
+    pub fn kill_application(&self, id: &str) -> anyhow::Result<()> {
         let process = self.member(id)?.process.as_ref();
         let process = process.with_context(|| format!("{id} is not running"))?;
         process.kill_child()
     }
 
     /// Stops `id`, like [`Self::stop_together`].
-    pub(crate) async fn stop(&mut self, id: &str, timeout: Duration) -> anyhow::Result<Duration> {
+    pub async fn stop(&mut self, id: &str, timeout: Duration) -> anyhow::Result<Duration> {
         self.stop_together(&[id.to_owned()], timeout).await
     }
 
     /// Sends SIGTERM to the processes of `ids` at the same moment, and waits up to `timeout` for all to exit. Returns
     /// the time until the last exit. The nodes stay members.
-    pub(crate) async fn stop_together(
+    pub async fn stop_together(
         &mut self,
         ids: &[String],
         timeout: Duration,
@@ -50,14 +50,14 @@ impl Cluster {
     }
 
     /// Requests through another node that `id` leaves the cluster, and waits up to `timeout` for its process to exit.
-    pub(crate) async fn leave(&mut self, id: &str, timeout: Duration) -> anyhow::Result<Duration> {
+    pub async fn leave(&mut self, id: &str, timeout: Duration) -> anyhow::Result<Duration> {
         self.request_leave(id).await?;
         self.wait_for_clean_exit(&[id.to_owned()], "the request to leave", timeout)
             .await
     }
 
     /// Waits up to `timeout` for the process of `id` to exit with an error, and returns the tail of its log.
-    pub(crate) async fn refused(&mut self, id: &str, timeout: Duration) -> anyhow::Result<String> {
+    pub async fn refused(&mut self, id: &str, timeout: Duration) -> anyhow::Result<String> {
         for (id, status) in self
             .wait_for_exit(&[id.to_owned()], "its start", timeout)
             .await?
@@ -68,7 +68,7 @@ impl Cluster {
     }
 
     /// Waits up to `timeout` for the process of `id`, which was removed, to exit. Returns the time taken.
-    pub(crate) async fn gone(&mut self, id: &str, timeout: Duration) -> anyhow::Result<Duration> {
+    pub async fn gone(&mut self, id: &str, timeout: Duration) -> anyhow::Result<Duration> {
         let watch = Stopwatch::start();
         let ended = self
             .wait_for_exit(&[id.to_owned()], "its removal", timeout)

@@ -15,7 +15,7 @@ const BOOT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A running container. Its root is an in-memory overlay of this machine's file system. Dropping it stops it.
 #[derive(Debug)]
-pub(crate) struct SystemdContainer {
+pub struct SystemdContainer {
     root: PathBuf,
     layers: PathBuf,
     boot: Option<Child>,
@@ -25,7 +25,7 @@ pub(crate) struct SystemdContainer {
 
 impl SystemdContainer {
     /// Boots a container in which `program` is the service, with these lines in its environment file.
-    pub(crate) fn boot(directory: &Path, program: &Path, variables: &str) -> anyhow::Result<Self> {
+    pub fn boot(directory: &Path, program: &Path, variables: &str) -> anyhow::Result<Self> {
         let (root, layers) = (directory.join("root"), directory.join("layers"));
         fs::create_dir_all(&root)?;
         fs::create_dir_all(&layers)?;
@@ -81,7 +81,7 @@ impl SystemdContainer {
     }
 
     /// Runs a command in the container, and returns its output.
-    pub(crate) fn run(&self, args: &[&str]) -> anyhow::Result<String> {
+    pub fn run(&self, args: &[&str]) -> anyhow::Result<String> {
         let mut command = Command::new("nsenter");
         command.args(["--target", &self.init, "--mount", "--uts", "--ipc"]);
         run(command.args(["--net", "--pid"]).args(args))

@@ -21,7 +21,7 @@ const DURABLE: &str = "--appendonly yes --appendfsync always --auto-aof-rewrite-
 
 /// Three running servers. Dropping it ends them, and deletes their data.
 #[derive(Debug)]
-pub(crate) struct Valkey {
+pub struct Valkey {
     processes: Vec<Process>,
     primary_port: u16,
     _ports: Ports,
@@ -30,13 +30,13 @@ pub(crate) struct Valkey {
 
 impl Valkey {
     /// Returns the path of the server, or an error that says how to install it.
-    pub(crate) fn program() -> anyhow::Result<PathBuf> {
+    pub fn program() -> anyhow::Result<PathBuf> {
         let redis = |missing| installed("redis-server", "redis-server").map_err(|_| missing);
         installed("valkey-server", "valkey-server").or_else(redis)
     }
 
     /// Starts the servers, and waits until both replicas acknowledge writes.
-    pub(crate) async fn start(is_durable: bool) -> anyhow::Result<Self> {
+    pub async fn start(is_durable: bool) -> anyhow::Result<Self> {
         let directory = tempfile::Builder::new().prefix("valkey-").tempdir()?;
         let log = directory.path().join("log.txt");
         let (mut ports, mut processes) = (Ports::default(), Vec::new());
@@ -86,11 +86,11 @@ impl Valkey {
     }
 
     /// Returns the address of the primary.
-    pub(crate) fn address(&self) -> String {
+    pub fn address(&self) -> String {
         format!("127.0.0.1:{}", self.primary_port)
     }
 
-    pub(crate) fn pids(&self) -> Vec<u32> {
+    pub fn pids(&self) -> Vec<u32> {
         self.processes.iter().map(Process::pid).collect()
     }
 
@@ -107,13 +107,13 @@ impl Valkey {
 }
 
 /// Encodes a command of Valkey.
-pub(crate) fn resp(words: &[&str]) -> Vec<u8> {
+pub fn resp(words: &[&str]) -> Vec<u8> {
     let string = |word: &&str| Frame::BulkString(Some(word.as_bytes().to_vec().into()));
     frame_to_bytes(&Frame::Array(Some(words.iter().map(string).collect()))).into()
 }
 
 /// Sends `command` to the server at `address`, and returns its reply, which must be a string.
-pub(crate) async fn valkey_command(address: &str, command: &str) -> anyhow::Result<String> {
+pub async fn valkey_command(address: &str, command: &str) -> anyhow::Result<String> {
     let words = Vec::from_iter(command.split(' '));
     let (mut stream, mut input) = (TcpStream::connect(address).await?, Vec::new());
     stream.write_all(&resp(&words)).await?;

@@ -10,11 +10,11 @@ use anyhow::{Context, ensure};
 use clap::Args;
 use data_encoding::HEXLOWER;
 use sha2::{Digest, Sha256};
+use xtask::workspace::{root, run_command, walk};
 use xtask_launcher::command;
 
 use super::notices;
 use super::target::{GLIBC_MINOR, Target, python_tools, virtual_environment};
-use crate::workspace::{root, run_command, walk};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 

@@ -8,16 +8,15 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use clusterkit_base::clock::Stopwatch;
+use xtask::harness::{Cluster, ControlPlane, NodeArgs, ProgramArgs, installed};
+use xtask::kv::Records;
+use xtask::skipped::Skipped;
+use xtask::workspace::run_command;
+use xtask::{convergence, runtime};
 use xtask_launcher::command;
 
 use super::target::Target;
-use crate::convergence;
 use crate::dev::with_three_nodes;
-use crate::harness::{Cluster, ControlPlane, NodeArgs, ProgramArgs, installed};
-use crate::kv::Records;
-use crate::runtime;
-use crate::skipped::Skipped;
-use crate::workspace::run_command;
 
 const CLI: (&str, &str) = ("clusterkit-cli", "clusterkit");
 const AGENT: (&str, &str) = ("clusterkit-agent", "clusterkit-agent");

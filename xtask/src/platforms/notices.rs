@@ -6,9 +6,9 @@ use std::path::Path;
 
 use anyhow::{Context, ensure};
 use serde_json::Value;
+use xtask::workspace::{cargo_output, walk};
 
 use super::target::Target;
-use crate::workspace::{cargo_output, walk};
 
 const INTRODUCTION: &str = "These binaries contain the standard library of Rust (MIT OR Apache-2.0, Copyright The Rust Project \
     Contributors) and the following crates. Their licence files follow the list.\n\n";

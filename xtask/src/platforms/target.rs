@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, ensure};
+use xtask::skipped::Skipped;
+use xtask::workspace::{cargo, root, run_command};
 use xtask_launcher::{command, works};
 
 use crate::clippy_build::deny_warnings;
-use crate::skipped::Skipped;
-use crate::workspace::{cargo, root, run_command};
 
 /// The oldest glibc on which the binaries for Linux run: that of RHEL 8 and Debian 10.
 pub(super) const GLIBC_MINOR: u32 = 28;

@@ -16,10 +16,9 @@ use clusterkit_http::client::{HttpClient, HttpRequest};
 use clusterkit_http::query::escape;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde_json::{Map, Value, json};
-
-use crate::harness::{Cluster, ControlPlane, Etcd, NodeArgs, ProgramArgs, Store};
-use crate::runtime;
-use crate::ui::headline;
+use xtask::harness::{Cluster, ControlPlane, Etcd, NodeArgs, ProgramArgs, Store};
+use xtask::runtime;
+use xtask::ui::headline;
 
 const RELEASES: &str = "clusterkit-examples/tests/releases";
 /// The nodes and their zones.

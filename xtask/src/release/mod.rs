@@ -8,8 +8,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, ensure};
-
-use crate::workspace::root;
+use xtask::workspace::root;
 
 pub(crate) fn run() -> anyhow::Result<()> {
     let root = root()?;

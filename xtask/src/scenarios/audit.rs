@@ -7,9 +7,8 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use futures_util::{StreamExt, stream};
-
-use crate::harness::{Cluster, View};
-use crate::kv::{Records, encode};
+use xtask::harness::{Cluster, View};
+use xtask::kv::{Records, encode};
 
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 const IN_FLIGHT: usize = 16;

@@ -37,14 +37,14 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use indicatif::ProgressBar;
+use xtask::convergence;
+use xtask::harness::{Cluster, Mark, Network, NetworkArg, NodeArgs, Store};
+use xtask::kv::Records;
+use xtask::times::human;
 
 use super::audit;
 use super::register::Registers;
 use super::writer::Writer;
-use crate::convergence;
-use crate::harness::{Cluster, Mark, Network, NetworkArg, NodeArgs, Store};
-use crate::kv::Records;
-use crate::times::human;
 
 use bootstrap::Seeds;
 pub(super) use dashboard::renew_pictures;

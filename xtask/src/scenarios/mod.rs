@@ -16,10 +16,10 @@ use anyhow::{bail, ensure};
 use clap::{Args, ValueEnum};
 use clusterkit_base::clock::Stopwatch;
 use console::style;
+use xtask::harness::{NetworkArg, NodeArgs, ProgramArgs};
+use xtask::times::{human, seed_of_now};
+use xtask::{runtime, ui};
 
-use crate::harness::{NetworkArg, NodeArgs, ProgramArgs};
-use crate::times::{human, seed_of_now};
-use crate::{runtime, ui};
 use catalog::{Scenario, Test};
 
 /// Options of `cargo xtask cluster-test`.
@@ -171,7 +171,7 @@ pub(crate) fn run(args: &ClusterTestArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns [`Skipped`](crate::skipped::Skipped) if this machine cannot run the scenario `name`.
+/// Returns [`Skipped`](xtask::skipped::Skipped) if this machine cannot run the scenario `name`.
 pub(crate) fn check_tools(name: &str) -> anyhow::Result<()> {
     let scenario = Scenario::from_str(name, false).map_err(anyhow::Error::msg)?;
     Ok(scenario.check_tools()?)

@@ -24,9 +24,9 @@ use anyhow::{anyhow, bail, ensure};
 use clusterkit_base::clock::Stopwatch;
 use clusterkit_core::id::{Epoch, PartitionId, RaftId};
 use tokio::task::JoinSet;
+use xtask::kv::{Acceptance, Records};
+use xtask::times::human;
 
-use crate::kv::{Acceptance, Records};
-use crate::times::human;
 use owners::PrimaryClaim;
 use violation::Violation;
 

@@ -10,9 +10,8 @@ use std::time::Duration;
 use anyhow::bail;
 use clusterkit_base::clock::Stopwatch;
 use tokio::task::JoinSet;
-
-use crate::kv::Records;
-use crate::times::human;
+use xtask::kv::Records;
+use xtask::times::human;
 
 const WORKERS: u64 = 4;
 /// Timeout for a write, after which its outcome counts as unknown. This is the default of the

@@ -3,10 +3,10 @@
 
 use std::collections::BTreeSet;
 
+use xtask::workspace::cargo_output;
 use xtask_launcher::suite::FEATURES;
 
 use super::finding::Finding;
-use crate::workspace::cargo_output;
 
 pub(super) fn check() -> anyhow::Result<Vec<Finding>> {
     let tests = tree("--workspace")?;

@@ -42,11 +42,12 @@ const LAYERS: &[(&str, &str)] = &[
 ];
 
 /// Unpublished packages above all layers, which may use every crate.
-const LEAVES: [&str; 5] = [
+const LEAVES: [&str; 6] = [
     "benches",
     "manual",
     "sim-disk",
     "workspace-features",
+    "xtask-bench",
     "xtask-tools",
 ];
 

@@ -20,9 +20,8 @@ use std::collections::BTreeMap;
 use anyhow::ensure;
 use clusterkit_base::clock::Stopwatch;
 use console::style;
-
-use crate::times::human;
-use crate::workspace::{Files, files, metadata, root};
+use xtask::times::human;
+use xtask::workspace::{Files, files, metadata, root};
 
 /// Checks the repository. `cli` is the command line of xtask, whose commands the README may show.
 pub(crate) fn run(cli: &clap::Command) -> anyhow::Result<()> {

@@ -153,6 +153,13 @@ fn check_command(words: &[&str], cli: &clap::Command, metadata: &Value) -> Optio
 fn check_xtask(words: &[&str], cli: &clap::Command) -> Option<String> {
     let (mut command, mut path) = (cli, String::from("cargo xtask"));
     for (at, word) in words.iter().enumerate() {
+        if command
+            .get_arguments()
+            .any(clap::Arg::is_trailing_var_arg_set)
+        {
+            // Another program parses the rest, and its tests check the manual.
+            break;
+        }
         if let Some(flag) = word.strip_prefix("--") {
             let flag = flag.split('=').next().unwrap_or(flag);
             let mut arguments = command.get_arguments();

@@ -4,9 +4,9 @@ use std::path::PathBuf;
 use std::process::Stdio;
 
 use serde_json::Value;
+use xtask::workspace::{cargo, metadata, output_of, root};
 
 use super::{code_bytes, crates_of};
-use crate::workspace::{cargo, metadata, output_of, root};
 
 /// The libraries that applications depend on.
 const LIBRARIES: [&str; 3] = ["clusterkit", "clusterkit-replica", "clusterkit-client"];

@@ -26,7 +26,7 @@ const ETCD_NUMBER: u8 = 253;
 
 /// The kind of network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum NetworkArg {
+pub enum NetworkArg {
     /// Namespaces if they are possible, otherwise proxies.
     Auto,
     /// A network namespace per node on one bridge. Needs root and `ip` (iproute2).
@@ -37,7 +37,7 @@ pub(crate) enum NetworkArg {
 
 impl NetworkArg {
     /// Returns the name on the command line.
-    pub(crate) const fn name(self) -> &'static str {
+    pub const fn name(self) -> &'static str {
         match self {
             Self::Auto => "auto",
             Self::Namespaces => "namespaces",
@@ -48,7 +48,7 @@ impl NetworkArg {
 
 /// The network between nodes.
 #[derive(Debug)]
-pub(crate) struct Network {
+pub struct Network {
     kind: Kind,
     endpoints: BTreeMap<String, Endpoint>,
     etcd: Option<Endpoint>,
@@ -62,7 +62,7 @@ enum Kind {
 
 impl Network {
     /// Returns a network without nodes.
-    pub(crate) fn new(wanted: NetworkArg) -> anyhow::Result<Self> {
+    pub fn new(wanted: NetworkArg) -> anyhow::Result<Self> {
         // The proxy, too, needs netlink, `/proc` and further loopback addresses.
         ensure!(cfg!(target_os = "linux"), "cutting links needs Linux");
         let kind = match wanted {
@@ -81,7 +81,7 @@ impl Network {
     }
 
     /// Returns a description of its kind.
-    pub(crate) const fn about(&self) -> &'static str {
+    pub const fn about(&self) -> &'static str {
         match self.kind {
             Kind::Namespaces(_) => "a network namespace per node",
             Kind::Proxy(_) => "a proxy in front of every node",
@@ -128,7 +128,7 @@ impl Network {
     }
 
     /// Drops all messages from `from` to `to`.
-    pub(crate) fn cut(&self, from: &str, to: &str) -> anyhow::Result<()> {
+    pub fn cut(&self, from: &str, to: &str) -> anyhow::Result<()> {
         let (source, target) = (self.endpoint(from)?, self.endpoint(to)?);
         match &self.kind {
             Kind::Namespaces(_) => namespaces::cut(source, target),
@@ -140,7 +140,7 @@ impl Network {
     }
 
     /// Drops all messages from `id` to the members of etcd.
-    pub(crate) fn cut_from_etcd(&self, id: &str) -> anyhow::Result<()> {
+    pub fn cut_from_etcd(&self, id: &str) -> anyhow::Result<()> {
         let etcd = self.etcd.as_ref().context("the cluster runs on Raft")?;
         match &self.kind {
             Kind::Namespaces(_) => namespaces::cut(self.endpoint(id)?, etcd),
@@ -154,25 +154,25 @@ impl Network {
     }
 
     /// Drops all messages between `id` and the other nodes. It still reaches etcd.
-    pub(crate) fn isolate(&self, id: &str) -> anyhow::Result<()> {
+    pub fn isolate(&self, id: &str) -> anyhow::Result<()> {
         self.cut_outbound(id)?;
         self.cut_inbound(id)
     }
 
     /// Drops all messages from `id` to the other nodes.
-    pub(crate) fn cut_outbound(&self, id: &str) -> anyhow::Result<()> {
+    pub fn cut_outbound(&self, id: &str) -> anyhow::Result<()> {
         let mut others = self.endpoints.keys().filter(|other| *other != id);
         others.try_for_each(|other| self.cut(id, other))
     }
 
     /// Drops all messages from the other nodes to `id`.
-    pub(crate) fn cut_inbound(&self, id: &str) -> anyhow::Result<()> {
+    pub fn cut_inbound(&self, id: &str) -> anyhow::Result<()> {
         let mut others = self.endpoints.keys().filter(|other| *other != id);
         others.try_for_each(|other| self.cut(other, id))
     }
 
     /// Lets `name` resolve to the addresses of all nodes, in processes that start from now on.
-    pub(crate) fn name_all(&self, name: &str) -> anyhow::Result<()> {
+    pub fn name_all(&self, name: &str) -> anyhow::Result<()> {
         let endpoints: Vec<&Endpoint> = self.endpoints.values().collect();
         match &self.kind {
             Kind::Namespaces(_) => namespaces::name_all(name, &endpoints),
@@ -181,7 +181,7 @@ impl Network {
     }
 
     /// Restores all links.
-    pub(crate) fn heal(&self) -> anyhow::Result<()> {
+    pub fn heal(&self) -> anyhow::Result<()> {
         match &self.kind {
             Kind::Namespaces(_) => {
                 let endpoints: Vec<&Endpoint> = self.endpoints.values().collect();

@@ -6,10 +6,10 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use clusterkit_base::clock::Stopwatch;
 use serde_json::Value;
+use xtask::harness::{Cluster, Prometheus};
+use xtask::workspace;
 
 use super::{RECOVERY_TIMEOUT, Test};
-use crate::harness::{Cluster, Prometheus};
-use crate::workspace;
 
 /// The Grafana dashboard.
 const GRAFANA_DASHBOARD: &str = "deploy/grafana/clusterkit.json";

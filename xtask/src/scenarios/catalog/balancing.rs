@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use anyhow::{Context as _, ensure};
+use xtask::harness::{Browser, Cluster};
+use xtask::kv::Records;
+use xtask::skew::{self, Skew};
 
 use super::{RECOVERY_TIMEOUT, Test};
-use crate::harness::{Browser, Cluster};
-use crate::kv::Records;
-use crate::skew::{self, Skew};
 
 impl Test {
     /// Forms the cluster, and starts the load. Returns it with the hot node.

@@ -2,9 +2,9 @@
 //! or zone.
 
 use anyhow::ensure;
+use xtask::harness::Cluster;
 
 use super::{RECOVERY_TIMEOUT, Test};
-use crate::harness::Cluster;
 
 impl Test {
     pub(super) async fn join_one_by_one(&mut self) -> anyhow::Result<()> {

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use clusterkit_base::clock::Stopwatch;
+use xtask::harness::Containers;
+use xtask::kv::Records;
 
 use super::{RECOVERY_TIMEOUT, Test};
-use crate::harness::Containers;
-use crate::kv::Records;
 use crate::scenarios::audit;
 
 const NODES: [&str; 3] = ["node-1", "node-2", "node-3"];

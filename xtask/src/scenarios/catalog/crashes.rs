@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use anyhow::{Context, ensure};
 use clusterkit_base::clock::Stopwatch;
+use xtask::harness::{Cluster, PeerTransport};
 
 use super::{FAILOVER_TIMEOUT, Test};
-use crate::harness::{Cluster, PeerTransport};
 use crate::scenarios::audit;
 
 impl Test {

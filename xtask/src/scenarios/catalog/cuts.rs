@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use xtask::convergence;
+use xtask::harness::{Cluster, ControlPlane, Network};
+use xtask::kv::Records;
 
 use super::{FAILOVER_TIMEOUT, RECOVERY_TIMEOUT, Test, WRITES};
-use crate::convergence;
-use crate::harness::{Cluster, ControlPlane, Network};
-use crate::kv::Records;
 use crate::scenarios::audit;
 use crate::scenarios::register::{self, Registers};
 

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use xtask::harness::{Browser, Cluster};
+use xtask::workspace;
 
 use super::{RECOVERY_TIMEOUT, Test};
-use crate::harness::{Browser, Cluster};
-use crate::workspace;
 
 /// Where the pictures are, below the root of the workspace.
 const PICTURES: &str = "target/dashboard";

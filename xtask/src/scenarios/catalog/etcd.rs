@@ -8,9 +8,9 @@ use std::slice;
 use anyhow::{Context, ensure};
 use clusterkit_http::Method;
 use serde_json::json;
+use xtask::harness::{Cluster, ControlPlane, Etcd};
 
 use super::{FAILOVER_TIMEOUT, Test};
-use crate::harness::{Cluster, ControlPlane, Etcd};
 
 /// What a status says about each cause.
 const NO_RESPONSE: &str = "no response";

@@ -5,10 +5,9 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use clusterkit_base::clock::Stopwatch;
+use xtask::harness::{Burners, Cluster, HOOK_LOG_FILTER};
 
 use super::{RECOVERY_TIMEOUT, Test};
-use crate::bench::Burners;
-use crate::harness::{Cluster, HOOK_LOG_FILTER};
 
 /// Number of threads that compute beside the cluster, and their duration.
 const BUSY_THREADS: usize = 14;

@@ -9,9 +9,9 @@ use clusterkit_client::Client;
 use clusterkit_http::client::{HttpClient, HttpError, HttpRequest};
 use serde_json::Value;
 use tokio::task::JoinSet;
+use xtask::harness::Cluster;
 
 use super::{RECOVERY_TIMEOUT, Test};
-use crate::harness::Cluster;
 
 const KILLS: usize = 10;
 const COUNTERS: usize = 8;

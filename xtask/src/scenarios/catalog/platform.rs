@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use clusterkit_http::Method;
+use xtask::harness::{Cluster, ProgramArgs};
 
 use super::{RECOVERY_TIMEOUT, Test};
-use crate::harness::{Cluster, ProgramArgs};
 
 const STATEFUL_SET: Manifest = Manifest(include_str!("../../../../deploy/kubernetes.yml"));
 const DEPLOYMENT: Manifest = Manifest(include_str!("../../../../deploy/kubernetes.deployment.yml"));

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use xtask::harness::Cluster;
 
 use super::{FAILOVER_TIMEOUT, Test};
-use crate::harness::Cluster;
 
 /// Timeout for nodes to exit after SIGTERM, also if all of them stop.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use clusterkit_base::clock::Stopwatch;
+use xtask::convergence;
+use xtask::harness::Cluster;
 
 use super::Test;
-use crate::convergence;
-use crate::harness::Cluster;
 
 const ZONES: usize = 3;
 /// The first nodes are the seeds of all nodes.

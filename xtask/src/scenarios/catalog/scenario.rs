@@ -1,8 +1,7 @@
 //! [`Scenario`]: the names, descriptions and requirements of the scenarios.
 
 use clap::ValueEnum;
-
-use crate::harness::ControlPlane;
+use xtask::harness::ControlPlane;
 
 /// A scenario of `cluster-test`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

@@ -11,10 +11,10 @@ use clusterkit_client::{Grant, Token, secured_http};
 use clusterkit_http::Method;
 use clusterkit_http::client::{HttpClient, HttpRequest};
 use tokio::task::JoinSet;
+use xtask::harness::{Cluster, build_key_eraser};
+use xtask::kv::Records;
 
 use super::{FAILOVER_TIMEOUT, RECOVERY_TIMEOUT, Test};
-use crate::harness::{Cluster, build_key_eraser};
-use crate::kv::Records;
 
 /// How long clients trust the previous CA. The nodes get new certificates in the first quarter.
 const OVERLAP: Duration = Duration::from_secs(20);

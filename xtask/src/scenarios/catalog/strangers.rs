@@ -8,10 +8,10 @@ use clusterkit_client::{Grant, Token};
 use clusterkit_http::Method;
 use clusterkit_http::client::{HttpClient, HttpRequest};
 use serde_json::json;
+use xtask::harness::Cluster;
 
 use super::handshake_flood::HandshakeFlood;
 use super::{FAILOVER_TIMEOUT, Test};
-use crate::harness::Cluster;
 
 /// Requests that would change or stop a cluster that is not secured.
 const HARMFUL: [(Method, &str); 9] = [

@@ -1,9 +1,9 @@
 //! The scenario with the unit of `deploy/`: a real systemd starts a node, restarts it after a crash, and stops it.
 
 use anyhow::ensure;
+use xtask::harness::SystemdContainer;
 
 use super::Test;
-use crate::harness::SystemdContainer;
 
 const VARIABLES: &str = "NODE_ID=node-1\nHTTP_ADDR=127.0.0.1:7300\nPORT=7301\n";
 /// Retries until the node responds.

@@ -3,11 +3,11 @@
 use std::process::Command;
 
 use anyhow::{Context, ensure};
+use xtask::harness::{Network, NetworkArg, PREVIOUS_RELEASE, check_history, installed};
+use xtask::skipped::Skipped;
+use xtask::workspace::root;
 
 use super::Scenario;
-use crate::harness::{Network, NetworkArg, PREVIOUS_RELEASE, check_history, installed};
-use crate::skipped::Skipped;
-use crate::workspace::root;
 
 impl Scenario {
     /// Returns what is missing, if this machine cannot run the scenario.

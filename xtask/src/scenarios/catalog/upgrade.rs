@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use clusterkit_core::level::{FEATURE_LEVEL, FLOOR};
+use xtask::harness::{Builds, Store};
 
 use super::Test;
-use crate::harness::{Builds, Store};
 
 /// Timeout for a node to exit after SIGTERM. It is longer than the node's own shutdown timeout, 2 s.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
