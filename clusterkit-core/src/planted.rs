@@ -49,7 +49,7 @@ macro_rules! bugs {
 }
 
 bugs! {
-    /// The bugs that `clusterkit-sim` must find. It lists how many seeds each one may take.
+    /// The bugs that the simulator must find. The package `sim-lab` lists how many seeds each one may take.
     SIMULATED {
         /// A primary is chosen among all live replicas, in sync or not.
         PromoteOutOfSync = "promote-out-of-sync",

@@ -1,11 +1,9 @@
 //! Deterministic simulation testing for ClusterKit: runs a whole cluster in one process, in virtual time, injects
 //! faults and checks invariants, all from one seed.
 //!
-//! The simulator runs ClusterKit's own code at two levels ([`Level`]). *Core* runs only the sans-IO state machines,
-//! over an idealised Raft log: thousands of nodes and hours of virtual time in seconds. *Full* runs the complete
-//! product over a simulated network and simulated disks. Neither level reads a real clock, thread, socket, disk or
-//! source of entropy, so the same seed gives the same [`Trace`]. At the full level that needs `--cfg tokio_unstable`:
-//! see [`full`]. All randomness comes from an [`Rng`], which splits into independent named streams.
+//! The simulator runs the complete product over a simulated network and simulated disks. It reads no real clock, thread,
+//! socket, disk or source of entropy, so the same seed gives the same [`Trace`]. That needs `--cfg tokio_unstable`: see
+//! [`full`]. All randomness comes from an [`Rng`], which splits into independent named streams.
 //!
 //! The result of one seed is a [`SeedOutcome`]. An invariant that does not hold is a [`Violation`], which is a value
 //! and never a panic, because a panic inside a simulated host could stop the runtime. The checkers in [`check`] also
@@ -53,19 +51,16 @@
 //!
 //! The example `failover` of this crate is a complete application with an invariant to check.
 //!
-//! `cargo xtask sim` runs many seeds in parallel processes, using the binary of this crate.
-//!
 //! The API is [`Program`], [`Simulation`], the types in their signatures, and the checkers in [`check`]. The rest serves
 //! ClusterKit's own tests: it is internal, and any release may change it.
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-pub mod balancing;
 pub mod check;
-mod check_table;
-pub mod core_level;
 mod coverage;
 pub mod disk;
 pub mod full;
+#[doc(hidden)]
+pub mod internal;
 mod outcome;
 mod rng;
 mod run;
@@ -75,7 +70,6 @@ mod standing;
 mod trace;
 mod violation;
 
-pub use check_table::CheckTable;
 pub use coverage::{CheckRecord, Checker};
 pub use full::{Failure, Observer, Process, Program, ProgramError, SimClient, Simulation, Totals};
 pub use outcome::{Level, MalformedOutcome, OpenChecks, SeedOutcome};

@@ -132,7 +132,8 @@ impl SeedOutcome {
     }
 
     /// Adds the verdicts of the run that has just ended on this thread, with `faults`.
-    pub(crate) fn collect_checks(&mut self, faults: &FaultSchedule) {
+    #[doc(hidden)]
+    pub fn collect_checks(&mut self, faults: &FaultSchedule) {
         let counted = self.checks.skipped.len();
         if let Err(detail) = self.checks.collect(faults) {
             let rule = Checker::SkipsAreJustified.name();

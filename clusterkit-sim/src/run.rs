@@ -47,6 +47,6 @@ impl SeedReport {
 }
 
 /// Returns `time` in nanoseconds, the unit of traces and clocks.
-pub(crate) fn nanos(time: Duration) -> u64 {
+pub fn nanos(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
 }

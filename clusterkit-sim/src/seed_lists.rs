@@ -2,7 +2,7 @@
 
 /// Shape of the seed lists in one run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum SeedLists {
+pub enum SeedLists {
     /// The same list for all nodes.
     Same,
     /// Each node lists itself first.
@@ -19,7 +19,7 @@ pub(crate) enum SeedLists {
 
 impl SeedLists {
     /// Every shape.
-    pub(crate) const ALL: [Self; 6] = [
+    pub const ALL: [Self; 6] = [
         Self::Same,
         Self::SelfFirst,
         Self::SelfLast,
@@ -29,7 +29,7 @@ impl SeedLists {
     ];
 
     /// Returns the seed list of the node `own`, made from the addresses in `seeds`.
-    pub(crate) fn written<T: Clone + PartialEq>(self, seeds: &[T], own: &T) -> Vec<T> {
+    pub fn written<T: Clone + PartialEq>(self, seeds: &[T], own: &T) -> Vec<T> {
         let others = seeds.iter().filter(|seed| *seed != own).cloned();
         let own = own.clone();
         match self {

@@ -16,7 +16,7 @@ use crate::Fault;
 
 /// A change that the operator has to take back.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Standing {
+pub enum Standing {
     /// This work is paused.
     Pause(Work),
     /// The roles of this node are handed over to other nodes.
@@ -28,7 +28,7 @@ pub(crate) enum Standing {
 impl Standing {
     /// Returns the change that `fault` leaves in force, or `None` if it ends by itself. `name`
     /// returns the id of the node with a number.
-    pub(crate) fn of(fault: &Fault, name: impl Fn(u32) -> Option<NodeId>) -> Option<Self> {
+    pub fn of(fault: &Fault, name: impl Fn(u32) -> Option<NodeId>) -> Option<Self> {
         match fault {
             Fault::PauseMoves { work, .. } => Some(Self::Pause(*work)),
             Fault::Handover { node, .. } => name(*node).map(Self::Handover),
@@ -39,7 +39,7 @@ impl Standing {
     }
 
     /// Returns true if the change is in force in `state`.
-    pub(crate) fn holds(&self, state: &ClusterState) -> bool {
+    pub fn holds(&self, state: &ClusterState) -> bool {
         match self {
             Self::Pause(work) => state.is_paused(*work),
             Self::Handover(node) => {
@@ -54,7 +54,7 @@ impl Standing {
     }
 
     /// Returns the adjustment that takes the change back.
-    pub(crate) fn end(&self) -> Adjustment {
+    pub fn end(&self) -> Adjustment {
         match self {
             Self::Pause(work) => Adjustment::Resume { work: *work },
             Self::Handover(node) => Adjustment::Intent {
@@ -69,7 +69,7 @@ impl Standing {
 
 /// Returns a change of the timeouts for copies and cleanups to `limit`, or to the defaults
 /// without one.
-pub(crate) fn deadlines(limit: Option<Duration>) -> ConfigChange {
+pub fn deadlines(limit: Option<Duration>) -> ConfigChange {
     let first = ClusterConfig::default();
     let limit = limit.map(|limit| u64::try_from(limit.as_millis()).unwrap_or(u64::MAX));
     ConfigChange {

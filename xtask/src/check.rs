@@ -166,7 +166,7 @@ enum Step {
 
 const AGENT: &str = "clusterkit-agent";
 /// The packages whose tests read `ALL_SEEDS`.
-const SEEDED_PACKAGES: [&str; 2] = ["clusterkit-replica", "clusterkit-sim"];
+const SEEDED_PACKAGES: [&str; 2] = ["clusterkit-replica", "sim-lab"];
 const MYPY: &str = "mypy --strict --cache-dir target/mypy";
 const PYTHON_PACKAGE: &str = "python3 -m pip show clusterkit-python";
 const BUCKET: &str = "--manifest-path clusterkit-examples/bucket/Cargo.toml";

@@ -18,6 +18,7 @@ pub mod convergence;
 pub mod harness;
 pub mod kv;
 pub mod os;
+pub mod picture;
 pub mod runtime;
 pub mod skew;
 pub mod skipped;

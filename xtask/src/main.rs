@@ -20,7 +20,6 @@ mod example;
 mod features;
 mod migrate;
 mod packages;
-mod picture;
 mod place;
 mod platforms;
 mod release;
@@ -99,7 +98,7 @@ fn main() -> ExitCode {
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) if error.is::<place::Malformed>() => {
-            runtime::report(&error);
+            let _ = runtime::report(&error);
             ExitCode::from(2)
         }
         Err(error) => runtime::report(&error),

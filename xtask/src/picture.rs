@@ -5,8 +5,8 @@
 
 use std::collections::BTreeSet;
 
+use crate::harness::{PartitionRow, View};
 use console::{Color, style};
-use xtask::harness::{PartitionRow, View};
 
 const COLORS: [Color; 6] = [
     Color::Cyan,
@@ -61,7 +61,7 @@ impl Role {
 const COUNTS: usize = 30;
 
 /// Draws `view` with at most `columns` columns.
-pub(crate) fn draw(view: &View, columns: usize, pretty: bool) -> String {
+pub fn draw(view: &View, columns: usize, pretty: bool) -> String {
     let names = view.nodes.keys().map(|name| name.chars().count());
     let names = names.max().unwrap_or_default();
     let room = columns.saturating_sub(names + 4);
@@ -118,7 +118,7 @@ pub(crate) fn draw(view: &View, columns: usize, pretty: bool) -> String {
 const BAR: usize = 18;
 
 /// Draws the primaries and replicas of every node in either view, before and after, as bars.
-pub(crate) fn balance(before: &View, after: &View, pretty: bool) -> String {
+pub fn balance(before: &View, after: &View, pretty: bool) -> String {
     let ids: BTreeSet<&String> = before.nodes.keys().chain(after.nodes.keys()).collect();
     let names = ids.iter().map(|id| id.chars().count()).max();
     let names = names.unwrap_or_default();
@@ -176,7 +176,7 @@ fn counts(view: &View, id: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use xtask::convergence::tests::view;
+    use crate::convergence::tests::view;
 
     use super::*;
 

@@ -6,9 +6,9 @@ use std::ffi::OsStr;
 use clap::{Arg, Parser, ValueEnum};
 use clusterkit::cluster::StopCause;
 use clusterkit::hooks::PartitionChange;
-use clusterkit::input;
 use clusterkit::options::NodeArgs;
 use clusterkit::{ClusterKit, Hooks};
+use clusterkit_base::input;
 use clusterkit_examples::kv::{KvLimits, KvNode, Medium, VALUE_MAX_BYTES};
 use tracing_subscriber::EnvFilter;
 

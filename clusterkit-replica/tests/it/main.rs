@@ -1,4 +1,4 @@
-//! Tests of replicated partitions: whole clusters on real sockets. The tests of `clusterkit-sim` simulate them under faults.
+//! Tests of replicated partitions: whole clusters on real sockets. The tests of `sim-lab` simulate them under faults.
 #![allow(
     clippy::unwrap_used,
     reason = "helpers of tests are tests; clippy exempts only the test functions themselves"

@@ -187,7 +187,8 @@ impl ClientOperation {
 
     /// Returns the value that the operation asks to store, `Some(None)` for a deletion and `None`
     /// for a read.
-    pub(super) const fn wanted(&self) -> Option<Option<Value>> {
+    #[doc(hidden)]
+    pub const fn wanted(&self) -> Option<Option<Value>> {
         match self.call {
             ClientCall::Read { .. } => None,
             ClientCall::Write(value) => Some(Some(value)),
@@ -197,7 +198,8 @@ impl ClientOperation {
     }
 
     /// Returns the value that the operation may store, or `None` if it surely changes nothing.
-    pub(crate) fn effect(&self) -> Option<Option<Value>> {
+    #[doc(hidden)]
+    pub fn effect(&self) -> Option<Option<Value>> {
         match self.outcome {
             Outcome::Done(Response::Written(_)) | Outcome::Unknown => self.wanted(),
             Outcome::Done(_) | Outcome::Failed => None,
@@ -205,7 +207,8 @@ impl ClientOperation {
     }
 
     /// Returns what the response says about the value of the key.
-    pub(super) fn seen(&self) -> Option<Seen> {
+    #[doc(hidden)]
+    pub fn seen(&self) -> Option<Seen> {
         match self.outcome {
             Outcome::Done(Response::Found(seen) | Response::Mismatch(seen)) => Some(seen),
             _ => None,
@@ -282,7 +285,8 @@ impl History {
 
     /// Lets the operations for which `is_excused` holds prove nothing: a write may have been lost, and a read may have
     /// seen such a write.
-    pub(crate) fn excuse(&mut self, is_excused: impl Fn(&ClientOperation) -> bool) {
+    #[doc(hidden)]
+    pub fn excuse(&mut self, is_excused: impl Fn(&ClientOperation) -> bool) {
         for operation in &mut self.operations {
             if operation.done().is_some() && is_excused(operation) {
                 operation.outcome = match operation.effect() {
@@ -315,7 +319,8 @@ impl History {
     }
 
     /// Returns every key with its operations, in the order of recording.
-    pub(super) fn keys(&self) -> impl Iterator<Item = (&Arc<str>, Vec<&ClientOperation>)> {
+    #[doc(hidden)]
+    pub fn keys(&self) -> impl Iterator<Item = (&Arc<str>, Vec<&ClientOperation>)> {
         self.by_key.iter().map(|(key, numbers)| {
             let of_key = numbers.iter().map(|&number| &self.operations[number]);
             (key, of_key.collect())

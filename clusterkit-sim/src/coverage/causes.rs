@@ -47,7 +47,7 @@ pub(crate) const HINDERS: &[FaultKind] = &[
 
 /// Why the assumptions of a check do not hold in a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Cause {
+pub enum Cause {
     /// Every disk with an acknowledged write is lost.
     DataLoss,
     /// Every process that had an acknowledged write in memory has ended.
@@ -78,7 +78,7 @@ pub(crate) enum Cause {
 
 impl Cause {
     /// Returns the name of a fault in `faults` that justifies this cause.
-    pub(super) fn fault(self, faults: &FaultSchedule) -> Option<&'static str> {
+    pub fn fault(self, faults: &FaultSchedule) -> Option<&'static str> {
         let kinds: &[&[FaultKind]] = match self {
             Self::DataLoss => &[LOSE_STORES, LOSE_NODES],
             Self::MemoryLoss => &[END_PROCESSES, LOSE_STORES, LOSE_NODES],

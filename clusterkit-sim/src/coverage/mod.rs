@@ -9,7 +9,8 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-pub(crate) use causes::{Cause, HINDERS};
+pub use causes::Cause;
+pub(crate) use causes::HINDERS;
 pub use checkers::Checker;
 
 use crate::FaultSchedule;
@@ -34,7 +35,7 @@ thread_local! {
 const _: () = assert!(Checker::ALL.len() <= u128::BITS as usize);
 
 /// Begins the record of a run on this thread.
-pub(crate) fn begin() {
+pub fn begin() {
     RAN.set(0);
     SKIPPED.take();
     Checker::NothingPanics.ran();
@@ -42,19 +43,22 @@ pub(crate) fn begin() {
 
 impl Checker {
     /// Records that the check has examined something. It has passed unless the run ends with one of its rules.
-    pub(crate) fn ran(self) {
+    #[doc(hidden)]
+    pub fn ran(self) {
         RAN.with(|ran| ran.set(ran.get() | 1 << self as u32));
     }
 
     /// Records a run of the check only if it had something to examine.
-    pub(crate) fn ran_if(self, has_input: bool) {
+    #[doc(hidden)]
+    pub fn ran_if(self, has_input: bool) {
         if has_input {
             self.ran();
         }
     }
 
     /// Records that the check is skipped, wholly or in part. The run fails unless an injected fault justifies `cause`.
-    pub(crate) fn skip(self, cause: Cause) {
+    #[doc(hidden)]
+    pub fn skip(self, cause: Cause) {
         Self::SkipsAreJustified.ran();
         SKIPPED.with_borrow_mut(|skipped| skipped.insert((self, cause)));
     }
@@ -62,7 +66,7 @@ impl Checker {
 
 impl Cause {
     /// Skips all of `checkers`.
-    pub(crate) fn skips(self, checkers: &[Checker]) {
+    pub fn skips(self, checkers: &[Checker]) {
         for checker in checkers {
             checker.skip(self);
         }

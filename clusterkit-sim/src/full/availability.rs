@@ -99,7 +99,7 @@ impl World {
 }
 
 /// Checks that the writes in `window` succeeded, except for single ones.
-pub(super) fn check_served(history: &History, window: &Range<Duration>) -> Result<(), Violation> {
+pub fn check_served(history: &History, window: &Range<Duration>) -> Result<(), Violation> {
     let mut keys: BTreeMap<&str, (usize, bool)> = BTreeMap::new();
     for operation in history.operations() {
         let is_write = !matches!(operation.call, ClientCall::Read { .. });

@@ -41,7 +41,7 @@ impl Seeding {
 }
 
 /// Returns the faults of such a run, if this is one.
-pub(super) fn draw(rng: &mut Rng, nodes: u32) -> Option<FaultSchedule> {
+pub fn draw(rng: &mut Rng, nodes: u32) -> Option<FaultSchedule> {
     if nodes < 3 || !rng.chance(PERMILLE) {
         return None;
     }

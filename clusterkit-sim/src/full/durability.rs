@@ -87,7 +87,7 @@ struct Holders {
 
 /// The times whose writes may be lost.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Excuses {
+pub struct Excuses {
     topology: Option<Topology>,
     is_on_disk: bool,
     lost: BTreeMap<PartitionId, Vec<Range<Duration>>>,
@@ -261,12 +261,12 @@ impl Holders {
 
 impl Excuses {
     /// Returns the number of partitions that may have lost writes.
-    pub(super) fn partitions(&self) -> u64 {
+    pub fn partitions(&self) -> u64 {
         self.lost.len() as u64
     }
 
     /// Returns why writes may be lost, if any may be.
-    pub(super) fn cause(&self) -> Option<Cause> {
+    pub fn cause(&self) -> Option<Cause> {
         let cause = if self.is_on_disk {
             Cause::DataLoss
         } else {
@@ -276,24 +276,25 @@ impl Excuses {
     }
 
     /// Returns why `partition` may have lost writes, if it may have.
-    pub(super) fn cause_in(&self, partition: PartitionId) -> Option<Cause> {
+    pub fn cause_in(&self, partition: PartitionId) -> Option<Cause> {
         self.cause().filter(|_| self.lost.contains_key(&partition))
     }
 
     /// Returns the partition of `key`, or the first one if no cluster has formed.
-    pub(super) fn partition(&self, key: &str) -> PartitionId {
+    pub fn partition(&self, key: &str) -> PartitionId {
         let topology = self.topology.as_ref();
         topology.map_or(PartitionId(0), |topology| {
             topology.partition(key.as_bytes())
         })
     }
 
-    pub(super) fn excused(&self) -> impl Iterator<Item = PartitionId> {
+    /// Returns the partitions that may have lost writes.
+    pub fn excused(&self) -> impl Iterator<Item = PartitionId> {
         self.lost.keys().copied()
     }
 
     /// Tells whether `operation` may have made or seen a write that may be lost.
-    pub(super) fn cover(&self, operation: &ClientOperation) -> bool {
+    pub fn cover(&self, operation: &ClientOperation) -> bool {
         let topology = self.topology.as_ref();
         let partition = topology.map(|it| it.partition(operation.key.as_bytes()));
         let mut times = partition

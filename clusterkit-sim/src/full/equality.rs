@@ -12,14 +12,14 @@ use crate::coverage::Checker;
 
 /// Time after the last fault for which replicas may differ. Every two seconds the service looks for unfinished writes,
 /// and it finishes each within five seconds.
-pub(super) const COPIES_MAX: Duration = Duration::from_secs(15);
+pub const COPIES_MAX: Duration = Duration::from_secs(15);
 /// Pause before differing replicas are compared again.
-pub(super) const COPIES_PAUSE: Duration = Duration::from_millis(250);
+pub const COPIES_PAUSE: Duration = Duration::from_millis(250);
 /// How long one step of an operator's command is retried.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Checks that `verify` finds all replicas intact and equal.
-pub(super) async fn check_equal(client: &SimClient) -> Result<(), Violation> {
+pub async fn check_equal(client: &SimClient) -> Result<(), Violation> {
     let violation = |rule, detail: String| Violation::new(rule, detail, client.true_time());
     Checker::ReplicasEndEqual.ran();
     let compared = backups(client).verify_replicas().await;
@@ -34,7 +34,7 @@ pub(super) async fn check_equal(client: &SimClient) -> Result<(), Violation> {
 }
 
 /// Repeats [`check_equal`] until it passes, for at most [`COPIES_MAX`].
-pub(super) async fn await_equal(client: &SimClient) -> Result<(), Violation> {
+pub async fn await_equal(client: &SimClient) -> Result<(), Violation> {
     let until = client.true_time() + COPIES_MAX;
     loop {
         match check_equal(client).await {
@@ -45,7 +45,7 @@ pub(super) async fn await_equal(client: &SimClient) -> Result<(), Violation> {
 }
 
 /// Returns the operator's client on the machine of `client`.
-pub(super) fn backups(client: &SimClient) -> BackupClient {
+pub fn backups(client: &SimClient) -> BackupClient {
     let http = HttpClient::over(client.network(), ClientLimits::default());
     let backups = BackupClient::new(client.seeds()).http(http);
     backups.retry_timeout(RETRY_TIMEOUT).overwrite(true)

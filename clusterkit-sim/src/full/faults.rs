@@ -12,7 +12,7 @@ use clusterkit_core::id::PartitionId;
 use clusterkit_http::api::backup::RESTORE_KEY;
 
 use super::durability::COMMAND_SETTLES;
-use super::etcd;
+use super::external::{ETCD_HOST, EtcdStep};
 use super::fabric::Weather;
 use super::machine::TURN;
 use super::scenes::LONG;
@@ -111,7 +111,7 @@ pub(super) enum Change {
     /// The operator of a secured cluster looks whether a token is missing.
     TendKeys,
     /// A step of a fault of etcd.
-    Etcd(etcd::Step),
+    Etcd(EtcdStep),
     /// etcd is compacted, and the operator looks whether the cluster needs help.
     TendEtcd,
 }
@@ -150,7 +150,7 @@ impl World {
                 self.plan(at.saturating_sub(age), Change::CopyStore(node));
             }
             Fault::RestoreDirectory { node: 0, age, .. } => {
-                self.plan(at.saturating_sub(age), Change::Etcd(etcd::Step::BackUp));
+                self.plan(at.saturating_sub(age), Change::Etcd(EtcdStep::BackUp));
             }
             Fault::RestoreDirectory { node, age, .. } => {
                 self.plan(at.saturating_sub(age), Change::BackUp(node));
@@ -693,7 +693,7 @@ impl World {
             .iter()
             .filter(here)
             .map(|node| node.host)
-            .chain((side == Side::Node(0)).then_some(etcd::HOST))
+            .chain((side == Side::Node(0)).then_some(ETCD_HOST))
             .collect()
     }
 

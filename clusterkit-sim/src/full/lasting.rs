@@ -71,7 +71,7 @@ pub(super) fn is_scripted(ScheduledFault { fault, .. }: &ScheduledFault) -> bool
 }
 
 /// Returns `drawn`, in some runs with a memory limit, and in some with the fault `stay` at its end.
-pub(super) fn draw(rng: &mut Rng, nodes: u32, drawn: FaultSchedule) -> FaultSchedule {
+pub fn draw(rng: &mut Rng, nodes: u32, drawn: FaultSchedule) -> FaultSchedule {
     if nodes < 3 || drawn.faults().iter().any(is_scripted) {
         return drawn;
     }

@@ -12,15 +12,17 @@ use crate::check::History;
 use crate::coverage::Checker;
 
 /// The rule that is broken, and how.
-pub(super) type Verdict = Result<(), (&'static str, String)>;
+pub type Verdict = Result<(), (&'static str, String)>;
 
 impl SimClient {
-    pub(super) fn partition(&self, key: &str) -> PartitionId {
+    #[doc(hidden)]
+    pub fn partition(&self, key: &str) -> PartitionId {
         self.verdicts().excuses.partition(key)
     }
 
     /// Returns whether `partition` must have all its writes, and counts `checker` as run or skipped accordingly.
-    pub(super) fn is_intact(&self, checker: Checker, partition: PartitionId) -> bool {
+    #[doc(hidden)]
+    pub fn is_intact(&self, checker: Checker, partition: PartitionId) -> bool {
         let cause = self.verdicts().excuses.cause_in(partition);
         match cause {
             Some(cause) => checker.skip(cause),
@@ -30,12 +32,8 @@ impl SimClient {
     }
 
     /// Returns the `verdict` of `checker` on `partition`. If the faults excuse a failure, records the loss instead.
-    pub(super) fn judge(
-        &self,
-        checker: Checker,
-        partition: PartitionId,
-        verdict: Verdict,
-    ) -> Verdict {
+    #[doc(hidden)]
+    pub fn judge(&self, checker: Checker, partition: PartitionId, verdict: Verdict) -> Verdict {
         if self.is_intact(checker, partition) {
             return verdict;
         }
@@ -46,7 +44,8 @@ impl SimClient {
     }
 
     /// Records the excused partitions in which `history` fails `check`. It must pass with all excuses applied.
-    pub(super) fn find_losses(
+    #[doc(hidden)]
+    pub fn find_losses(
         &self,
         history: &History,
         check: impl Fn(&History) -> Result<(), Violation>,

@@ -21,7 +21,7 @@ pub const TURN: Duration = Duration::from_millis(2);
 
 /// A machine, with or without a process.
 #[derive(Debug, Default)]
-pub(crate) struct Machine {
+pub struct Machine {
     process: Option<Process>,
     /// Error of its clock in parts per million, positive if the clock is fast.
     ppm: i32,
@@ -47,7 +47,7 @@ struct Process {
 
 impl Machine {
     /// Starts a process at `now`. `program` is called within its runtime.
-    pub(crate) fn start<F>(&mut self, now: Duration, rng: &mut Rng, program: impl FnOnce() -> F)
+    pub fn start<F>(&mut self, now: Duration, rng: &mut Rng, program: impl FnOnce() -> F)
     where
         F: Future<Output = ()> + Send + 'static,
     {
@@ -68,7 +68,7 @@ impl Machine {
     }
 
     /// Lets the machine run until `now`.
-    pub(crate) fn drive(&mut self, now: Duration) {
+    pub fn drive(&mut self, now: Duration) {
         let passed = now.saturating_sub(self.driven);
         self.driven = now;
         let millionths = u32::try_from(1_000_000 + self.ppm.max(-999_999)).unwrap_or(1);
@@ -89,7 +89,7 @@ impl Machine {
     }
 
     /// Runs `work` as another task in the runtime of the process.
-    pub(crate) fn also(&mut self, work: impl Future<Output = ()> + Send + 'static) {
+    pub fn also(&mut self, work: impl Future<Output = ()> + Send + 'static) {
         if let Some(process) = &self.process {
             drop(process.runtime.spawn(work));
         }
@@ -113,7 +113,7 @@ impl Machine {
     }
 
     /// Returns the error of its clock in parts per million.
-    pub(crate) const fn ppm(&self) -> i32 {
+    pub const fn ppm(&self) -> i32 {
         self.ppm
     }
 
@@ -126,7 +126,8 @@ impl Machine {
         self.is_late
     }
 
-    pub(crate) fn is_running(&self) -> bool {
+    /// Returns whether the machine has a process.
+    pub fn is_running(&self) -> bool {
         self.process.is_some()
     }
 
@@ -137,12 +138,12 @@ impl Machine {
     }
 
     /// Pauses the machine.
-    pub(crate) fn pause(&mut self) {
+    pub fn pause(&mut self) {
         (self.paused, self.is_late) = (true, true);
     }
 
     /// Continues the machine. Its clock jumps, and its timers are late.
-    pub(crate) fn resume(&mut self) {
+    pub fn resume(&mut self) {
         self.paused = false;
         let owed = std::mem::take(&mut self.owed);
         let Some(process) = &mut self.process else {
@@ -158,7 +159,7 @@ impl Machine {
 
     /// Continues the machine after a suspend, which its monotonic clock and its timers do not count. Returns how long
     /// that was.
-    pub(crate) fn wake(&mut self) -> Duration {
+    pub fn wake(&mut self) -> Duration {
         let slept = std::mem::take(&mut self.owed);
         (self.paused, self.woke_at) = (false, Some(self.driven));
         slept
@@ -169,7 +170,7 @@ impl Machine {
     }
 
     /// Ends the process at once.
-    pub(crate) fn kill(&mut self) {
+    pub fn kill(&mut self) {
         self.process = None;
         self.paused = false;
         self.owed = Duration::ZERO;

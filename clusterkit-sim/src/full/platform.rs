@@ -100,7 +100,7 @@ impl World {
 
     /// Runs on etcd also crash many nodes at once. Nothing restarts a deleted pod, so that would destroy all replicas.
     fn await_end_of_faults(&mut self) -> Result<(), Violation> {
-        if self.shared.is_on_etcd {
+        if self.shared.on_etcd.is_some() {
             self.pause(self.faults.ends_at().saturating_sub(self.now))?;
             self.await_ready()?;
         }

@@ -16,7 +16,7 @@ const POLICY_PERMILLE: u32 = 400;
 const CHANGE_PERMILLE: u32 = 250;
 
 /// Returns `drawn`, in some runs with a policy that is set before most faults begin.
-pub(super) fn draw(rng: &mut Rng, drawn: FaultSchedule) -> FaultSchedule {
+pub fn draw(rng: &mut Rng, drawn: FaultSchedule) -> FaultSchedule {
     if !rng.chance(POLICY_PERMILLE) {
         return drawn;
     }

@@ -17,7 +17,7 @@ const DEFAULT_PERMILLE: u32 = 200;
 const STRETCH: u32 = 3;
 
 /// Returns `drawn`, in some runs adapted to the default profile.
-pub(super) fn draw(rng: &mut Rng, drawn: FaultSchedule) -> FaultSchedule {
+pub fn draw(rng: &mut Rng, drawn: FaultSchedule) -> FaultSchedule {
     if !rng.chance(DEFAULT_PERMILLE) || drawn.has(FaultKind::MixedProfiles) {
         return drawn;
     }

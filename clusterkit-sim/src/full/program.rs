@@ -1,6 +1,6 @@
 //! [`Program`]: what the nodes and clients of a run execute, and which invariants must hold.
 //!
-//! Users implement it. `cargo xtask sim` runs the implementation in `kv`.
+//! [`Process`] and [`SimClient`] are its access to the simulated machines.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -16,13 +16,13 @@ use clusterkit::hooks::Subscriber;
 use clusterkit::options::{Entropy, Environment, Execution, Profile};
 use clusterkit::{ClusterKit, Options};
 use clusterkit_base::net::Network;
-use clusterkit_core::config::ClusterConfig;
 use clusterkit_core::id::PartitionId;
 use clusterkit_core::node::Node;
 use tokio::sync::watch;
 
 use super::bootstraps::Seeding;
 use super::durability::Excuses;
+use super::external::Configure;
 use super::fabric::Fabric;
 use super::hooks::{Recorded, Recorder};
 use super::keys::{self, ClientNetwork, Keys};
@@ -32,7 +32,7 @@ use crate::seed_lists::SeedLists;
 use crate::{Fault, FaultKind, FaultSchedule, OpenChecks, Rng, Violation};
 
 /// Port of the embedded node.
-pub(super) const HTTP_PORT: u16 = 8_080;
+pub const HTTP_PORT: u16 = 8_080;
 /// Timeout for joining. After it the application ends and is started again.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -85,28 +85,40 @@ pub trait Program: Send + Sync + 'static {
 }
 
 /// The application of a run, with its clients and limits.
-pub(super) struct Cast {
-    pub(super) program: Arc<dyn Program>,
+pub struct Cast {
+    /// What the nodes and the clients run.
+    pub program: Arc<dyn Program>,
     /// Description of the application for the trace.
-    pub(super) about: String,
-    pub(super) clients: u32,
+    pub about: String,
+    /// The number of clients.
+    pub clients: u32,
     /// Faults that are never drawn for this application.
-    pub(super) unwanted: Vec<FaultKind>,
+    pub unwanted: Vec<FaultKind>,
     /// Whether its records are in the files of `clusterkit-replica`, which faults may then replace or damage.
-    pub(super) has_store: bool,
+    pub has_store: bool,
     /// Whether its clients have tokens, so that the cluster may be secured.
-    pub(super) has_tokens: bool,
-    /// Whether its runs also draw the faults of `accidents`.
-    pub(super) has_accidents: bool,
+    pub has_tokens: bool,
+    /// Whether its runs also draw the faults of one bad disk, clock, setting or network, and check the status.
+    pub has_accidents: bool,
     /// Whether it has a mistake that makes its replicas differ.
-    pub(super) may_diverge: bool,
+    pub may_diverge: bool,
     /// Whether every node takes `POST /kv/set`.
-    pub(super) serves_records: bool,
-    pub(super) is_on_etcd: bool,
+    pub serves_records: bool,
+    /// Whether its control plane is etcd.
+    pub is_on_etcd: bool,
+}
+
+impl fmt::Debug for Cast {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Cast")
+            .field("about", &self.about)
+            .finish_non_exhaustive()
+    }
 }
 
 impl Cast {
-    pub(super) fn new(program: impl Program, about: String, clients: u32) -> Self {
+    /// Returns an application without a store, on Raft.
+    pub fn new(program: impl Program, about: String, clients: u32) -> Self {
         Self {
             program: Arc::new(program),
             about,
@@ -122,7 +134,7 @@ impl Cast {
     }
 
     /// Lets some of its clusters be secured.
-    pub(super) const fn with_tokens(mut self) -> Self {
+    pub const fn with_tokens(mut self) -> Self {
         self.has_tokens = true;
         self
     }
@@ -136,7 +148,7 @@ pub(super) struct Shared {
     pub(super) begun_with: u32,
     /// Maximum number of voters and of standbys.
     pub(super) log: (u32, u32),
-    pub(super) is_on_etcd: bool,
+    pub(super) on_etcd: Option<Configure>,
     /// The tokens of a secured cluster. `None` if the cluster is not secured.
     pub(super) keys: Option<Arc<Keys>>,
     /// Whether every clock stays within the margin that leases tolerate, so that tokens are
@@ -200,19 +212,21 @@ impl Platform {
 
 /// What the world tells the application for its final checks, and what these tell the world.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Verdicts {
+pub struct Verdicts {
     /// Whether the Raft quorum is lost for good.
-    pub(super) is_cluster_lost: bool,
-    pub(super) excuses: Excuses,
+    pub is_cluster_lost: bool,
+    /// The losses that the faults excuse.
+    pub excuses: Excuses,
     /// The excused partitions that have really lost writes, each with the evidence.
     pub(super) losses: BTreeMap<PartitionId, String>,
     /// The times at which every partition had to take writes, although a fault was in force.
-    pub(super) must_serve: Vec<Range<Duration>>,
+    pub must_serve: Vec<Range<Duration>>,
     /// The times of rollouts and changes of the size, in which no node may respond to a write with 504.
-    pub(super) must_know_outcomes: Vec<Range<Duration>>,
+    pub must_know_outcomes: Vec<Range<Duration>>,
     /// From when to when each kind of request has failed without a success: see `status`.
     pub(super) failing: BTreeMap<String, Range<Duration>>,
-    pub(super) open_checks: OpenChecks,
+    /// The checks that gave no verdict.
+    pub open_checks: OpenChecks,
 }
 
 impl fmt::Debug for Shared {
@@ -357,11 +371,8 @@ impl Process {
         if let Some(machine) = self.number.checked_rem(self.shared.machines) {
             options = options.machine(format!("machine-{machine}"));
         }
-        if self.shared.is_on_etcd {
-            let etcd = super::etcd::control_plane(self.network());
-            options = options
-                .control_plane(etcd)
-                .cluster_name(ClusterConfig::default().name);
+        if let Some(configure) = self.shared.on_etcd {
+            options = configure(options, self.network());
         }
         if self.shared.has_lasting_faults {
             // No operator gives up the nodes that stay down.
@@ -380,7 +391,7 @@ impl Process {
         }
         let seeds = match self.lists {
             // The log in etcd names the members, so users give no seeds.
-            _ if self.shared.is_on_etcd => Vec::new(),
+            _ if self.shared.on_etcd.is_some() => Vec::new(),
             _ if self.shared.seeding == Some(Seeding::FirstHasNone) && self.number == 1 => {
                 Vec::new()
             }
@@ -401,23 +412,27 @@ impl Process {
     }
 
     /// Returns whether its pod has the new build, if it belongs to a Deployment.
-    pub(super) fn is_upgraded(&self) -> Option<bool> {
+    #[doc(hidden)]
+    pub fn is_upgraded(&self) -> Option<bool> {
         (self.shared.platform == Some(Platform::Deployment))
             .then(|| self.shared.upgraded().contains(&self.number))
     }
 
     /// As [`SimClient::is_closing`].
-    pub(super) fn is_closing(&self) -> bool {
+    #[doc(hidden)]
+    pub fn is_closing(&self) -> bool {
         self.shared.closing.load(Ordering::Relaxed)
     }
 
     /// Returns whether the nodes have neither `expect` nor `bootstrap(false)`.
-    pub(super) fn has_default_bootstrap(&self) -> bool {
+    #[doc(hidden)]
+    pub fn has_default_bootstrap(&self) -> bool {
         self.shared.seeding.is_some()
     }
 
     /// Returns whether the run has a secured cluster.
-    pub(super) fn is_secured(&self) -> bool {
+    #[doc(hidden)]
+    pub fn is_secured(&self) -> bool {
         self.shared.keys.is_some()
     }
 
@@ -628,19 +643,23 @@ impl SimClient {
         verdicts.is_cluster_lost || verdicts.excuses.partitions() > 0
     }
 
-    pub(super) fn faults_add_latency(&self) -> bool {
+    #[doc(hidden)]
+    pub fn faults_add_latency(&self) -> bool {
         self.shared.has_latency
     }
 
-    pub(super) fn faults_fill_disks(&self) -> bool {
+    #[doc(hidden)]
+    pub fn faults_fill_disks(&self) -> bool {
         self.shared.has_full_disk
     }
 
-    pub(super) fn faults_destroy_data(&self) -> bool {
+    #[doc(hidden)]
+    pub fn faults_destroy_data(&self) -> bool {
         self.shared.destroys_data
     }
 
-    pub(super) fn verdicts(&self) -> MutexGuard<'_, Verdicts> {
+    #[doc(hidden)]
+    pub fn verdicts(&self) -> MutexGuard<'_, Verdicts> {
         self.shared.verdicts()
     }
 }

@@ -11,12 +11,14 @@ use clusterkit_core::lease::{LeaseTerms, LeaseTiming};
 use crate::schedule::crash;
 use crate::{Fault, FaultKind, FaultSchedule, Rng, ScheduleConfig, ScheduledFault, Side};
 
-/// Time span of independent faults, and start of the first one.
+/// The time span of independent faults.
 const FAULTS_LAST: Duration = Duration::from_secs(6);
-pub(super) const FAULTS_BEGIN: Duration = Duration::from_millis(1_200);
+
+/// The time at which the first fault may begin.
+pub const FAULTS_BEGIN: Duration = Duration::from_millis(1_200);
 
 /// The duration of a long fault. The cluster must serve during its last seconds.
-pub(super) const LONG: Duration = Duration::from_secs(13);
+pub const LONG: Duration = Duration::from_secs(13);
 
 /// Number of runs in a thousand with a cascade of failures, of those with enough nodes for one.
 const CASCADE_PERMILLE: u32 = 250;
@@ -80,7 +82,8 @@ fn draw_scene(rng: &mut Rng, nodes: u32) -> Option<FaultSchedule> {
     Some(FaultSchedule::new(scheduled.collect()))
 }
 
-pub(super) fn millis(rng: &mut Rng, least: u64, most: u64) -> Duration {
+/// Draws a duration between `least` and `most` milliseconds.
+pub fn millis(rng: &mut Rng, least: u64, most: u64) -> Duration {
     Duration::from_millis(rng.within(least..=most))
 }
 

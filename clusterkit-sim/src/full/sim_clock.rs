@@ -10,7 +10,7 @@ use clusterkit::options::Clock;
 use tokio::task;
 
 /// Wall time at the start of every run: the first of January 2030.
-pub(super) const BEGINNING: UnixMillis = UnixMillis(1_893_456_000_000);
+pub const BEGINNING: UnixMillis = UnixMillis(1_893_456_000_000);
 
 /// A task that runs for longer than this is no request of a client.
 const LONG_LIVED: Duration = Duration::from_millis(600);

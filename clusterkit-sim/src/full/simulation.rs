@@ -4,6 +4,7 @@ use std::fmt;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use super::plan::{Plan, run_as};
 use super::program::{Cast, Program};
 use crate::{
     FaultKind, FaultSchedule, Level, OpenChecks, Rng, RunOptions, SeedOutcome, SeedReport,
@@ -186,17 +187,28 @@ impl Simulation {
     fn run_with(&self, seed: u64, options: RunOptions) -> SeedReport {
         let (make, clients) = (Arc::clone(&self.make), self.clients);
         let unwanted = self.unwanted.clone();
-        super::run_as(seed, options, move |rng, _| Cast {
-            program: make(rng),
-            about: Level::Full.to_string(),
-            clients,
-            unwanted,
-            has_store: false,
-            has_accidents: false,
-            may_diverge: false,
-            serves_records: false,
-            has_tokens: false,
-            is_on_etcd: false,
+        run_as(seed, options, move |mut setting| {
+            let cast = Cast {
+                program: make(&mut setting.root.split("program")),
+                about: Level::Full.to_string(),
+                clients,
+                unwanted,
+                has_store: false,
+                has_accidents: false,
+                may_diverge: false,
+                serves_records: false,
+                has_tokens: false,
+                is_on_etcd: false,
+            };
+            let faults = setting
+                .faults
+                .take()
+                .unwrap_or_else(|| setting.draw_faults(&cast));
+            Plan {
+                cast,
+                faults,
+                etcd: None,
+            }
         })
     }
 }

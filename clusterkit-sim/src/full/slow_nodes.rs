@@ -18,7 +18,7 @@ const BEGIN: Duration = Duration::from_millis(2_500);
 const UNDISTURBED: Duration = Duration::from_secs(11);
 
 /// Returns `drawn`, in some runs postponed until a node has been slow for a while.
-pub(super) fn draw(rng: &mut Rng, nodes: u32, drawn: FaultSchedule) -> FaultSchedule {
+pub fn draw(rng: &mut Rng, nodes: u32, drawn: FaultSchedule) -> FaultSchedule {
     let is_unsuitable = |scheduled: &ScheduledFault| {
         is_scripted(scheduled)
             || scheduled.fault.kind() == FaultKind::MixedProfiles

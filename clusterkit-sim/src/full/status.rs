@@ -41,7 +41,8 @@ const CAUSES: [&str; 6] = [
 
 impl SimClient {
     /// Records the result of a request. Those with the same `subject` take the same path to the same partition.
-    pub(super) fn record_request(&self, subject: &str, has_succeeded: bool) {
+    #[doc(hidden)]
+    pub fn record_request(&self, subject: &str, has_succeeded: bool) {
         let (now, failing) = (self.true_time(), &mut self.verdicts().failing);
         let known = failing
             .remove(subject)

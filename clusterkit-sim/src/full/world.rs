@@ -15,9 +15,9 @@ use clusterkit_core::event::Event;
 use clusterkit_core::id::{Incarnation, RaftId};
 use clusterkit_core::lease::LeaseTerms;
 
-use super::bootstraps::{self, Seeding};
+use super::bootstraps::Seeding;
 use super::durability::{DESTROY_DATA, Damage, Durability};
-use super::etcd;
+use super::external::EtcdSite;
 use super::fabric::Fabric;
 use super::faults::Change;
 use super::hooks::Notes;
@@ -27,13 +27,12 @@ use super::machine::{Machine, TURN};
 use super::net::{CLUSTER_NAME, client_host, host, name};
 use super::oracle::Oracle;
 use super::owners::Tokens;
-use super::program::{Cast, End, HTTP_PORT, Platform, Probe, Shared, SimClient};
-use super::scenes::{FAULTS_BEGIN, draw_faults};
-use super::{accidents, builds, profiles};
+use super::plan::{Plan, Setting};
+use super::program::{End, HTTP_PORT, Platform, Probe, Shared, SimClient};
+use super::scenes::FAULTS_BEGIN;
 use crate::coverage::{self, Cause, Checker, HINDERS};
 use crate::disk::SimDisk;
 use crate::full::sim_clock::WallShift;
-use crate::schedule::STORES;
 use crate::seed_lists::SeedLists;
 use crate::{
     Fault, FaultKind, FaultSchedule, Level, Rng, RunOptions, ScheduledFault, SeedOutcome,
@@ -126,7 +125,7 @@ pub(super) struct World {
     pub(super) shared: Arc<Shared>,
     pub(super) nodes: Vec<Node>,
     pub(super) clients: Vec<Machine>,
-    pub(super) etcd: Option<etcd::Site>,
+    pub(super) etcd: Option<Box<dyn EtcdSite>>,
     clients_wanted: u32,
     /// Description of the application for the trace.
     about: String,
@@ -149,9 +148,9 @@ pub(super) struct World {
     pub(super) durability: Durability,
     /// The Raft voters when the first fault began.
     pub(super) first_voters: Option<Vec<RaftId>>,
-    /// See [`Cast::has_store`].
+    /// See `Cast::has_store`.
     pub(super) has_store: bool,
-    /// See [`Cast::may_diverge`].
+    /// See `Cast::may_diverge`.
     pub(super) may_diverge: bool,
     /// Whether the application is one of ours. That of a user may have reasons for an unhealthy status.
     pub(super) checks_status: bool,
@@ -182,7 +181,7 @@ impl World {
             trace: lines,
             hours: _,
         }: RunOptions,
-        cast: impl FnOnce(&mut Rng, u32) -> Cast,
+        plan: impl FnOnce(Setting<'_>) -> Plan,
     ) -> Self {
         let root = Rng::new(seed);
         let mut rng = root.split("world");
@@ -191,64 +190,12 @@ impl World {
             [3, 3, 3, 3, 3, 3, 4, 4, 5, 5, 5, 5, 1, 2, 6, 7, 8, 9][rng.index(18)]
         });
         let zones = if count >= 3 && rng.chance(300) { 3 } else { 0 };
-        let cast = cast(&mut root.split("program"), count);
-        let mut unwanted = cast.unwanted.clone();
-        if !cast.has_store {
-            unwanted.extend(STORES.iter().chain(&[FaultKind::Damage]));
-        }
-        let faults = faults.or_else(|| {
-            let is_suitable = cast.serves_records && cast.has_store && !cast.is_on_etcd;
-            bootstraps::draw(&mut root.split("bootstraps"), count).filter(|_| is_suitable)
+        let Plan { cast, faults, etcd } = plan(Setting {
+            root: &root,
+            nodes: count,
+            zones,
+            faults,
         });
-        let faults = faults.unwrap_or_else(|| {
-            let mut drawn = draw_faults(&root, count, zones, &unwanted);
-            if cast.has_accidents {
-                let accidents = accidents::draw_faults(
-                    &mut root.split("accidents"),
-                    count,
-                    cast.has_store,
-                    cast.is_on_etcd,
-                    drawn.clone(),
-                );
-                if !cast.unwanted.iter().any(|&kind| accidents.has(kind)) {
-                    drawn = accidents;
-                }
-            }
-            if cast.is_on_etcd {
-                drawn =
-                    etcd::draw_faults(&mut root.split("etcd faults"), count, cast.has_store, drawn);
-            }
-            if cast.serves_records && cast.has_store {
-                drawn = lasting::draw(&mut root.split("lasting faults"), count, drawn);
-            }
-            // A recovery of etcd needs an outage that is longer than a lease.
-            if cast.has_accidents && !etcd::needs_recovery(&drawn) {
-                drawn = profiles::draw(&mut root.split("lan profile"), drawn);
-            }
-            if cast.serves_records && !etcd::needs_recovery(&drawn) {
-                drawn = super::slow_nodes::draw(&mut root.split("slow node"), count, drawn);
-            }
-            if cast.has_accidents {
-                drawn = super::policy::draw(&mut root.split("policy"), drawn);
-            }
-            drawn
-        });
-        let checks_status = cast.has_accidents;
-        let has_builds = cast.has_accidents && faults.has(FaultKind::MixedBuilds);
-        let mistake = faults
-            .faults()
-            .iter()
-            .find_map(|scheduled| match scheduled.fault {
-                Fault::Mistake { number } if cast.has_accidents => Some(number),
-                _ => None,
-            });
-        let cast = if has_builds {
-            builds::cast(&mut root.split("builds"), cast.is_on_etcd)
-        } else if let Some(number) = mistake {
-            super::mistakes::cast(&mut root.split("mistake"), number, cast.is_on_etcd)
-        } else {
-            cast
-        };
         let platform = Platform::of(&faults).filter(|_| count >= 3);
         let seeding = Seeding::of(&faults);
         let fabric = Arc::new(Fabric::new(root.split("network")));
@@ -262,10 +209,10 @@ impl World {
             // Few voters, so that many nodes are observers.
             log: [(5, 2), (5, 2), (3, 2), (3, 1)][root.split("log").index(4)],
             keys: Keys::draw(root.split("keys"))
-                .filter(|_| cast.has_tokens && !etcd::needs_recovery(&faults))
+                .filter(|_| cast.has_tokens)
                 .filter(|_| !faults.has(FaultKind::RestoreMajority))
                 .map(Arc::new),
-            is_on_etcd: cast.is_on_etcd,
+            on_etcd: etcd.as_ref().map(|site| site.configure()),
             clocks_are_kept,
             closing: AtomicBool::new(false),
             disks_lost: AtomicUsize::new(0),
@@ -295,7 +242,7 @@ impl World {
             shared,
             nodes: Vec::new(),
             clients: Vec::new(),
-            etcd: cast.is_on_etcd.then(|| etcd::Site::new(root.split("etcd"))),
+            etcd,
             clients_wanted: cast.clients,
             about: cast.about,
             oracle: Oracle::default(),
@@ -311,7 +258,7 @@ impl World {
             first_voters: None,
             has_store: cast.has_store,
             may_diverge: cast.may_diverge,
-            checks_status,
+            checks_status: cast.has_accidents,
             lasting: Lasting::default(),
             deferred: Vec::new(),
             damage: None,
@@ -495,7 +442,7 @@ impl World {
         }
         self.fabric.advance(self.now);
         if let Some(etcd) = &mut self.etcd {
-            etcd.machine.drive(self.now);
+            etcd.drive(self.now);
         }
         for index in 0..self.nodes.len() {
             self.nodes[index].machine.drive(self.now);

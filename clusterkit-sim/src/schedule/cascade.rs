@@ -14,12 +14,8 @@ const NODES_MIN: u32 = 5;
 impl FaultSchedule {
     /// Two nodes crash, together or one after the other, and a third one loses its data. The first one returns first.
     /// Times are multiples of `lease`, from `begin` on. Returns `None` for too few `nodes`.
-    pub(crate) fn cascade(
-        rng: &mut Rng,
-        nodes: u32,
-        begin: Duration,
-        lease: Duration,
-    ) -> Option<Self> {
+    #[doc(hidden)]
+    pub fn cascade(rng: &mut Rng, nodes: u32, begin: Duration, lease: Duration) -> Option<Self> {
         let mut victims: Vec<u32> = (1..=nodes).collect();
         rng.shuffle(&mut victims);
         let &[first, second, node] = victims.first_chunk().filter(|_| nodes >= NODES_MIN)?;
@@ -50,7 +46,7 @@ impl FaultSchedule {
 }
 
 /// Returns a power failure of `node`.
-pub(crate) const fn crash(node: u32, lasts: Duration) -> Fault {
+pub const fn crash(node: u32, lasts: Duration) -> Fault {
     Fault::Crash {
         node,
         unsynced: Unsynced::Lost,

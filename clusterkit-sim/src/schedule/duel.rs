@@ -60,7 +60,8 @@ impl FaultSchedule {
 
     /// Adds a round after the end of `config`, in which one node after the other is cut off. This hits the leader, too:
     /// long enough that it hears no node for a lease, and often not until another one is elected.
-    pub(crate) fn then_isolate_each(self, rng: &mut Rng, config: &DuelConfig) -> Self {
+    #[doc(hidden)]
+    pub fn then_isolate_each(self, rng: &mut Rng, config: &DuelConfig) -> Self {
         let mut leases =
             |from, to| rng.duration(config.lease * from / 100..=config.lease * to / 100);
         let (mut faults, mut at) = (self.faults().to_vec(), config.duration);

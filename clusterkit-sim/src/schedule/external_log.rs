@@ -9,7 +9,7 @@ use super::{Fault, FaultSchedule, ScheduledFault, Side};
 use crate::Rng;
 
 /// The number and the zone of an external log.
-pub(crate) const LOG: Place = (0, 0);
+pub const LOG: Place = (0, 0);
 
 /// Number of cuts in a thousand that also separate one of their sides from the log.
 const CUTS_PERMILLE: u32 = 250;
@@ -22,7 +22,8 @@ const PEERS_MAX: usize = 10;
 
 impl FaultSchedule {
     /// Adds faults of an external log, and faults that leave no Raft quorum.
-    pub(crate) fn with_external_log(self, rng: &mut Rng, nodes: u32, lease: Duration) -> Self {
+    #[doc(hidden)]
+    pub fn with_external_log(self, rng: &mut Rng, nodes: u32, lease: Duration) -> Self {
         let cut = |from, to, lasts| Fault::Cut {
             from,
             to: Side::Node(to),

@@ -17,13 +17,13 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-pub(crate) use cascade::crash;
+pub use cascade::crash;
 pub use duel::DuelConfig;
-pub(crate) use external_log::LOG;
+pub use external_log::LOG;
 pub use fault::{Fault, FaultKind, Side};
 pub(crate) use generate::STORES;
 pub use generate::ScheduleConfig;
-pub(crate) use removal::UNCONFIRMED;
+pub use removal::UNCONFIRMED;
 pub use shrink::Shrunk;
 pub use unsynced::Unsynced;
 
@@ -99,14 +99,16 @@ impl FaultSchedule {
     }
 
     /// Returns true if the schedule has a fault of `kind`.
-    pub(crate) fn has(&self, kind: FaultKind) -> bool {
+    #[doc(hidden)]
+    pub fn has(&self, kind: FaultKind) -> bool {
         let mut kinds = self.faults.iter().map(|fault| fault.fault.kind());
         kinds.any(|other| other == kind)
     }
 
     /// Returns true if at most one fault is in force between `margin` before `from` and `margin`
     /// after `until`.
-    pub(crate) fn is_calm(&self, from: Duration, until: Duration, margin: Duration) -> bool {
+    #[doc(hidden)]
+    pub fn is_calm(&self, from: Duration, until: Duration, margin: Duration) -> bool {
         let near =
             |fault: &&ScheduledFault| fault.ends_at() + margin > from && fault.at < until + margin;
         self.faults.iter().filter(near).count() <= 1

@@ -14,14 +14,15 @@ use super::{Fault, FaultSchedule, LOG, ScheduledFault, Side};
 const CALM: u32 = 3;
 
 /// The rule that a leader breaks if it marks a node down although it was cut off itself.
-pub(crate) const UNCONFIRMED: &str = "silence-counts-while-confirmed";
+pub const UNCONFIRMED: &str = "silence-counts-while-confirmed";
 
 /// The number and the zone of a node.
 pub(crate) type Place = (u32, u32);
 
 impl Side {
     /// Returns true if `place` is on this side.
-    pub(crate) fn holds(self, (node, zone): Place) -> bool {
+    #[doc(hidden)]
+    pub fn holds(self, (node, zone): Place) -> bool {
         match self {
             Self::Node(number) => number == node,
             Self::Zone(number) => number == zone,
@@ -31,13 +32,15 @@ impl Side {
 
 impl FaultSchedule {
     /// Returns how long a process must have been a member before its removal is checked.
-    pub(crate) fn stable_for(timing: LeaseTiming) -> Duration {
+    #[doc(hidden)]
+    pub fn stable_for(timing: LeaseTiming) -> Duration {
         timing.wait() * CALM
     }
 
     /// Returns the rule that `leader` broke when it marked `node` down at `now`, or `None` if it
     /// was right. `others` are all nodes except the leader.
-    pub(crate) fn false_removal(
+    #[doc(hidden)]
+    pub fn false_removal(
         &self,
         leader: Place,
         node: Place,
@@ -62,7 +65,8 @@ impl FaultSchedule {
     }
 
     /// Returns true if `node` was cut off from each of `others` for the whole time.
-    pub(crate) fn is_alone(
+    #[doc(hidden)]
+    pub fn is_alone(
         &self,
         node: Place,
         others: &[Place],
@@ -74,7 +78,8 @@ impl FaultSchedule {
     }
 
     /// Returns true if no fault hit the process of `node` in this time.
-    pub(crate) fn runs(&self, node: u32, since: Duration, until: Duration) -> bool {
+    #[doc(hidden)]
+    pub fn runs(&self, node: u32, since: Duration, until: Duration) -> bool {
         let hits = |scheduled: &&ScheduledFault| match &scheduled.fault {
             Fault::Crash { node: hit, .. }
             | Fault::Restart { node: hit, .. }
@@ -119,7 +124,8 @@ impl FaultSchedule {
     }
 
     /// Returns true if all messages between `a` and `b` arrived without delay.
-    pub(crate) fn reaches(&self, a: Place, b: Place, since: Duration, until: Duration) -> bool {
+    #[doc(hidden)]
+    pub fn reaches(&self, a: Place, b: Place, since: Duration, until: Duration) -> bool {
         let hits = |scheduled: &&ScheduledFault| match scheduled.fault {
             Fault::Loss { .. }
             | Fault::Delay { .. }

@@ -40,7 +40,7 @@ fn rustflags() -> String {
 /// Returns a command that builds and starts the simulator. Its planted bugs are compiled, but stay off without `--plant`.
 pub fn simulator() -> Command {
     let mut cargo = cargo();
-    cargo.args(["run", "--profile=sim", "--package=clusterkit-sim", "--"]);
+    cargo.args(["run", "--profile=sim", "--package=sim-lab", "--"]);
     cargo.env("RUSTFLAGS", rustflags() + " --cfg clusterkit_planted");
     cargo
 }

@@ -14,11 +14,10 @@ use clap::Args;
 use console::style;
 use xtask::harness::{Cluster, NodeArgs, ProgramArgs, View};
 use xtask::kv::Records;
-use xtask::runtime;
 use xtask::times::human;
 use xtask::ui::{self, headline, say};
+use xtask::{picture, runtime};
 
-use crate::picture;
 use input::Input;
 
 /// Options of `cargo xtask demo`.

@@ -9,14 +9,13 @@ use anyhow::{Context, bail, ensure};
 use clusterkit_base::clock::Stopwatch;
 use console::style;
 use futures_util::{StreamExt, stream};
-use xtask::convergence;
 use xtask::harness::{Cluster, Mark, View};
 use xtask::kv::Records;
 use xtask::times::human;
 use xtask::ui::{self, headline, say};
+use xtask::{convergence, picture};
 
 use super::Demo;
-use crate::picture;
 
 /// Timeout for the recovery after a step.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);

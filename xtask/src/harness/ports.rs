@@ -15,11 +15,11 @@ const PORTS: Range<u16> = 20_000..28_000;
 
 /// Ports that no other [`Ports`] of any process gets while this one lives.
 #[derive(Debug, Default)]
-pub struct Ports(Vec<Socket>);
+pub(crate) struct Ports(Vec<Socket>);
 
 impl Ports {
     /// Reserves one more port, on which a server can then listen.
-    pub fn reserve(&mut self) -> anyhow::Result<u16> {
+    pub(crate) fn reserve(&mut self) -> anyhow::Result<u16> {
         let found = { PORTS }.find_map(|port| Some((port, hold(port).ok()?)));
         let (port, socket) =
             found.with_context(|| format!("no free loopback port in {PORTS:?}"))?;

@@ -23,10 +23,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("clusterkit-replica", "core base http clusterkit"),
     ("clusterkit-sqlite", "base clusterkit replica"),
     ("clusterkit-objects", "core base clusterkit replica"),
-    (
-        "clusterkit-sim",
-        "core base raft http tls client clusterkit replica objects examples",
-    ),
+    ("clusterkit-sim", "core base http tls client clusterkit"),
     (
         "clusterkit-examples",
         "core base http client etcd clusterkit replica",
@@ -42,10 +39,11 @@ const LAYERS: &[(&str, &str)] = &[
 ];
 
 /// Unpublished packages above all layers, which may use every crate.
-const LEAVES: [&str; 6] = [
+const LEAVES: [&str; 7] = [
     "benches",
     "manual",
     "sim-disk",
+    "sim-lab",
     "workspace-features",
     "xtask-bench",
     "xtask-tools",
@@ -63,10 +61,7 @@ const WALLS: &[(&str, &[&str])] = &[
         &["clusterkit-agent", "clusterkit-examples", "xtask"],
     ),
     ("prometheus-client", &["clusterkit-http"]),
-    (
-        "prost",
-        &["clusterkit-http", "clusterkit-etcd", "clusterkit-sim"],
-    ), // and tests that call a node over gRPC
+    ("prost", &["clusterkit-http", "clusterkit-etcd"]), // and tests that call a node over gRPC
     ("rusqlite", &["clusterkit-sqlite"]),
     ("rustls", &["clusterkit-tls"]),
     ("ring", &["clusterkit-tls"]),

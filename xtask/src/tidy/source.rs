@@ -168,7 +168,7 @@ fn may_touch_files(path: &str) -> bool {
         "clusterkit-base/src/disk/os.rs",
         "clusterkit-base/src/disk/windows.rs",
         "clusterkit-client/src/backup/files.rs",
-        "clusterkit-sim/src/full/restores/merge.rs",
+        "tests/sim/src/full/restores/merge.rs",
         // It only reads the operator's tokens and certificates, which may be pipes.
         "clusterkit/src/config/files.rs",
         // SQLite opens its files by itself.

@@ -1,10 +1,10 @@
 //! The section `balancing`: how even the load becomes, and with how many handovers. The simulator's model has the large
 //! clusters, and six `kv` processes the last rows.
 
-#[path = "../../../../clusterkit-sim/src/balancing/loads.rs"]
+#[path = "../../../../tests/sim/src/balancing/loads.rs"]
 mod loads;
 #[allow(dead_code, reason = "the simulator uses the rest")]
-#[path = "../../../../clusterkit-sim/src/balancing/model.rs"]
+#[path = "../../../../tests/sim/src/balancing/model.rs"]
 mod model;
 
 use std::sync::Arc;

@@ -178,16 +178,6 @@ async fn rate(records: &Records, load: Load, lasts: Duration) -> anyhow::Result<
     Ok(f64::from(done) / watch.elapsed().as_secs_f64())
 }
 
-/// Returns a load that writes records to their primaries.
-fn record_writes(
-    cluster: &Cluster,
-    records: &Records,
-    writers: u16,
-) -> anyhow::Result<generator::Load> {
-    let what = What::Records;
-    prepared(cluster, records, Load { writers, what })
-}
-
 /// Prepares the requests of `load` for the generator.
 fn prepared(cluster: &Cluster, records: &Records, load: Load) -> anyhow::Result<generator::Load> {
     let keys = keys(records, load.what == What::OnePartition).into_iter();

@@ -1,0 +1,156 @@
+//! [`EtcdSite`]: how the world drives a control plane outside the nodes. In a schedule, that is node 0.
+//!
+//! The model of etcd itself is in the repository's package `sim-lab`.
+
+use std::fmt::Debug;
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use clusterkit::{ClusterKit, Options};
+use clusterkit_base::net::Network;
+use clusterkit_core::state::ClusterState;
+
+use super::fabric::Fabric;
+use super::faults::Change;
+use super::net::SimNetwork;
+use super::world::World;
+use crate::Fault;
+use crate::schedule::LOG;
+
+/// The address of etcd's machine.
+pub const ETCD_HOST: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 2, 1));
+
+/// The interval of compactions, of late commits, and of the operator's looks.
+const TEND_EVERY: Duration = Duration::from_millis(700);
+
+/// Gives the options of a node etcd as their control plane, over the network of that node.
+pub type Configure = fn(Options, Arc<dyn Network>) -> Options;
+
+/// The machine of etcd, and its operator.
+pub trait EtcdSite: Debug {
+    /// Returns the function that points a node to this etcd.
+    fn configure(&self) -> Configure;
+
+    /// Runs the machine until `now`.
+    fn drive(&mut self, now: Duration);
+
+    /// Begins `fault` if it is a fault of etcd. Returns whether it is.
+    fn disturb(&mut self, fault: &Fault, world: &mut Surroundings) -> bool;
+
+    /// Takes a step that was planned.
+    fn step(&mut self, step: EtcdStep, world: &mut Surroundings);
+
+    /// Does the periodic work of etcd and of its operator.
+    fn tend(&mut self, world: &mut Surroundings);
+
+    /// Returns whether etcd has lost entries, and the cluster has not recovered from that yet.
+    fn awaits_recovery(&self) -> bool;
+}
+
+/// Something that is planned for etcd.
+#[derive(Clone, Debug)]
+pub enum EtcdStep {
+    /// Its process starts, unless it runs.
+    Start,
+    /// The operator makes a backup.
+    BackUp,
+    /// This fault ends.
+    End(Fault),
+}
+
+/// What an [`EtcdSite`] sees of the world, and what it asks of it.
+pub struct Surroundings {
+    /// The virtual time.
+    pub now: Duration,
+    /// The generation of the cluster, once it has formed.
+    pub generation: Option<u64>,
+    /// The addresses of the nodes' machines.
+    pub hosts: Vec<IpAddr>,
+    /// The embedded nodes, if all of them run.
+    pub nodes: Option<Vec<ClusterKit>>,
+    /// The steps that the site wants to take later, each with its time.
+    pub planned: Vec<(Duration, EtcdStep)>,
+    fabric: Arc<Fabric>,
+}
+
+impl Debug for Surroundings {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Surroundings")
+            .field("now", &self.now)
+            .finish_non_exhaustive()
+    }
+}
+
+impl Surroundings {
+    /// Boots the machine of etcd, and returns its network.
+    #[must_use]
+    pub fn boot(&self) -> Arc<dyn Network> {
+        let boot = self.fabric.boot(ETCD_HOST);
+        Arc::new(SimNetwork::new(Arc::clone(&self.fabric), ETCD_HOST, boot))
+    }
+
+    /// Takes the machine of etcd off the network. If `is_silent`, its peers get no reset.
+    pub fn cut_off(&self, is_silent: bool) {
+        self.fabric.died(ETCD_HOST, is_silent);
+    }
+}
+
+impl World {
+    /// Starts etcd and its operator, in a run on etcd.
+    pub(super) fn open_etcd(&mut self) {
+        if self.etcd.is_some() {
+            self.step_etcd(EtcdStep::Start);
+            self.plan(TEND_EVERY, Change::TendEtcd);
+        }
+    }
+
+    /// Begins `fault` if it is a fault of etcd. Returns whether it is.
+    pub(super) fn disturb_etcd(&mut self, fault: &Fault) -> bool {
+        self.with_etcd(|site, world| site.disturb(fault, world)) == Some(true)
+    }
+
+    pub(super) fn step_etcd(&mut self, step: EtcdStep) {
+        self.with_etcd(|site, world| site.step(step, world));
+    }
+
+    pub(super) fn tend_etcd(&mut self) {
+        if self.with_etcd(|site, world| site.tend(world)).is_some() {
+            self.plan(self.now + TEND_EVERY, Change::TendEtcd);
+        }
+    }
+
+    /// Calls `work` in a run on etcd, and plans the steps that it asks for.
+    fn with_etcd<T>(
+        &mut self,
+        work: impl FnOnce(&mut dyn EtcdSite, &mut Surroundings) -> T,
+    ) -> Option<T> {
+        let site = self.etcd.as_deref_mut()?;
+        let remaining = self.nodes.iter().filter(|node| !node.retired);
+        let mut world = Surroundings {
+            now: self.now,
+            generation: self.oracle.newest().map(ClusterState::generation),
+            hosts: self.nodes.iter().map(|node| node.host).collect(),
+            nodes: remaining.map(|node| node.probe.cluster()).collect(),
+            planned: Vec::new(),
+            fabric: Arc::clone(&self.fabric),
+        };
+        let result = work(site, &mut world);
+        for (at, step) in world.planned {
+            self.plan(at, Change::Etcd(step));
+        }
+        Some(result)
+    }
+
+    /// Returns whether a fault of etcd, or of the link to it, may have delayed one of `places` lately.
+    pub(super) fn has_etcd_delayed(&self, places: [(u32, u32); 2]) -> bool {
+        /// A request is repeated after up to four timeouts of 300 ms, and then waits for a connection.
+        const LINGERS: Duration = Duration::from_secs(3);
+        let since = self.now.saturating_sub(LINGERS);
+        let reaches = |&place| self.faults.reaches(place, LOG, since, self.now);
+        self.etcd.as_ref().is_some_and(|site| {
+            site.awaits_recovery()
+                || !(self.faults.runs(LOG.0, since, self.now) && places.iter().all(reaches))
+        })
+    }
+}
