@@ -69,6 +69,9 @@ pub struct HealthReport {
     /// take over its primary roles at once.
     #[serde(default)]
     pub is_blocked: bool,
+    /// Whether the node refuses writes for lack of disk space.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub is_disk_full: bool,
 }
 
 impl HealthReport {
@@ -81,8 +84,23 @@ impl HealthReport {
             health,
             reason: Arc::from(reason),
             is_blocked: false,
+            is_disk_full: false,
         };
         report.validate().map(|()| report)
+    }
+
+    /// Creates the report of a node that refuses writes for lack of disk space.
+    #[must_use]
+    pub fn disk_full() -> Self {
+        Self {
+            health: Health::Unhealthy,
+            // The previous release recognises a full disk by the first two words.
+            reason: Arc::from(
+                "disk full: writes are refused until data is deleted or space is added",
+            ),
+            is_blocked: false,
+            is_disk_full: true,
+        }
     }
 
     pub(crate) fn validate(&self) -> Result<(), ConfigError> {
@@ -107,14 +125,9 @@ pub struct UnhealthyReport {
     /// Whether the node cannot serve the partitions of which it stays the primary: see [`HealthReport::is_blocked`].
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub is_blocked: bool,
-}
-
-impl UnhealthyReport {
-    /// Returns whether the node refuses writes for lack of disk space: its reason starts with `disk full:`.
-    #[must_use]
-    pub fn is_disk_full(&self) -> bool {
-        self.reason.starts_with("disk full:")
-    }
+    /// See [`HealthReport::is_disk_full`]. Read it through `ClusterState::is_disk_full`, which knows older levels too.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub(crate) is_disk_full: bool,
 }
 
 /// The last version of a state, in which it has no data.

@@ -59,7 +59,7 @@ pub const LEVELS: &[(u32, &str)] = &[
     ),
     (
         13,
-        "the level can be raised to the floor while a member with an older release stays away; a failed operation is rolled back; followers check their primary; a request id has a hash of its input, and belongs to its caller; every cluster can give up an ephemeral replica",
+        "the level can be raised to the floor while a member with an older release stays away; a failed operation is rolled back; followers check their primary; a request id has a hash of its input, and belongs to its caller; every cluster can give up an ephemeral replica; a health report has a field for a full disk",
     ),
 ];
 

@@ -35,3 +35,11 @@ pub(super) const QUORUM_END: u32 = 12;
 
 /// From this level on, primaries wait for a missing replica by default. So it no longer matters at which level a cluster has begun.
 pub(super) const AWAITS_BY_DEFAULT: u32 = 13;
+
+/// From this level on, a health report has a field for a full disk. Below it, the report's reason says so.
+pub(super) const DISK_FULL_FIELD: u32 = 13;
+
+/// Returns whether `reason` means a full disk below [`DISK_FULL_FIELD`].
+pub(super) fn names_full_disk(reason: &str) -> bool {
+    reason.starts_with("disk full:")
+}

@@ -67,7 +67,7 @@ pub(super) fn unhealthy(facts: &Facts<'_>) -> Vec<Finding> {
         }
     }
     let findings = by_reason.into_values().map(|(report, nodes)| {
-        let cure = if report.is_disk_full() {
+        let cure = if nodes.iter().all(|node| state.is_disk_full(node.raft_id)) {
             format!("add disk space on {}, or delete data", names(&nodes))
         } else {
             format!("repair {}", names(&nodes))

@@ -25,7 +25,6 @@ use crate::stores::{Found, start};
 use crate::world::{AT, World, activate, bootstrap, ids, join, restarted, spec};
 
 const PAGE: &str = include_str!("../../../docs/guides/operations/troubleshooting.md");
-const FULL: &str = "disk full: writes are refused until data is deleted or space is added";
 
 fn status_at(world: &World, now: UnixMillis) -> Status {
     let votes = Votes {
@@ -61,10 +60,18 @@ fn three_nodes() -> World {
 }
 
 fn report(world: &mut World, node: u64, health: Health, reason: &str) {
+    set_health(world, node, HealthReport::new(health, reason).unwrap());
+}
+
+fn report_full_disk(world: &mut World, node: u64) {
+    set_health(world, node, HealthReport::disk_full());
+}
+
+fn set_health(world: &mut World, node: u64, report: HealthReport) {
     world.ok(Command::SetHealth {
         node: RaftId(node),
         incarnation: world.state.node(RaftId(node)).unwrap().incarnation,
-        report: HealthReport::new(health, reason).unwrap(),
+        report,
         promotions: Vec::new(),
         at: AT,
     });
@@ -99,9 +106,23 @@ fn the_manual_has_a_section_with_output_for_each_code() {
 }
 
 #[test]
+fn the_text_of_an_application_does_not_mean_a_full_disk() {
+    let mut world = three_nodes();
+    report(
+        &mut world,
+        3,
+        Health::Unhealthy,
+        "disk full: of the archive",
+    );
+    assert_eq!(world.state.full_replicas(PartitionId(0)).0, 0);
+    report_full_disk(&mut world, 3);
+    assert_eq!(world.state.full_replicas(PartitionId(0)).0, 1);
+}
+
+#[test]
 fn beside_a_full_disk_only_its_own_node_may_stop() {
     let mut world = three_nodes();
-    report(&mut world, 3, Health::Unhealthy, FULL);
+    report_full_disk(&mut world, 3);
     assert_quoted(&status(&world), "unhealthy");
     assert_eq!(status(&world).may_fail, 0);
     let answer = may_stop(&world.state, &[spec(1).id], &[]).unwrap();
@@ -117,7 +138,7 @@ fn beside_a_full_disk_only_its_own_node_may_stop() {
     assert_matches!(step(&world, 3), Prestop::Reserve { force: false, .. });
 
     // A node must be able to stop for a larger disk, although writes fail already.
-    report(&mut world, 2, Health::Unhealthy, FULL);
+    report_full_disk(&mut world, 2);
     assert_quoted(&status(&world), "no_disk_space");
     assert!(may_stop(&world.state, &[spec(3).id], &[]).unwrap().is_yes());
     report(&mut world, 2, Health::Healthy, "");
@@ -129,7 +150,7 @@ fn beside_a_full_disk_only_its_own_node_may_stop() {
 #[test]
 fn an_outage_beside_a_full_disk_begins_with_the_failure_and_names_the_node_to_start() {
     let mut world = three_nodes();
-    report(&mut world, 3, Health::Unhealthy, FULL);
+    report_full_disk(&mut world, 3);
     let at = AT + Duration::from_secs(60);
     world.ok(Command::MarkDown {
         nodes: ids(&[2]),
@@ -162,7 +183,7 @@ fn a_log_of_level_10_keeps_its_stop_beside_a_full_disk() {
         ..ConfigChange::default()
     });
     world.plan(&[(0, &[1, 2, 3])]);
-    report(&mut world, 3, Health::Unhealthy, FULL);
+    report_full_disk(&mut world, 3);
     assert!(!may_stop(&world.state, &[spec(2).id], &[]).unwrap().is_yes());
     world.ok(reserve(2));
 }
@@ -174,7 +195,7 @@ fn the_symptoms_of_a_full_disk_get_no_line_of_their_own() {
     world.write();
     world.up(&[3]);
     assert_quoted(&status(&world), "under_replicated");
-    report(&mut world, 3, Health::Unhealthy, FULL);
+    report_full_disk(&mut world, 3);
     let mut report = ApplicationReport::default();
     report.notices = vec![
         Notice::new("copy", "a copy fails"),
@@ -198,7 +219,7 @@ fn the_symptoms_of_a_full_disk_get_no_line_of_their_own() {
 #[test]
 fn a_node_that_is_down_keeps_its_last_reason_through_a_restart() {
     let mut world = three_nodes();
-    report(&mut world, 3, Health::Unhealthy, FULL);
+    report_full_disk(&mut world, 3);
     for _ in 0..2 {
         world.down(&[3]);
         let text = status(&world).text;

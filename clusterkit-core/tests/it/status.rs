@@ -31,7 +31,7 @@ fn report_full_disk(world: &mut World, node: RaftId) {
     world.ok(Command::SetHealth {
         node,
         incarnation: world.state.node(node).unwrap().incarnation,
-        report: HealthReport::new(Health::Unhealthy, "disk full: 0 bytes").unwrap(),
+        report: HealthReport::disk_full(),
         promotions: Vec::new(),
         at: AT,
     });

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clusterkit::internal::LocalFinding;
+use clusterkit::status::HealthReport;
 use clusterkit_base::tasks::repeat;
 
 use crate::monitor::Monitor;
-use crate::persist::space::FULL_REASON;
 
 const TICK: Duration = Duration::from_millis(250);
 
@@ -69,11 +69,11 @@ impl Monitor {
                 if is_full != was_full {
                     was_full = is_full;
                     match is_full {
-                        true => tracing::error!("{FULL_REASON}"),
+                        true => tracing::error!("{}", HealthReport::disk_full().reason),
                         false => tracing::info!("the disk has space again: writes are accepted"),
                     }
                     monitor.host.metrics.set_full(is_full);
-                    let finding = is_full.then_some(LocalFinding::StorageFull(FULL_REASON));
+                    let finding = is_full.then_some(LocalFinding::StorageFull);
                     monitor.host.handle().report("disk space", finding);
                 }
             },

@@ -16,10 +16,6 @@ use clusterkit::internal::{MemoryBudget, Pool};
 
 use crate::store::PAGE_BYTES;
 
-/// The reason that a node with a full disk reports. Other nodes recognise it by `UnhealthyReport::is_disk_full`.
-pub(crate) const FULL_REASON: &str =
-    "disk full: writes are refused until data is deleted or space is added";
-
 /// A WAL of this size is compacted only for lack of space, in bytes.
 const SMALL_WAL_BYTES: i64 = 8 << 20;
 

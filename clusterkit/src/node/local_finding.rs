@@ -32,7 +32,7 @@ pub enum LocalFinding {
     },
     /// The storage refuses writes for lack of space. The node is unhealthy with this reason, but
     /// stays ready.
-    StorageFull(&'static str),
+    StorageFull,
 }
 
 impl LocalFinding {

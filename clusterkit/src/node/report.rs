@@ -5,7 +5,7 @@
 use std::sync::PoisonError;
 
 use clusterkit_core::alarm::Alarm;
-use clusterkit_core::health::{Health, HealthReport};
+use clusterkit_core::health::HealthReport;
 
 use crate::node::handle::NodeHandle;
 use crate::node::local_finding::LocalFinding;
@@ -43,7 +43,7 @@ impl NodeHandle {
                         inner.alarms.clear(kind);
                     }
                 }
-                LocalFinding::StorageFull(_) => is_storage_concerned = true,
+                LocalFinding::StorageFull => is_storage_concerned = true,
                 LocalFinding::Notice(_) | LocalFinding::FailedAttempt { .. } => {}
             }
         }
@@ -64,8 +64,8 @@ impl NodeHandle {
                     let alarm = Alarm::new(kind, &text, partitions, self.node().wall());
                     inner.alarms.raise(alarm);
                 }
-                LocalFinding::StorageFull(reason) => {
-                    storage_full = HealthReport::new(Health::Unhealthy, reason).ok();
+                LocalFinding::StorageFull => {
+                    storage_full = Some(HealthReport::disk_full());
                     is_storage_concerned = true;
                 }
             }

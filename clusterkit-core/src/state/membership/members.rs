@@ -20,7 +20,7 @@ use crate::node::{Drain, NODE_TEXT_MAX_BYTES, Node, NodeSpec, NodeStatus};
 use crate::partition::{OutOfSync, Partition, Stage};
 use crate::planted;
 use crate::state::change::{Change, What};
-use crate::state::replay::{ALARMS, LIVENESS};
+use crate::state::replay::{ALARMS, DISK_FULL_FIELD, LIVENESS, names_full_disk};
 use crate::state::{Absence, ClusterState};
 use crate::store;
 use crate::time::UnixMillis;
@@ -172,7 +172,13 @@ impl ClusterState {
     /// Raises the feature level of the cluster to the lowest level of all members.
     pub(in crate::state) fn raise_feature_level(&mut self) {
         let known = self.nodes.values().map(|node| node.feature_level);
-        self.feature_level = self.feature_level.max(known.min().unwrap_or(0));
+        let level = self.feature_level.max(known.min().unwrap_or(0));
+        if self.feature_level < DISK_FULL_FIELD && level >= DISK_FULL_FIELD {
+            for report in self.unhealthy.values_mut() {
+                report.is_disk_full = names_full_disk(&report.reason);
+            }
+        }
+        self.feature_level = level;
     }
 
     pub(in crate::state) fn activate(

@@ -17,7 +17,7 @@ use crate::placement::RELUCTANCE_MAX;
 use crate::state::ClusterState;
 use crate::state::change::Change;
 use crate::state::records::Outages;
-use crate::state::replay::{LINKS_RECORDED, UNHEALTHY_EVENTS};
+use crate::state::replay::{DISK_FULL_FIELD, LINKS_RECORDED, UNHEALTHY_EVENTS, names_full_disk};
 use crate::time::UnixMillis;
 
 /// Maximum number of times that the repair delay of a flapping node is doubled: up to 8 times the delay.
@@ -31,8 +31,13 @@ impl ClusterState {
     }
 
     pub(crate) fn is_disk_full(&self, node: RaftId) -> bool {
-        self.unhealthy_report(node)
-            .is_some_and(UnhealthyReport::is_disk_full)
+        self.unhealthy_report(node).is_some_and(|report| {
+            if self.feature_level >= DISK_FULL_FIELD {
+                report.is_disk_full
+            } else {
+                names_full_disk(&report.reason)
+            }
+        })
     }
 
     /// Returns the replicas of `id` that can acknowledge a write. "May fail", `may_stop` and `prestop` all count these.
@@ -48,9 +53,10 @@ impl ClusterState {
         in_sync
             .flat_map(|it| it.in_sync())
             .fold((0, 0), |(full, others), node| {
-                match self.unhealthy_report(node) {
-                    Some(report) if report.is_disk_full() => (full + 1, others),
-                    _ => (full, others + 1),
+                if self.is_disk_full(node) {
+                    (full + 1, others)
+                } else {
+                    (full, others + 1)
                 }
             })
     }
@@ -201,6 +207,7 @@ impl ClusterState {
             reason: Arc::clone(&report.reason),
             since,
             is_blocked: report.is_blocked && self.feature_level >= LINKS_RECORDED,
+            is_disk_full: report.is_disk_full && self.feature_level >= DISK_FULL_FIELD,
         };
         self.unhealthy.insert(node, report);
         self.hand_over(node, promotions, (ChangeReason::Failover, waits), change);
