@@ -10,7 +10,7 @@ use anyhow::{Context, anyhow, ensure};
 use clusterkit::ClusterKit;
 use clusterkit::cluster::{Cas, Drain};
 use clusterkit::disk::Directory;
-use clusterkit::error::{StartError, describe};
+use clusterkit::error::{JoinError, StartError};
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
@@ -178,8 +178,7 @@ pub(crate) async fn leave_if_empty(node: &ClusterKit) {
 
 /// Names the flag in the error with which a cluster with objects refuses a node without them.
 pub(crate) fn explain_refusal(error: StartError) -> anyhow::Error {
-    let lacks_state = describe(&error).contains("the version of the state `default`");
-    if lacks_state {
+    if matches!(error, StartError::Join(JoinError::OlderApplication { .. })) {
         return anyhow!(STATE_IS_MISSING);
     }
     error.into()

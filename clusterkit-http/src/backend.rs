@@ -252,6 +252,11 @@ pub trait Backend: Send + Sync + 'static {
     /// nodes and their partitions are ignored.
     fn unready_because(&self) -> Option<String>;
 
+    /// Returns what a node without a control plane waits for, `None` unless it is still starting.
+    fn waits_for(&self) -> Option<String> {
+        None
+    }
+
     /// Returns which replicas this ready node still waits for since its start; none by default.
     fn unsynced_because(&self) -> Option<String> {
         None

@@ -211,6 +211,12 @@ pub enum JoinError {
         /// The level of the node, and the level of the cluster.
         reason: String,
     },
+    /// The cluster uses a version of the application's state that this build lacks. Start a newer build.
+    #[error("{reason}")]
+    OlderApplication {
+        /// The state, and both versions.
+        reason: String,
+    },
     /// The cluster could not reach this node at the address it announced.
     #[error("{reason}")]
     Unverified {

@@ -174,6 +174,9 @@ pub enum Refusal {
     Dismissed,
     /// The feature level of the node is lower than that of the cluster, or the cluster is below the floor of the node.
     OlderFeatureLevel,
+    /// The cluster uses a version of the application that the build of the node lacks. The previous release does not know
+    /// this refusal, and gets [`Self::Mismatch`].
+    OlderApplication,
     /// The cluster does not accept the token of the node.
     Token,
     /// Another reason, or one that this build does not know.

@@ -330,7 +330,7 @@ impl From<Refusal> for ProblemCode {
     fn from(refusal: Refusal) -> Self {
         match refusal {
             Refusal::NodeIdInUse => Self::NodeIdTaken,
-            Refusal::Mismatch => Self::ConfigMismatch,
+            Refusal::Mismatch | Refusal::OlderApplication => Self::ConfigMismatch,
             Refusal::Unverified => Self::AddressUnverified,
             Refusal::Token => Self::Unauthorized,
             Refusal::AddressInUse

@@ -368,9 +368,7 @@ impl ClusterApi {
     fn formed(&self) -> Result<Formed, Problem> {
         let refused = |what: &str| Problem::new(ProblemCode::NotReady, what);
         let control = self.backend.control().ok_or_else(|| {
-            // A starting node says for whom it waits.
-            let waits_for = self.backend.unready_because();
-            let waits_for = waits_for.filter(|reason| reason.starts_with(NOT_JOINED));
+            let waits_for = self.backend.waits_for();
             refused(waits_for.as_deref().unwrap_or(NOT_JOINED))
         })?;
         let view = control.view();

@@ -100,11 +100,7 @@ where
                 written = write(&running, &numbers, usize::MAX) => written?,
             }
             // Such a node never becomes ready.
-            if let Some(reason) = cluster
-                .node(number)
-                .unready_reason()
-                .filter(|reason| reason.contains("unknown field"))
-            {
+            if let Some(reason) = cluster.node(number).unreadable_reason() {
                 return Err(reason.into());
             }
             cluster.settled().await;

@@ -91,6 +91,7 @@ pub(crate) fn refused(refusal: Refusal, reason: String) -> JoinError {
         Refusal::Removed => JoinError::Removed { reason },
         Refusal::Dismissed => JoinError::Dismissed { reason },
         Refusal::OlderFeatureLevel => JoinError::OlderFeatureLevel { reason },
+        Refusal::OlderApplication => JoinError::OlderApplication { reason },
         Refusal::Token => JoinError::Token { reason },
         Refusal::Unverified => JoinError::Unverified { reason },
         Refusal::Other => JoinError::Refused { reason },

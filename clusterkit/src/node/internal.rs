@@ -19,6 +19,12 @@ impl ClusterKit {
         self.view()
     }
 
+    /// Returns why this node has data that its build cannot read. It is not ready then.
+    #[must_use]
+    pub fn unreadable_reason(&self) -> Option<String> {
+        self.inner.alarms.unreadable.borrow().clone()
+    }
+
     /// Waits for a view after the one with the version `after`: see [`Self::log_view`].
     pub async fn log_changed(&self, after: u64) -> Arc<View> {
         self.inner.raft.control().changed(after).await

@@ -205,6 +205,12 @@ impl Backend for NodeBackend {
             .or_else(|| restoring().or_else(stopping).map(String::from))
     }
 
+    fn waits_for(&self) -> Option<String> {
+        let is_starting =
+            self.inner.local.phase() < Phase::Left && !self.inner.local.stopping.is_cancelled();
+        self.inner.unready().filter(|_| is_starting)
+    }
+
     fn unsynced_because(&self) -> Option<String> {
         self.inner.unsynced()
     }

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use clusterkit_base::transport::{PeerError, PeerHandler, RpcKind};
 use clusterkit_core::hooks::HookKind;
 use clusterkit_core::id::{NodeId, RaftId};
+use clusterkit_core::level::FLOOR;
 use clusterkit_core::member::joining::{Greeting, SearchState};
 use clusterkit_core::member::message::{
     Heartbeat, HeartbeatReply, JoinReply, JoinRequest, Refusal,
@@ -229,7 +230,12 @@ impl Peers {
             && let Some(control) = self.0.raft.try_control()
             && let Err(error) = check_versions(&build.versions, &control.view().state)
         {
-            let (refusal, reason) = (Refusal::Mismatch, error.to_string());
+            let refusal = if request.spec.feature_level > FLOOR {
+                Refusal::OlderApplication
+            } else {
+                Refusal::Mismatch
+            };
+            let reason = error.to_string();
             return JoinReply::Refused { refusal, reason };
         }
         let reply = self.0.member.admit(request).await;

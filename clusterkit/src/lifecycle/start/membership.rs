@@ -117,8 +117,11 @@ pub(super) fn check_feature_level(inner: &Inner, state: &ClusterState) -> Result
 
 /// Fails if the cluster uses a version of the application that this build does not have.
 pub(super) fn check_versions(inner: &Inner, state: &ClusterState) -> Result<(), StartError> {
-    versions::check_versions(&inner.settings.application.versions, state)
-        .map_err(StartError::Config)
+    versions::check_versions(&inner.settings.application.versions, state).map_err(|error| {
+        StartError::Join(JoinError::OlderApplication {
+            reason: error.to_string(),
+        })
+    })
 }
 
 /// Starts a new generation without the lost nodes, if an operator has ordered a recovery.
