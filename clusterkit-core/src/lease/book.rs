@@ -156,6 +156,11 @@ impl Era {
             }
             holders += usize::from(holder.released == released);
         }
+        debug_assert!(
+            holders > 0 || released == Epoch(u64::MAX),
+            "the lowest epoch is that of a holder"
+        );
+        debug_assert!(now <= until, "the cached minimum has expired");
         self.lowest = Some(Lowest {
             released,
             holders,
@@ -417,6 +422,14 @@ impl LeaseTable {
             holder.pending.pop_front();
         }
         holder.pending.push_back((request.number, now));
+        debug_assert!(
+            holder.pending.len() <= PENDING_MAX,
+            "the requests are unbounded"
+        );
+        debug_assert!(
+            holder.released >= floor,
+            "a lease holder has applied every fence"
+        );
         era.account_for((node, incarnation));
         Ok(())
     }

@@ -205,6 +205,10 @@ impl Lease {
             // Other nodes may have been the primary between these two states.
             let last = known.epoch();
             planted!(ReleaseByPresentEpoch => let last = Epoch(state.partitions()[id.index()].epoch.0.saturating_sub(1)));
+            debug_assert!(
+                was.epoch <= known.epoch(),
+                "an ownership is newer than its state"
+            );
             self.unended.insert((id, was.epoch), last);
             ownerships.push((id, was.epoch));
         }
@@ -286,6 +290,10 @@ impl Lease {
             view.begun += 1;
         }
         let until = sent + length;
+        debug_assert!(
+            self.asked.len() < ASKED_KEPT,
+            "a granted request is still remembered"
+        );
         view.until = Some(view.until.map_or(until, |known| known.max(until)));
         view.sent = wall.map(|wall| (sent, wall));
     }

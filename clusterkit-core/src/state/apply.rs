@@ -40,8 +40,20 @@ impl ClusterState {
         command: &Command,
         returns_events: bool,
     ) -> Result<Applied, Rejected> {
+        let epoch = self.epoch;
+        let last_event = self.last_event;
+        let partition_count = self.cluster.map(|_| self.partitions.len());
         let change = self.dispatch(at, command);
         let applied = change.map(|change| change.finish(self, returns_events));
+        debug_assert!(epoch <= self.epoch, "the epoch has fallen");
+        debug_assert!(
+            applied.is_ok() || (epoch, last_event) == (self.epoch, self.last_event),
+            "a rejected command has had an effect"
+        );
+        debug_assert!(
+            partition_count.is_none_or(|count| count == self.partitions.len()),
+            "the number of partitions has changed"
+        );
         self.applied = at;
         let writes_data = matches!(
             command,

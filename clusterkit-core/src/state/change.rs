@@ -124,6 +124,14 @@ impl Change {
     /// Updates epoch, health, events and applied index in `state`, and returns the result of the command.
     pub(super) fn finish(mut self, state: &mut ClusterState, returns_events: bool) -> Applied {
         if !self.changes.is_empty() {
+            debug_assert!(
+                self.published
+                    || self
+                        .changes
+                        .iter()
+                        .all(|change| change.epoch <= state.epoch),
+                "a partition has a new epoch, but the cluster has none"
+            );
             let mut partitions: Vec<PartitionId> =
                 self.changes.iter().map(|change| change.partition).collect();
             partitions.sort_unstable();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use clusterkit_core::command::Command;
 use clusterkit_core::config::ConfigChange;
 use clusterkit_core::event::LeaveReason;
-use clusterkit_core::health::{ApplicationReport, Health, HealthReport};
+use clusterkit_core::health::{ApplicationReport, HealthReport};
 use clusterkit_core::id::RaftId;
 use clusterkit_core::notice::{Impact, Notice};
 use clusterkit_core::operation::unsettled;

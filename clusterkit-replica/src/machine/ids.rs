@@ -121,6 +121,10 @@ impl Table {
             self.forgotten += 1;
             bytes += write.size();
         }
+        debug_assert!(
+            self.numbers.len() <= self.writes.len(),
+            "an id has outlived its write"
+        );
         if self.writes.len() < self.writes.capacity() / 4 {
             self.writes.shrink_to(self.writes.len() * 2);
         }
@@ -265,7 +269,8 @@ impl Ids {
             let answered = time + self.limits.window.saturating_sub(ANSWER_WINDOW);
             let freed =
                 table.sessions.forget_before(time) + table.sessions.forget_large_answers(answered);
-            self.session_bytes.fetch_sub(freed, Ordering::Relaxed);
+            let before = self.session_bytes.fetch_sub(freed, Ordering::Relaxed);
+            debug_assert!(freed <= before, "more was freed than counted");
         });
     }
 

@@ -66,6 +66,10 @@ impl ResultLog {
             ),
             shape: shape.wrapping_add(before.map_or(1, |before| before.shape)),
         };
+        debug_assert!(
+            results.first <= results.last.seq,
+            "the range of entries is empty"
+        );
         let expected = self
             .expected
             .pop_front_if(|expected| expected.last == position);

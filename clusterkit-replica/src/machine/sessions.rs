@@ -57,6 +57,10 @@ impl Sessions {
 
     /// Adds `write`, or completes it. A large answer must fit into `room`. Returns how many bytes that has added and freed.
     pub(super) fn insert(&mut self, mut write: Remembered, room: usize) -> (usize, usize) {
+        debug_assert!(
+            write.is_sequenced,
+            "the write has a request id, and no session"
+        );
         let room = room.max(SMALL_ANSWER_BYTES);
         write.answer.take_if(|answer| answer.len() > room);
         let ([client, number], mut added, mut freed) = (write.id, write.size(), 0);
@@ -76,6 +80,17 @@ impl Sessions {
         {
             freed += done.size();
         }
+        debug_assert!(
+            session
+                .writes
+                .front()
+                .is_none_or(|first| first.id[1] >= session.floor),
+            "a command below the floor is still remembered"
+        );
+        debug_assert!(
+            number < session.floor || session.find(number).is_ok(),
+            "the commands are not sorted"
+        );
         // Most bursts come again, so only the memory of a large one is returned.
         if session.writes.capacity() > 4 * session.writes.len().max(8) {
             session.writes.shrink_to(2 * session.writes.len());

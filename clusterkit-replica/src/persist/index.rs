@@ -62,6 +62,10 @@ impl Index {
     pub(super) fn into_replicas(mut self) -> BTreeMap<PartitionId, Indexed> {
         for replica in self.replicas.values_mut() {
             replica.skip_missing_entries();
+            debug_assert!(
+                replica.layout.pages_at.seq <= replica.last().seq,
+                "the log ends before the pages of its snapshot"
+            );
             if replica.position != replica.recorded_start {
                 // A durable store that is behind the pages cannot reach them any more, and must not match.
                 for (_, kept) in &mut replica.layout.kept {
@@ -203,6 +207,15 @@ impl Indexed {
         self.epochs.retain(|(before, _)| *before < count);
         self.unreadable.take_if(|(before, _)| *before >= count);
         self.truncations.retain(|(_, left)| *left < count);
+        debug_assert!(
+            self.truncations.last() <= Some(&(number, count)),
+            "truncations ascend"
+        );
+        debug_assert_eq!(
+            self.epochs.is_empty(),
+            count == 0,
+            "every entry has an epoch"
+        );
         self.truncations.push((number, count));
     }
 

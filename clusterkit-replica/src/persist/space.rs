@@ -205,6 +205,7 @@ impl Space {
 
     fn resize(&mut self, partition: PartitionId, size: i64) {
         self.live += size - self.sizes.insert(partition, size).unwrap_or(0);
+        debug_assert!(0 <= size && size <= self.live, "the sum lacks a partition");
     }
 
     /// Records that entries of `partition` were submitted to the WAL.
@@ -234,6 +235,7 @@ impl Space {
 
     fn release_claim(&mut self, partition: PartitionId) {
         self.claimed -= self.claims.remove(&partition).unwrap_or(0);
+        debug_assert!(self.claimed >= 0, "more was released than claimed");
     }
 
     /// Records that a snapshot was submitted that replaces the data of `partition`.

@@ -36,6 +36,10 @@ impl ReplicaState {
         let Some(match_seq) = self.merge_entries(previous, append.entries) else {
             return Reply::Useless;
         };
+        debug_assert!(
+            match_seq <= self.last().seq,
+            "the reply would claim a missing entry"
+        );
         self.commit = self.commit.max(append.commit.min(match_seq));
         self.checks.receive(append.epoch, append.hashes);
         if let Some(stage) = append.admitted {
@@ -77,6 +81,7 @@ impl ReplicaState {
     }
 
     fn step_down(&mut self, newer_epoch: Epoch) {
+        debug_assert!(newer_epoch > self.max_epoch, "the fence only rises");
         self.max_epoch = newer_epoch;
         self.primary = None;
     }

@@ -201,6 +201,7 @@ impl Log {
             return;
         };
         let dropped = usize::try_from(last + 1).unwrap_or(usize::MAX);
+        debug_assert!(dropped <= entries.len(), "the log would have a hole");
         for entry in entries.into_iter().take(dropped).rev() {
             self.bytes += entry.size();
             self.entries.push_front(entry);
@@ -217,6 +218,7 @@ impl Log {
         {
             self.bytes -= entry.size();
         }
+        debug_assert_eq!(self.entries.is_empty(), self.bytes == 0);
         self.persist_again_after(seq);
     }
 
@@ -254,6 +256,10 @@ impl Log {
                     self.epoch_ends.pop_front();
                 }
                 self.epoch_ends.push_back(self.base);
+                debug_assert!(
+                    self.epoch_ends.len() <= EPOCH_ENDS_MAX,
+                    "the ends are unbounded"
+                );
             }
             let seq = self.base.seq + 1;
             self.base = Position {

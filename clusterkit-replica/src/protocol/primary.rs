@@ -99,6 +99,11 @@ impl ReplicaState {
 
     /// Starts the epoch of the assignment with a no-op entry.
     fn become_primary(&mut self, was_established: bool) {
+        debug_assert!(!self.may_be_stale, "a stale replica must reconcile first");
+        debug_assert!(
+            self.max_epoch == self.assignment.epoch,
+            "a newer primary has fenced this one"
+        );
         // A primary that only gets a new epoch still knows what it has acknowledged.
         let (inherited_seq, may_be_lost) = match self.primary.take() {
             Some(previous) if was_established => (self.applied.seq, previous.may_be_lost),

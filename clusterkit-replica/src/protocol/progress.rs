@@ -364,6 +364,14 @@ impl ReplicaState {
         let replicated = primary.followers.values().map(|it| it.next_seq - 1);
         let pinned = primary.pins.values().map(|(seq, _)| *seq);
         let unneeded = replicated.chain(pinned).fold(completed, u64::min);
+        debug_assert!(
+            primary
+                .followers
+                .iter()
+                .all(|(node, progress)| progress.stage.is_some()
+                    || self.assignment.promotable.contains(node)),
+            "a follower is neither promotable nor catching up"
+        );
         self.log.trim(unneeded, self.log_limits);
     }
 }

@@ -28,6 +28,10 @@ impl ReplicaState {
     pub(crate) fn mark_quorum_write(&mut self) {
         if let Some(primary) = &mut self.primary {
             let writes = primary.quorum_writes.get_or_insert_default();
+            debug_assert!(
+                writes.back() <= Some(&self.log.last().seq),
+                "quorum writes are in the order of the log"
+            );
             writes.push_back(self.log.last().seq);
         }
         self.revise_quorum();
@@ -142,6 +146,10 @@ impl ReplicaState {
         let Some(primary) = &self.primary else { return };
         let may_lack = self.target_may_lack();
         if may_lack != self.may_lack() && self.commit >= primary.noop_seq.max(self.applied.seq) {
+            debug_assert!(
+                may_lack == 0 || 2 * may_lack < self.assignment.members,
+                "a write quorum is a majority"
+            );
             self.quorum = Some(Quorum {
                 epoch: primary.epoch,
                 version: self.quorum.map_or(0, |it| it.version + 1),

@@ -170,6 +170,20 @@ impl ReplicaState {
             durable <= self.last().seq,
             "an entry beyond the log is durable"
         );
+        if let Some(primary) = &self.primary {
+            debug_assert!(
+                self.assignment.is_primary && primary.epoch == self.assignment.epoch,
+                "a replica acts as primary without its assignment"
+            );
+            debug_assert!(
+                primary.epoch >= self.max_epoch,
+                "a fenced primary still acts"
+            );
+            debug_assert!(
+                primary.noop_seq <= self.last().seq,
+                "a primary lacks its no-op entry"
+            );
+        }
         planted!(CutAtOwnCommit => return);
         debug_assert!(
             self.log_contains(self.applied),
@@ -241,6 +255,7 @@ impl ReplicaState {
 
     /// Returns the size of the applied entries after `seq`, which is in the log and applied.
     pub(crate) fn applied_bytes_after(&self, seq: u64) -> usize {
+        debug_assert!(seq <= self.applied.seq, "the entry is not applied");
         self.log.size_after(seq) - self.log.size_after(self.applied.seq)
     }
 
@@ -359,6 +374,7 @@ impl ReplicaState {
         self.restart_log(position);
         entries.into_iter().for_each(|entry| self.log.push(entry));
         self.commit = commit;
+        self.assert_positions();
     }
 
     /// Returns the next entry that may be applied, and counts it as applied.
@@ -379,6 +395,10 @@ impl ReplicaState {
 
     /// Takes back [`Self::next_to_apply`] for `entries`, which follow `position`: the store has not applied them.
     pub(crate) fn unapply_after(&mut self, position: Position, entries: Vec<Entry>) {
+        debug_assert!(
+            position.seq <= self.applied.seq,
+            "the entries were never applied"
+        );
         self.log.extend_back_to(position, entries);
         self.applied = position;
     }
@@ -421,6 +441,10 @@ impl ReplicaState {
         if let Some(durable) = &mut self.durable
             && durable.truncations == mark.truncations
         {
+            debug_assert!(
+                mark.seq <= self.log.last().seq,
+                "the log was truncated without a new mark"
+            );
             durable.seq = durable.seq.max(mark.seq);
             self.advance_commit();
         }
