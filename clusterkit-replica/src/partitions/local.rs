@@ -125,10 +125,12 @@ impl LocalPartition {
             Flaw::Damaged => machine.is_damaged(*id),
             Flaw::Stranded => self.is_stranded && !replica.is_catching_up(),
             Flaw::Torn => self.torn_by.is_some(),
-            Flaw::Suspect => replica
-                .mismatches()
-                .iter()
-                .any(|mismatch| !machine.divergence.is_harmless(mismatch.trigger)),
+            Flaw::Suspect => {
+                let mut mismatches = replica.mismatches().iter();
+                // A verdict leaves a replica that another build has written to `backup::align`.
+                mismatches.any(|mismatch| !machine.divergence.is_harmless(mismatch.trigger))
+                    && machine.drift.get(*id).is_none()
+            }
             Flaw::Halted | Flaw::Unreadable | Flaw::Diverged | Flaw::Panicked | Flaw::Tainted => {
                 machine
                     .halts
