@@ -164,8 +164,10 @@ impl EtcdServer {
     pub(crate) fn restart_all(&mut self) -> io::Result<()> {
         let stopped = (0..self.size()).filter(|&member| self.pid(member).is_none());
         let stopped: Vec<_> = stopped.collect();
-        stopped.iter().try_for_each(|&it| self.spawn(it))?;
-        stopped.iter().try_for_each(|&it| self.wait_until_ready(it))
+        stopped.iter().try_for_each(|&member| self.spawn(member))?;
+        stopped
+            .iter()
+            .try_for_each(|&member| self.wait_until_ready(member))
     }
 
     /// Waits until etcd has a leader, and returns that member.
@@ -278,7 +280,10 @@ impl EtcdServer {
         arguments: &[&str],
         input: &[u8],
     ) -> io::Result<String> {
-        let urls: Vec<_> = self.responsive().map(|it| self.endpoint(it)).collect();
+        let urls: Vec<_> = self
+            .responsive()
+            .map(|member| self.endpoint(member))
+            .collect();
         if urls.is_empty() {
             // Without endpoints, etcdctl would use the machine's own etcd.
             return Err(io::Error::other("no member of etcd is running"));
@@ -309,7 +314,8 @@ impl EtcdServer {
 
     fn responsive(&self) -> impl Iterator<Item = usize> {
         let responds = |process: &Process| !process.is_paused;
-        (0..self.size()).filter(move |&it| self.members[it].process.as_ref().is_some_and(responds))
+        (0..self.size())
+            .filter(move |&member| self.members[member].process.as_ref().is_some_and(responds))
     }
 
     fn process(&mut self, member: usize) -> io::Result<&mut Process> {
@@ -327,7 +333,7 @@ impl EtcdServer {
 
     /// Returns the flags that `etcd` and a restore have in common.
     fn identity(&self, member: usize) -> [String; 4] {
-        let peers = (0..self.size()).map(|it| format!("etcd-{it}={}", self.peer_url(it)));
+        let peers = (0..self.size()).map(|peer| format!("etcd-{peer}={}", self.peer_url(peer)));
         [
             format!("--name=etcd-{member}"),
             format!("--data-dir={}", self.data(member).display()),

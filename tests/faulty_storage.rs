@@ -48,7 +48,10 @@ impl<S: Storage> Storage for FaultyStorage<S> {
         let (_sender, never) = mpsc::channel::<()>();
         let _ = never.recv_timeout(self.latency);
         let hangs = self.hangs.lock().unwrap();
-        drop(self.resumed.wait_timeout_while(hangs, HANG_MAX, |it| *it));
+        drop(
+            self.resumed
+                .wait_timeout_while(hangs, HANG_MAX, |is_hanging| *is_hanging),
+        );
         if self.fails.load(Ordering::SeqCst) {
             let source = io::ErrorKind::ReadOnlyFilesystem.into();
             return Err(StorageError::of_file(&self.location(), source));

@@ -35,7 +35,7 @@ impl State for Tally {
             Op::Set(after) => self.alarm = Some(UnixMillis(write.time.0 + after)),
             Op::Ring => {
                 let alarm = self.alarm.take();
-                let late = alarm.and_then(|it| write.time.0.checked_sub(it.0));
+                let late = alarm.and_then(|due| write.time.0.checked_sub(due.0));
                 self.rung.push(late);
             }
             Op::Pad(_) => {}
@@ -53,7 +53,7 @@ impl State for Tally {
 }
 
 fn decode(record: Option<Vec<u8>>) -> Tally {
-    let decoded = record.map(|it| clusterkit_base::codec::decode("tally", &it));
+    let decoded = record.map(|bytes| clusterkit_base::codec::decode("tally", &bytes));
     decoded.transpose().unwrap().unwrap_or_default()
 }
 

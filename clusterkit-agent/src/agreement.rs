@@ -100,7 +100,8 @@ impl Flags {
                     }
                     self.check(&recorded, &remedy)?;
                 }
-                let (version, value) = (found.map(|it| it.version), serde_json::to_vec(self)?);
+                let (version, value) =
+                    (found.map(|entry| entry.version), serde_json::to_vec(self)?);
                 let recording = async {
                     if self.has_state() && version.is_none() {
                         // An agent without the flag may have bootstrapped the cluster, with a lower default.
@@ -144,12 +145,13 @@ impl Flags {
             "--state is set, but the first agent of this cluster lacked it. If the cluster is unused, start all agents \
              with the flag on new data directories. {remedy}"
         );
-        let [ours, theirs] = [self, recorded].map(|it| it.keys.join(", "));
+        let [ours, theirs] = [self, recorded].map(|flags| flags.keys.join(", "));
         ensure!(
             self.keys == recorded.keys,
             "--key is {ours}, must be as in its cluster: {theirs}. {remedy}"
         );
-        let [ours, theirs] = [self, recorded].map(|it| it.hooks.as_deref().unwrap_or("not set"));
+        let [ours, theirs] =
+            [self, recorded].map(|flags| flags.hooks.as_deref().unwrap_or("not set"));
         ensure!(
             recorded.hooks.is_none() || recorded.hooks == self.hooks,
             "--hooks is {ours}, must be as in its cluster: {theirs}. {remedy}"

@@ -240,7 +240,9 @@ fn address(text: &str) -> anyhow::Result<String> {
         Some(_) => address,
     };
     let parsed = address.parse::<Authority>().ok();
-    parsed.and_then(|it| it.port_u16()).context(FORM)?;
+    parsed
+        .and_then(|authority| authority.port_u16())
+        .context(FORM)?;
     Ok(address)
 }
 
@@ -265,7 +267,8 @@ fn path(text: &str) -> Result<String, &'static str> {
 fn prefix(text: &str) -> Result<String, &'static str> {
     let path = path(text)?;
     let prefix = path.trim_end_matches('/');
-    let is_plain = |it: char| it.is_ascii_alphanumeric() || "/-_.".contains(it);
+    let is_plain =
+        |character: char| character.is_ascii_alphanumeric() || "/-_.".contains(character);
     match !prefix.is_empty() && prefix.chars().all(is_plain) {
         true => Ok(prefix.to_owned()),
         false => Err("must be a path of letters, digits and `-_./`, other than `/`"),
@@ -289,7 +292,9 @@ fn hook_count(text: &str) -> Result<u32, String> {
 
 fn timeout(text: &str) -> Result<Duration, &'static str> {
     let limits = Duration::from_millis(100)..=Duration::from_secs(86_400);
-    let duration = input::duration(text).ok().filter(|it| limits.contains(it));
+    let duration = input::duration(text)
+        .ok()
+        .filter(|duration| limits.contains(duration));
     duration.ok_or("must be a duration from 100ms to 1d")
 }
 

@@ -57,12 +57,12 @@ impl Routes {
             }
             let mut values = source.values(head);
             // Frameworks differ in which one they use, so the application could serve a key that it does not own.
-            if values.iter().any(|it| *it != values[0]) {
+            if values.iter().any(|value| *value != values[0]) {
                 let message =
                     format!("the request has different values in {source}, must have one");
                 return Err(Problem::invalid(message));
             }
-            if let Some(key) = values.pop().filter(|it| !it.is_empty()) {
+            if let Some(key) = values.pop().filter(|key| !key.is_empty()) {
                 return Ok(Some(Some(key)));
             }
         }
@@ -76,19 +76,23 @@ impl Routes {
     fn check_path(&self, path: &str) -> Result<(), Problem> {
         let decoded = Cow::from(percent_decode_str(path));
         let segments = decoded.split(is_slash).map(without_parameters);
-        let segments = segments.filter(|it| !it.is_empty());
-        if !path.starts_with('/') || segments.clone().any(|it| matches!(it, b"." | b"..")) {
+        let segments = segments.filter(|segment| !segment.is_empty());
+        if !path.starts_with('/')
+            || segments
+                .clone()
+                .any(|segment| matches!(segment, b"." | b".."))
+        {
             let message =
                 format!("the path is `{path}`, must begin with `/` and have no `.` or `..`");
             return Err(Problem::invalid(message));
         }
         let is_hook = self.hooks.as_ref().is_some_and(|hooks| {
             let mut segments = segments;
-            let mut names = hooks.split('/').filter(|it| !it.is_empty());
+            let mut names = hooks.split('/').filter(|name| !name.is_empty());
             names.all(|name| {
                 segments
                     .next()
-                    .is_some_and(|it| it.eq_ignore_ascii_case(name.as_bytes()))
+                    .is_some_and(|segment| segment.eq_ignore_ascii_case(name.as_bytes()))
             })
         });
         if is_hook {
@@ -119,10 +123,10 @@ fn check_segments(path: &str, index: usize) -> Result<(), Problem> {
         )));
     }
     let segments = segments(path.trim_end_matches('/'));
-    let has_slash = |it: &[u8]| percent_decode(it).any(|byte| is_slash(&byte));
+    let has_slash = |segment: &[u8]| percent_decode(segment).any(|byte| is_slash(&byte));
     match segments
         .take(index.saturating_add(1))
-        .any(|it| it.is_empty() || has_slash(it))
+        .any(|segment| segment.is_empty() || has_slash(segment))
     {
         true => Err(Problem::invalid(format!(
             "the path is `{path}`, must have no empty segment and no escaped slash up to its key"
@@ -170,23 +174,25 @@ impl KeySource {
         match self {
             Self::Segment(index) => {
                 let segment = segments(head.uri.path()).nth(*index);
-                let decoded = segment.map(|it| Cow::from(percent_decode(without_parameters(it))));
+                let decoded =
+                    segment.map(|segment| Cow::from(percent_decode(without_parameters(segment))));
                 Vec::from_iter(decoded.map(Cow::into_owned))
             }
             Self::Query(name) => {
-                let decode = |it: &str| Vec::from_iter(percent_decode_str(&it.replace('+', " ")));
+                let decode =
+                    |text: &str| Vec::from_iter(percent_decode_str(&text.replace('+', " ")));
                 let pairs = head.uri.query().unwrap_or_default().split('&');
-                let pairs = pairs.map(|it| it.split_once('=').unwrap_or((it, "")));
+                let pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
                 let named = pairs.filter(|(given, _)| decode(given) == name.as_bytes());
                 named.map(|(_, value)| decode(value)).collect()
             }
             Self::Header(name) => {
                 let values = head.headers.get_all(name).iter();
-                values.map(|it| it.as_bytes().to_vec()).collect()
+                values.map(|value| value.as_bytes().to_vec()).collect()
             }
             Self::Cookie(name) => {
                 let lines = head.headers.get_all(COOKIE).iter();
-                let cookies = lines.flat_map(|it| it.as_bytes().split(|byte| *byte == b';'));
+                let cookies = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
                 let value = |cookie: &[u8]| {
                     let rest = cookie.trim_ascii().strip_prefix(name.as_bytes())?;
                     let value = rest.trim_ascii().strip_prefix(b"=")?.trim_ascii();
@@ -237,7 +243,10 @@ mod tests {
     /// Returns the key, `local`, or the status of the refusal.
     fn route(sources: &[&str], target: &str, headers: &[(&str, &str)]) -> String {
         let routes = Routes {
-            keys: sources.iter().map(|it| it.parse().unwrap()).collect(),
+            keys: sources
+                .iter()
+                .map(|source| source.parse().unwrap())
+                .collect(),
             local: vec![String::from("/"), String::from("/static/*")],
             hooks: Some(String::from("/my/hooks")),
         };

@@ -206,7 +206,7 @@ impl Agent {
     async fn bind(args: Args, settings: Settings) -> anyhow::Result<Self> {
         // A request takes two files, and the node needs some, too.
         let files = settings.network().open_file_limit();
-        let connections = files.map_or(1 << 14, |it| it / 4);
+        let connections = files.map_or(1 << 14, |file_limit| file_limit / 4);
         let workers = workers::start(connections).context("cannot start the worker threads")?;
         let proxy = Server::bind("--listen", &args.listen, connections, workers).await?;
         let api = match args.local_api()? {

@@ -212,7 +212,7 @@ impl Partitions {
     /// Returns the run that has acquired `partition` with `token`.
     pub(crate) fn owner(&self, partition: PartitionId, token: Epoch) -> Option<Arc<Run>> {
         let acquired = self.slots[partition.index()].acquired.borrow();
-        let (_, run) = acquired.as_ref().filter(|it| it.0.epoch() == token)?;
+        let (_, run) = acquired.as_ref().filter(|owner| owner.0.epoch() == token)?;
         Some(Arc::clone(run))
     }
 
@@ -249,7 +249,7 @@ impl Partitions {
         let (name, body) = match change.stage {
             _ if !change.local || self.hooks.prefix.is_none() => return Ok(()),
             ChangeStage::Syncing => {
-                let sources = Vec::from_iter(change.sources.iter().map(|it| describe(it)));
+                let sources = Vec::from_iter(change.sources.iter().map(|source| describe(source)));
                 let body = json!({ "partition": partition, "sources": sources, "behind_since": change.behind_since });
                 ("copy", body)
             }
@@ -264,7 +264,10 @@ impl Partitions {
             () = self.until_primary(partition), if name == "delete" => return Ok(()),
             turn = self.slots[partition.index()].turn.lock() => turn,
         };
-        let run = self.application.current().map_err(|it| it.message)?;
+        let run = self
+            .application
+            .current()
+            .map_err(|problem| problem.message)?;
         let called = self.hooks.call(&run, name, &body).await;
         called.map_err(|error| format!("{error:#}"))?;
         Ok(())

@@ -100,7 +100,7 @@ impl Answerer for Receiver {
             content_type: content_type(&head.headers),
         };
         let body = to_bytes(body, BODY_MAX_BYTES).await;
-        Ok(encode(&head, &body.map_err(|it| it.to_string())?))
+        Ok(encode(&head, &body.map_err(|error| error.to_string())?))
     }
 }
 
@@ -168,8 +168,8 @@ fn encode(head: &impl Serialize, body: &[u8]) -> Bytes {
 fn decode<T: DeserializeOwned>(message: &Bytes) -> Result<(T, Bytes), String> {
     let end = message
         .iter()
-        .position(|it| *it == b'\n')
+        .position(|byte| *byte == b'\n')
         .ok_or("the message has no head")?;
-    let head = serde_json::from_slice(&message[..end]).map_err(|it| it.to_string())?;
+    let head = serde_json::from_slice(&message[..end]).map_err(|error| error.to_string())?;
     Ok((head, message.slice(end + 1..)))
 }

@@ -90,7 +90,7 @@ pub(crate) fn start(
     let to_application = service_fn(move |request: Request| async move {
         let is_grpc = is_grpc(request.headers());
         let delivered = proxy.deliver(request).await;
-        Ok::<_, !>(delivered.unwrap_or_else(|it| it.respond(is_grpc)))
+        Ok::<_, !>(delivered.unwrap_or_else(|problem| problem.respond(is_grpc)))
     });
     let make_handler = move |client: Option<Client>| -> Handler {
         // One for each connection, so that threads do not contend for its reference count.
@@ -151,7 +151,7 @@ impl Proxy {
         if let Some(Ok(host)) = head
             .uri
             .authority()
-            .map(|it| HeaderValue::try_from(it.as_str()))
+            .map(|authority| HeaderValue::try_from(authority.as_str()))
         {
             head.headers.entry(HOST).or_insert(host);
         }
@@ -168,7 +168,7 @@ impl Proxy {
         let target = target.cloned().map(Uri::from).unwrap_or_default();
         let prefixed = [
             PREFIX,
-            target.path_and_query().map_or("/", |it| it.as_str()),
+            target.path_and_query().map_or("/", |path| path.as_str()),
         ]
         .concat();
         head.uri = Uri::try_from(prefixed).map_err(Problem::invalid)?;
@@ -307,10 +307,10 @@ fn unbox(body: Either<Body, impl HttpBody<Data = Bytes, Error = !> + Send + 'sta
 fn without_prefix(uri: &Uri) -> Result<Uri, Problem> {
     let target = uri
         .path_and_query()
-        .and_then(|it| it.as_str().strip_prefix(PREFIX));
+        .and_then(|target| target.as_str().strip_prefix(PREFIX));
     let target = target
-        .filter(|it| it.starts_with('/'))
-        .and_then(|it| it.parse().ok());
+        .filter(|target| target.starts_with('/'))
+        .and_then(|target| target.parse().ok());
     let message = "this is the port of the cluster: the application is at --listen, which is the service `app`";
     target.ok_or_else(|| Problem::new(StatusCode::NOT_FOUND, "not_found", message))
 }

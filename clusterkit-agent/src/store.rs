@@ -23,7 +23,7 @@ impl Label {
             lock.with_context(|| format!("--store is `{path}`, must be a writable directory"))?;
         let lock =
             lock.with_context(|| format!("--store is `{path}`, which another agent uses"))?;
-        if directory.read(FILE).is_ok_and(|it| it.is_none()) {
+        if directory.read(FILE).is_ok_and(|label| label.is_none()) {
             tracing::info!(
                 "--store {path} has no label yet, so none of its data counts as in sync"
             );

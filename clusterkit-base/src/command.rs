@@ -53,7 +53,9 @@ pub fn encode(command: &Command, state: &ClusterState) -> Result<Bytes, ProposeE
 /// Checks that the custom data has room for a value of `value_bytes` under `key`. Returns the room before that write.
 pub fn check_quota(state: &ClusterState, key: &str, value_bytes: usize) -> Result<usize, Rejected> {
     let before = state.data_bytes();
-    let replaced = state.data(key).map_or(0, |it| key.len() + it.value.len());
+    let replaced = state
+        .data(key)
+        .map_or(0, |stored| key.len() + stored.value.len());
     let after = before - replaced + key.len() + value_bytes;
     // Data written by a release without the quota may exceed it. Such data can still shrink.
     if after > DATA_TOTAL_MAX_BYTES.max(before) {
@@ -90,7 +92,7 @@ pub fn apply(
     let is_quiet = match &command {
         Command::SetData { key, .. } | Command::DeleteData { key, .. } => state
             .data(key)
-            .is_none_or(|it| it.value.len() <= QUIET_VALUE_BYTES),
+            .is_none_or(|stored| stored.value.len() <= QUIET_VALUE_BYTES),
         _ => false,
     };
     if !is_quiet || index.0.is_multiple_of(QUIET_ENTRIES) {

@@ -157,9 +157,12 @@ impl Cluster {
     /// Adds the other members as fallbacks, because `node` is about to stop responding.
     pub(crate) async fn add_fallbacks_for(&self, node: &str) -> Result<(), Failure> {
         let found: Document<NodeListDocument> = self.get("/v1/nodes").await?;
-        let others = found.read.nodes.into_iter().map(|it| it.node);
-        let others = others.filter(|it| it.id.as_str() != node && it.status.as_str() != "down");
-        self.nodes.borrow_mut().extend(others.map(|it| it.address));
+        let others = found.read.nodes.into_iter().map(|entry| entry.node);
+        let others =
+            others.filter(|member| member.id.as_str() != node && member.status.as_str() != "down");
+        self.nodes
+            .borrow_mut()
+            .extend(others.map(|member| member.address));
         Ok(())
     }
 
@@ -179,7 +182,7 @@ impl Cluster {
             let response = http.send(&node, request).await;
             let response = response.and_then(|response| response.require_success(&node));
             let log: ConsensusStatsDocument =
-                response.map_err(|it| self.explain(it))?.json(&node)?;
+                response.map_err(|error| self.explain(error))?.json(&node)?;
             newest = newest.max(Some((log.last_log_term, log.last_log_index, node)));
         }
         let newest = newest.into_iter().map(|(_, _, node)| node);
@@ -193,7 +196,7 @@ impl Cluster {
         for node in nodes {
             let request = HttpRequest::get("/v1/status").timeout(self.request_timeout);
             let status = http.json::<StatusDocument>(&node, request).await;
-            if let Ok(plane) = status.map(|it| it.control_plane)
+            if let Ok(plane) = status.map(|status| status.control_plane)
                 && !plane.is_raft()
                 && plane.outage.is_none()
             {
@@ -310,7 +313,10 @@ impl Cluster {
                 Ok(Some(left)) | Err(Failure::Unreachable(left)) => left,
                 Err(failure) => return Err(failure),
             };
-            if self.wait_timeout.is_some_and(|it| waited.elapsed() >= it) {
+            if self
+                .wait_timeout
+                .is_some_and(|timeout| waited.elapsed() >= timeout)
+            {
                 let after = human(waited.elapsed());
                 let text =
                     format!("timed out after {after}; the work continues in the cluster: {left}");

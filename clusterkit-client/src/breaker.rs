@@ -37,7 +37,10 @@ impl CircuitBreaker {
     /// Returns whether a call may try `node` now.
     pub(crate) fn may_try(&self, node: RaftId) -> bool {
         let mut nodes = self.lock();
-        let Some((at, pause)) = nodes.get_mut(&node).and_then(|it| it.next.as_mut()) else {
+        let Some((at, pause)) = nodes
+            .get_mut(&node)
+            .and_then(|contact| contact.next.as_mut())
+        else {
             return true;
         };
         let now = clock::now();

@@ -331,7 +331,9 @@ impl<'a> Run<'a> {
             .into_iter()
             .rev()
             .filter(|candidate| !self.failed.contains(&candidate.node))
-            .filter_map(|it| Target::of(&self.topology, it.node, partition, it.role))
+            .filter_map(|candidate| {
+                Target::of(&self.topology, candidate.node, partition, candidate.role)
+            })
             .collect()
     }
 

@@ -21,7 +21,7 @@ mod of_reqwest {
             mut request: impl FnMut(Target) -> RequestBuilder,
         ) -> Result<Response, CallError<Error>> {
             self.send(|target| {
-                let id = target.request_id().and_then(|it| it.parse().ok());
+                let id = target.request_id().and_then(|id| id.parse().ok());
                 let (client, request) = request(target).build_split();
                 async move {
                     let mut request = request?;
@@ -37,7 +37,12 @@ mod of_reqwest {
 
     /// Keeps whether the response is known to be a node's. An error has no headers, but the fragment of its URL is free.
     fn error_for_status(response: Response) -> Result<Response, Error> {
-        let has = |name: &&str| response.headers().get(*name).is_some_and(|it| it == "1");
+        let has = |name: &&str| {
+            response
+                .headers()
+                .get(*name)
+                .is_some_and(|value| value == "1")
+        };
         let is_ours = [NO_EFFECT, UNSEEN].iter().any(has);
         response.error_for_status().map_err(|mut error| {
             if let Some(url) = error.url_mut().filter(|_| is_ours) {
@@ -51,8 +56,8 @@ mod of_reqwest {
     /// [`Response::error_for_status`], after which 429 and 503 cannot be told from a proxy's, and are unknown outcomes.
     impl CallFailure for Error {
         fn outcome(&self) -> CallOutcome {
-            let is_ours = self.url().and_then(|it| it.fragment()) == Some(NO_EFFECT);
-            match self.status().map(|it| it.as_u16()) {
+            let is_ours = self.url().and_then(|url| url.fragment()) == Some(NO_EFFECT);
+            match self.status().map(|status| status.as_u16()) {
                 Some(429 | 503) if is_ours => CallOutcome::Unavailable,
                 Some(status) => CallOutcome::of_status(status),
                 None if self.is_builder() || self.is_redirect() => CallOutcome::Fatal,
@@ -87,8 +92,8 @@ mod of_tonic {
                     epoch: epoch.filter(|epoch| *epoch > 0).map(Epoch),
                 };
             }
-            let is_ours =
-                metadata.contains_key(EPOCH) || metadata.get(NO_EFFECT).is_some_and(|it| it == "1");
+            let is_ours = metadata.contains_key(EPOCH)
+                || metadata.get(NO_EFFECT).is_some_and(|value| value == "1");
             match self.code() {
                 Code::Unavailable if is_ours || is_caused_by::<ConnectError>(self) => {
                     CallOutcome::Unavailable

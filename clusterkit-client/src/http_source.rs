@@ -189,10 +189,10 @@ impl TopologyFeed for HttpFeed {
             |error: &dyn Display| ended(format!("an event is not a valid topology: {error}"));
         self.base = if event.kind == "delta" {
             let delta: TopologyDelta =
-                serde_json::from_str(&event.data).map_err(|it| invalid(&it))?;
-            Arc::new(delta.apply(&self.base).map_err(|it| invalid(&it))?)
+                serde_json::from_str(&event.data).map_err(|error| invalid(&error))?;
+            Arc::new(delta.apply(&self.base).map_err(|error| invalid(&error))?)
         } else {
-            let document = serde_json::from_str(&event.data).map_err(|it| invalid(&it))?;
+            let document = serde_json::from_str(&event.data).map_err(|error| invalid(&error))?;
             read(&self.address, &document)?
         };
         Ok(Arc::clone(&self.base))

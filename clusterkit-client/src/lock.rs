@@ -172,7 +172,7 @@ impl Lock {
         match call.send_http_with(http, request).await {
             Ok(response) => {
                 let grant = serde_json::from_slice::<serde_json::Value>(response.body());
-                Ok(grant.ok().and_then(|it| it["token"].as_u64()))
+                Ok(grant.ok().and_then(|grant| grant["token"].as_u64()))
             }
             Err(CallError::Refused {
                 source: HttpError::Status { status: 409, .. },

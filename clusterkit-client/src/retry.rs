@@ -85,7 +85,7 @@ impl CallFailure for HttpError {
     fn outcome(&self) -> CallOutcome {
         let is_stale_route = || {
             self.problem()
-                .is_some_and(|it| it.code == ProblemCode::StaleRoute)
+                .is_some_and(|problem| problem.code == ProblemCode::StaleRoute)
         };
         match self {
             Self::Unreachable { .. } => CallOutcome::Unavailable,

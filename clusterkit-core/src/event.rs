@@ -162,24 +162,27 @@ impl<'de, N: Deserialize<'de>, T: Deserialize<'de>> Deserialize<'de> for EventKi
 impl<N: fmt::Debug, T: fmt::Debug> fmt::Debug for EventKind<N, T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::PartitionsChanged(it) => f.debug_tuple("PartitionsChanged").field(it).finish(),
-            Self::NodeJoined(it) => it.fmt(f),
-            Self::NodeRejoined(it) => it.fmt(f),
-            Self::NodeLeft(it) => it.fmt(f),
-            Self::RebalanceStarted(it) => it.fmt(f),
-            Self::RebalanceCompleted(it) => it.fmt(f),
-            Self::ClusterHealthChanged(it) => {
-                f.debug_tuple("ClusterHealthChanged").field(it).finish()
+            Self::PartitionsChanged(details) => {
+                f.debug_tuple("PartitionsChanged").field(details).finish()
             }
-            Self::LeaderChanged(it) => it.fmt(f),
-            Self::PartitionLost(it) => it.fmt(f),
-            Self::NodeChanged(it) => it.fmt(f),
-            Self::DrainStarted(it) => it.fmt(f),
-            Self::DrainCancelled(it) => it.fmt(f),
-            Self::ConfigChanged(it) => it.fmt(f),
-            Self::WorkPaused(it) => it.fmt(f),
-            Self::WorkResumed(it) => it.fmt(f),
-            Self::NodeUnhealthy(it) => it.fmt(f),
+            Self::NodeJoined(details) => details.fmt(f),
+            Self::NodeRejoined(details) => details.fmt(f),
+            Self::NodeLeft(details) => details.fmt(f),
+            Self::RebalanceStarted(details) => details.fmt(f),
+            Self::RebalanceCompleted(details) => details.fmt(f),
+            Self::ClusterHealthChanged(details) => f
+                .debug_tuple("ClusterHealthChanged")
+                .field(details)
+                .finish(),
+            Self::LeaderChanged(details) => details.fmt(f),
+            Self::PartitionLost(details) => details.fmt(f),
+            Self::NodeChanged(details) => details.fmt(f),
+            Self::DrainStarted(details) => details.fmt(f),
+            Self::DrainCancelled(details) => details.fmt(f),
+            Self::ConfigChanged(details) => details.fmt(f),
+            Self::WorkPaused(details) => details.fmt(f),
+            Self::WorkResumed(details) => details.fmt(f),
+            Self::NodeUnhealthy(details) => details.fmt(f),
         }
     }
 }
@@ -207,78 +210,80 @@ impl EventKind {
     ) -> Option<EventKind<N, T>> {
         let all = |ids: Vec<RaftId>| ids.into_iter().filter_map(&node).collect();
         Some(match self {
-            Self::PartitionsChanged(it) => {
-                let changes = it.changes.into_iter();
+            Self::PartitionsChanged(details) => {
+                let changes = details.changes.into_iter();
                 EventKind::PartitionsChanged(PartitionsChanged {
-                    partitions: it.partitions,
-                    changes: changes.filter_map(|it| it.resolve(&node)).collect(),
+                    partitions: details.partitions,
+                    changes: changes.filter_map(|change| change.resolve(&node)).collect(),
                 })
             }
-            Self::NodeJoined(it) => EventKind::NodeJoined(NodeJoined {
-                node: node(it.node)?,
-                cluster_size: it.cluster_size,
-                is_bootstrap: it.is_bootstrap,
+            Self::NodeJoined(details) => EventKind::NodeJoined(NodeJoined {
+                node: node(details.node)?,
+                cluster_size: details.cluster_size,
+                is_bootstrap: details.is_bootstrap,
             }),
-            Self::NodeRejoined(it) => EventKind::NodeRejoined(NodeRejoined {
-                node: node(it.node)?,
-                last_seen_at: time(it.last_seen_at),
-                partitions_before_leave: it.partitions_before_leave,
-                verdicts: it.verdicts,
+            Self::NodeRejoined(details) => EventKind::NodeRejoined(NodeRejoined {
+                node: node(details.node)?,
+                last_seen_at: time(details.last_seen_at),
+                partitions_before_leave: details.partitions_before_leave,
+                verdicts: details.verdicts,
             }),
-            Self::NodeLeft(it) => EventKind::NodeLeft(NodeLeft {
-                node: node(it.node)?,
-                reason: it.reason,
-                partitions_owned: it.partitions_owned,
-                partitions_replica: it.partitions_replica,
+            Self::NodeLeft(details) => EventKind::NodeLeft(NodeLeft {
+                node: node(details.node)?,
+                reason: details.reason,
+                partitions_owned: details.partitions_owned,
+                partitions_replica: details.partitions_replica,
             }),
-            Self::RebalanceStarted(it) => EventKind::RebalanceStarted(RebalanceStarted {
-                plan: it.plan,
-                trigger: it.trigger,
-                trigger_node: it.trigger_node.and_then(&node),
-                partitions_to_move: it.partitions_to_move,
-                nodes_affected: all(it.nodes_affected),
+            Self::RebalanceStarted(details) => EventKind::RebalanceStarted(RebalanceStarted {
+                plan: details.plan,
+                trigger: details.trigger,
+                trigger_node: details.trigger_node.and_then(&node),
+                partitions_to_move: details.partitions_to_move,
+                nodes_affected: all(details.nodes_affected),
             }),
-            Self::RebalanceCompleted(it) => EventKind::RebalanceCompleted(RebalanceCompleted {
-                plan: it.plan,
-                trigger: it.trigger,
-                trigger_node: it.trigger_node.and_then(&node),
-                partitions_moved: it.partitions_moved,
-                nodes_affected: all(it.nodes_affected),
-                started_at: time(it.started_at),
+            Self::RebalanceCompleted(details) => {
+                EventKind::RebalanceCompleted(RebalanceCompleted {
+                    plan: details.plan,
+                    trigger: details.trigger,
+                    trigger_node: details.trigger_node.and_then(&node),
+                    partitions_moved: details.partitions_moved,
+                    nodes_affected: all(details.nodes_affected),
+                    started_at: time(details.started_at),
+                })
+            }
+            Self::ClusterHealthChanged(details) => EventKind::ClusterHealthChanged(ClusterHealth {
+                status: details.status,
+                healthy: details.healthy,
+                unhealthy: details.unhealthy,
+                total: details.total,
+                unhealthy_nodes: all(details.unhealthy_nodes),
             }),
-            Self::ClusterHealthChanged(it) => EventKind::ClusterHealthChanged(ClusterHealth {
-                status: it.status,
-                healthy: it.healthy,
-                unhealthy: it.unhealthy,
-                total: it.total,
-                unhealthy_nodes: all(it.unhealthy_nodes),
+            Self::LeaderChanged(details) => EventKind::LeaderChanged(LeaderChanged {
+                node: node(details.node)?,
+                term: details.term,
             }),
-            Self::LeaderChanged(it) => EventKind::LeaderChanged(LeaderChanged {
-                node: node(it.node)?,
-                term: it.term,
+            Self::PartitionLost(details) => EventKind::PartitionLost(PartitionLost {
+                partition: details.partition,
+                recovered_from: details.recovered_from.and_then(&node),
             }),
-            Self::PartitionLost(it) => EventKind::PartitionLost(PartitionLost {
-                partition: it.partition,
-                recovered_from: it.recovered_from.and_then(&node),
+            Self::NodeChanged(details) => EventKind::NodeChanged(NodeChanged {
+                node: node(details.node)?,
+                weight: details.weight,
+                zone: details.zone,
             }),
-            Self::NodeChanged(it) => EventKind::NodeChanged(NodeChanged {
-                node: node(it.node)?,
-                weight: it.weight,
-                zone: it.zone,
+            Self::DrainStarted(details) => EventKind::DrainStarted(DrainStarted {
+                node: node(details.node)?,
+                leave: details.leave,
             }),
-            Self::DrainStarted(it) => EventKind::DrainStarted(DrainStarted {
-                node: node(it.node)?,
-                leave: it.leave,
+            Self::DrainCancelled(details) => EventKind::DrainCancelled(DrainCancelled {
+                node: node(details.node)?,
             }),
-            Self::DrainCancelled(it) => EventKind::DrainCancelled(DrainCancelled {
-                node: node(it.node)?,
-            }),
-            Self::ConfigChanged(it) => EventKind::ConfigChanged(it),
-            Self::WorkPaused(it) => EventKind::WorkPaused(it),
-            Self::WorkResumed(it) => EventKind::WorkResumed(it),
-            Self::NodeUnhealthy(it) => EventKind::NodeUnhealthy(NodeUnhealthy {
-                node: node(it.node)?,
-                reason: it.reason,
+            Self::ConfigChanged(details) => EventKind::ConfigChanged(details),
+            Self::WorkPaused(details) => EventKind::WorkPaused(details),
+            Self::WorkResumed(details) => EventKind::WorkResumed(details),
+            Self::NodeUnhealthy(details) => EventKind::NodeUnhealthy(NodeUnhealthy {
+                node: node(details.node)?,
+                reason: details.reason,
             }),
         })
     }

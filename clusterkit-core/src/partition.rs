@@ -296,7 +296,9 @@ impl Partition {
             return Some("the primary is in sync");
         }
         let is_invalid = |(at, behind): (usize, &OutOfSync)| {
-            let duplicate = self.behind[..at].iter().any(|it| it.node == behind.node);
+            let duplicate = self.behind[..at]
+                .iter()
+                .any(|other| other.node == behind.node);
             duplicate || !self.is_member(behind.node)
         };
         if self.behind.iter().enumerate().any(is_invalid) {

@@ -271,8 +271,8 @@ fn parse_url(text: &str) -> Option<Url> {
     let host = match host.strip_prefix('[') {
         Some(rest) => rest
             .strip_suffix(']')
-            .filter(|it| it.parse::<Ipv6Addr>().is_ok())?,
-        None => Some(host).filter(|it| !it.is_empty() && it.chars().all(is_name))?,
+            .filter(|address| address.parse::<Ipv6Addr>().is_ok())?,
+        None => Some(host).filter(|name| !name.is_empty() && name.chars().all(is_name))?,
     };
     Some(Url {
         has_tls,

@@ -48,8 +48,10 @@ impl PublicKeys {
         const ADDRESSES_MAX: usize = 64;
         const PLAIN: &str = "invariant: these documents are plain data";
 
-        let live = topology.nodes().iter().filter(|it| it.status.is_live());
-        let live = live.take(ADDRESSES_MAX).map(|it| it.address.to_string());
+        let live = topology.nodes().iter().filter(|node| node.status.is_live());
+        let live = live
+            .take(ADDRESSES_MAX)
+            .map(|node| node.address.to_string());
         let addresses = Addresses {
             epoch: topology.epoch(),
             addresses: live.collect(),

@@ -251,7 +251,9 @@ impl TopologySource for EtcdSource {
         let at = seed.unwrap_or_else(|| self.etcd.current());
         match self.read_first(at).await?.1 {
             Published::Topology(topology) => {
-                let version = |it: &Topology| (it.cluster(), it.generation(), it.epoch());
+                let version = |topology: &Topology| {
+                    (topology.cluster(), topology.generation(), topology.epoch())
+                };
                 let is_known = known.is_some_and(|known| version(known) == version(&topology));
                 Ok((!is_known).then_some(topology))
             }

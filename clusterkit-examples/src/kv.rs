@@ -391,7 +391,7 @@ async fn read_value(uri: &mut Uri, body: Body) -> Result<Bytes, Rejection> {
         bad_request(format!("{expected}: {error}"))
     })?;
     let mut target = format!("/kv/set?key={}", escape(&document.key));
-    let in_document = document.ttl_ms.map(|it| it.to_string().into());
+    let in_document = document.ttl_ms.map(|ttl_ms| ttl_ms.to_string().into());
     if let Some(ttl_ms) = ttl_parameter(uri).or(in_document) {
         target += &format!("&ttl_ms={}", escape(&ttl_ms));
     }

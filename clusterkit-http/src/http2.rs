@@ -59,7 +59,8 @@ impl Http2Error {
     /// Returns the error of this type among `error` and its sources, for example in a gRPC status.
     #[must_use]
     pub fn find<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a Self> {
-        std::iter::successors(Some(error), |&it| it.source()).find_map(|it| it.downcast_ref())
+        std::iter::successors(Some(error), |&cause| cause.source())
+            .find_map(|cause| cause.downcast_ref())
     }
 }
 
@@ -86,10 +87,10 @@ impl Http2Connection {
             true => format!("[{}]:{}", to.host.split('%').next().unwrap_or(""), to.port),
             false => format!("{}:{}", to.host, to.port),
         };
-        let authority =
-            Authority::try_from(authority).map_err(|it| Http2Error::Unreachable(it.into()))?;
+        let authority = Authority::try_from(authority)
+            .map_err(|error| Http2Error::Unreachable(error.into()))?;
         let connected = network.connect_http2(to).await;
-        let (stream, proof) = connected.map_err(|it| Http2Error::Unreachable(it.into()))?;
+        let (stream, proof) = connected.map_err(|error| Http2Error::Unreachable(error.into()))?;
 
         let (executor, queued) = unbounded_channel();
         let handshake = Builder::new(Queue(executor))
@@ -98,7 +99,7 @@ impl Http2Connection {
             .handshake(TokioIo::new(stream))
             .await;
         let (sender, mut dispatcher) =
-            handshake.map_err(|it| Http2Error::Unreachable(it.into()))?;
+            handshake.map_err(|error| Http2Error::Unreachable(error.into()))?;
         let mut io = run(queued).boxed().fuse();
         let settings = poll_fn(|context| {
             let _ = io.poll_unpin(context);
@@ -158,11 +159,11 @@ where
         Box::pin(async move {
             let _task = task;
             let broken = |error: hyper::Error| Http2Error::Interrupted(error.into());
-            let response = sent.await.map_err(|mut it| match it.take_message() {
+            let response = sent.await.map_err(|mut error| match error.take_message() {
                 Some(_) => {
                     Http2Error::Unreachable(io::Error::from(io::ErrorKind::NotConnected).into())
                 }
-                None => broken(it.into_error()),
+                None => broken(error.into_error()),
             })?;
             Ok(response.map(|body| body.map_err(broken).boxed_unsync()))
         })

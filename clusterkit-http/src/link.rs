@@ -370,8 +370,8 @@ mod tests {
 
     #[test]
     fn the_largest_response_that_fits_fills_its_frame() {
-        let largest =
-            (0..=u64::from(u16::MAX)).rfind(|it| fits(&headers(), *it, SHARED_RESPONSE_BYTES));
+        let largest = (0..=u64::from(u16::MAX))
+            .rfind(|body_bytes| fits(&headers(), *body_bytes, SHARED_RESPONSE_BYTES));
         let mut response = Response::new(vec![0; largest.unwrap().try_into().unwrap()].into());
         *response.headers_mut() = headers();
         let mut frames = Frames::default();

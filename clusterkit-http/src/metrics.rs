@@ -22,9 +22,13 @@ pub enum Metric {
 impl Metric {
     pub(crate) fn register(&self, registry: &mut Registry) {
         match self {
-            Self::Counters(it) => registry.register(it.name, it.help, it.series.clone()),
-            Self::Gauges(it) => registry.register(it.name, it.help, it.series.clone()),
-            Self::DurationHistogram(it) => it.register(registry),
+            Self::Counters(metric) => {
+                registry.register(metric.name, metric.help, metric.series.clone())
+            }
+            Self::Gauges(metric) => {
+                registry.register(metric.name, metric.help, metric.series.clone())
+            }
+            Self::DurationHistogram(metric) => metric.register(registry),
         }
     }
 }

@@ -50,7 +50,7 @@ impl Local {
                 let (_, request) =
                     peers.receive::<AppendEntriesRequest<TypeConfig>>(kind, message, takes_part)?;
                 planted!(ApplyUncommitted => let request = AppendEntriesRequest {
-                    leader_commit: request.entries.last().map(|it| it.log_id).or(request.leader_commit),
+                    leader_commit: request.entries.last().map(|entry| entry.log_id).or(request.leader_commit),
                     ..request
                 });
                 Peers::respond(kind, &self.append(request).await?)

@@ -50,7 +50,7 @@ impl State for Jobs {
                 self.ready.push_back(name);
             }
             Op::Done { name } => {
-                self.ready.retain(|it| *it != name);
+                self.ready.retain(|other| *other != name);
                 // `write.time` is the same on every replica, unlike a clock.
                 let next_run = write.time.0.saturating_add(self.every_ms[&name]);
                 self.timers.set(name, UnixMillis(next_run));

@@ -194,7 +194,7 @@ async fn show(
 ) -> Result<Json<BTreeMap<String, String>>, Error> {
     let guests = |events: &Events| {
         let event = events.events.get(&event);
-        event.map(|it| it.seats.clone()).unwrap_or_default()
+        event.map(|event| event.seats.clone()).unwrap_or_default()
     };
     let guests = app
         .node

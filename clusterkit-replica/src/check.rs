@@ -363,7 +363,7 @@ impl<S: Store<Answer: PartialEq + Debug>, V: PartialEq + Debug> Check<'_, S, V> 
             ));
         }
         let count_of = |kept: Position| {
-            let found = (1..=count).find(|it| position(*it) == kept);
+            let found = (1..=count).find(|applied| position(*applied) == kept);
             found.ok_or_else(|| {
                 defect(
                     "kept",
@@ -395,7 +395,8 @@ impl<S: Store<Answer: PartialEq + Debug>, V: PartialEq + Debug> Check<'_, S, V> 
                     &None,
                 )?;
                 // A node replays the rest. Data that `observe` does not show must have survived too.
-                if let Some(kept) = (1..=count).find(|it| Some(position(*it)) == store.kept(TESTED))
+                if let Some(kept) =
+                    (1..=count).find(|applied| Some(position(*applied)) == store.kept(TESTED))
                 {
                     self.advance("kept", &store, kept, self.operations.len())?;
                 }

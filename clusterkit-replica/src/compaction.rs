@@ -111,7 +111,8 @@ impl Compactor {
             {
                 self.host.warn("the application cannot read its own snapshot back, so the WAL grows and backups fail: the log output has the reason");
             }
-            let seq = copied.map_err(|it| format!("no snapshot of partition {partition}: {it}"))?;
+            let seq =
+                copied.map_err(|error| format!("no snapshot of partition {partition}: {error}"))?;
             starts.push((partition, seq));
             if staged >= STAGED_MAX_BYTES {
                 staged = 0;
@@ -281,8 +282,9 @@ impl Compactor {
         // such a store could be larger than memory.
         if store.keeps_snapshots() {
             let kept = partitions.between_operations(partition, |_| (), |()| store.kept(partition));
-            let is_behind =
-                partitions.peek(partition, |it| it.replica.last() > it.replica.applied());
+            let is_behind = partitions.peek(partition, |local| {
+                local.replica.last() > local.replica.applied()
+            });
             if kept.transpose()?.flatten().is_some() && is_behind == Some(true) {
                 return Err("the position of the store is not in the log yet".into());
             }

@@ -17,10 +17,11 @@ pub const FILE: &str = wal::FILE;
 /// Appends `records` with valid checksums, whatever they contain.
 pub fn append(directory: &Arc<dyn Directory>, records: &[&[u8]]) -> Result<(), StorageError> {
     let wal = Wal::open(directory, |_| Ok(()))?;
-    records.iter().try_for_each(|it| wal.append(it))?;
+    records.iter().try_for_each(|record| wal.append(record))?;
     // A replay reads all zeros after the last record, which would take most of the time.
     let file = directory.open(FILE);
-    let cut = file.and_then(|it| it.map_or(Ok(()), |it| it.set_len(wal.size() + 1_024)));
+    let cut =
+        file.and_then(|opened| opened.map_or(Ok(()), |file| file.set_len(wal.size() + 1_024)));
     cut.map_err(|source| StorageError::of_file(&wal.path(), source))
 }
 

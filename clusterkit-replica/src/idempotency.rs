@@ -34,7 +34,8 @@ impl IdempotencyKey {
         let id = text.trim_ascii();
         let unquoted = id.strip_circumfix(b"\"", b"\"");
         let id = unquoted.unwrap_or(id);
-        if !(1..=ID_MAX_BYTES).contains(&id.len()) || !id.iter().all(|it| matches!(it, b' '..=b'~'))
+        if !(1..=ID_MAX_BYTES).contains(&id.len())
+            || !id.iter().all(|byte| matches!(byte, b' '..=b'~'))
         {
             let limit = format_args!("1 to {ID_MAX_BYTES} printable ASCII characters");
             return Err(Error::invalid(field, String::from_utf8_lossy(text), limit));
@@ -123,7 +124,7 @@ mod of_axum {
         let Some(first) = values.next() else {
             return Ok(None);
         };
-        match values.find(|it| *it != first) {
+        match values.find(|header| *header != first) {
             Some(other) => {
                 let other = String::from_utf8_lossy(other.as_bytes());
                 Err(Error::invalid(FIELD, other, "given only once"))

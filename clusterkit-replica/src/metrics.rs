@@ -179,7 +179,7 @@ impl Metrics {
             self.applied
                 .add(&labels, state.applied.swap(0, Ordering::Relaxed));
             self.timers.add(&labels, 0);
-            let feed = state.history.as_ref().map_or(0, |it| it.bytes());
+            let feed = state.history.as_ref().map_or(0, |history| history.bytes());
             self.feeds.set(&labels, signed(feed));
         }
     }
@@ -251,7 +251,7 @@ impl Metrics {
 
     /// Replaces the lags of the peers: `before` has those of the last call.
     pub(crate) fn set_lags(&self, lags: &BTreeMap<NodeId, u64>, before: &BTreeMap<NodeId, u64>) {
-        for peer in before.keys().filter(|it| !lags.contains_key(*it)) {
+        for peer in before.keys().filter(|peer| !lags.contains_key(*peer)) {
             self.lag.remove(&[("peer", peer.as_str())]);
         }
         for (peer, &lag) in lags {

@@ -40,7 +40,7 @@ pub struct ReplicaBuilder<S: Store> {
 
 impl<S: Store> fmt::Debug for ReplicaBuilder<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let names = self.states.iter().map(|it| &it.name);
+        let names = self.states.iter().map(|state| &state.name);
         f.debug_list().entries(names).finish()
     }
 }
@@ -170,7 +170,10 @@ impl<S: Store> ReplicaBuilder<S> {
     ) -> Result<(Options, Machine, impl FnOnce(Arc<Engine>) -> Replica<S>), StartError> {
         for (index, state) in self.states.iter().enumerate() {
             check_name(&state.name)?;
-            if self.states[..index].iter().any(|it| it.name == state.name) {
+            if self.states[..index]
+                .iter()
+                .any(|earlier| earlier.name == state.name)
+            {
                 let limit = "a name that no other state has; the first one is `default`";
                 return Err(StartError::Config(ConfigError::new(
                     "state",

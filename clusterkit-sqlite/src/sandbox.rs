@@ -221,7 +221,7 @@ impl Sandbox {
 
 fn authorize(mode: Mode, action: AuthAction<'_>) -> Result<Authorization, String> {
     let is_among =
-        |names: &[&str], name: &str| names.iter().any(|it| it.eq_ignore_ascii_case(name));
+        |names: &[&str], name: &str| names.iter().any(|known| known.eq_ignore_ascii_case(name));
     let unequal = |what: &str| {
         Err(format!(
             "{what} is refused, because it could differ between replicas"

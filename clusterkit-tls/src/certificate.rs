@@ -106,7 +106,9 @@ impl NodeKey {
         valid_until(&mut params, now + CA_LIFETIME);
         let key = token.key();
         let signed = params.signed_by(&self.0, &Issuer::new(token_params(), key));
-        signed.map(|it| it.der().to_vec()).map_err(KeyError::from)
+        signed
+            .map(|certificate| certificate.der().to_vec())
+            .map_err(KeyError::from)
     }
 }
 
@@ -202,7 +204,9 @@ impl CaKey {
         let mut params = ca_params(&self.name);
         valid_until(&mut params, now + CA_LIFETIME);
         let signed = params.self_signed(&self.key.0);
-        signed.map(|it| it.der().to_vec()).map_err(KeyError::from)
+        signed
+            .map(|certificate| certificate.der().to_vec())
+            .map_err(KeyError::from)
     }
 
     /// Issues a certificate for this CA, cross-signed by `other`: for `lifetime`, clients that trust `other` also trust
@@ -220,7 +224,9 @@ impl CaKey {
         valid_until(&mut params, now + lifetime.min(CA_LIFETIME));
         let issuer = Issuer::new(ca_params(&other.name), &other.key.0);
         let signed = params.signed_by(&self.key.0, &issuer);
-        signed.map(|it| it.der().to_vec()).map_err(KeyError::from)
+        signed
+            .map(|certificate| certificate.der().to_vec())
+            .map_err(KeyError::from)
     }
 
     /// Issues a member's certificate.
@@ -268,7 +274,9 @@ impl CaKey {
         params.not_before = date(Duration::from_millis(earliest.0).saturating_sub(CLOCK_SKEW));
         let issuer = Issuer::new(ca_params(&self.name), &self.key.0);
         let signed = params.signed_by(&SubjectKey(member.public), &issuer);
-        signed.map(|it| it.der().to_vec()).map_err(KeyError::from)
+        signed
+            .map(|certificate| certificate.der().to_vec())
+            .map_err(KeyError::from)
     }
 }
 
@@ -290,7 +298,9 @@ pub fn introduce(
     valid_until(&mut params, now + CA_LIFETIME);
     let issuer = Issuer::new(token_params(), token.key());
     let signed = params.signed_by(&SubjectKey(&public), &issuer);
-    signed.map(|it| it.der().to_vec()).map_err(KeyError::from)
+    signed
+        .map(|introduction| introduction.der().to_vec())
+        .map_err(KeyError::from)
 }
 
 fn invalid_ca_certificate() -> KeyError {

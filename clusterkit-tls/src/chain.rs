@@ -57,13 +57,14 @@ pub(crate) fn verify(
     };
     let authority = anchors.authorities.iter().find(|authority| {
         let certificate = CertificateDer::from(&*authority.certificate);
-        webpki::anchor_from_trusted_cert(&certificate).is_ok_and(|it| chains_to(it, intermediates))
+        webpki::anchor_from_trusted_cert(&certificate)
+            .is_ok_and(|anchor| chains_to(anchor, intermediates))
     });
     // The certificate of a joining node or a client names its token, so one signature is checked instead of hundreds.
     // A member's certificate names none, but its verifier has only one token.
     let is_named = |token: &&TokenId| {
         let name = join_name(token);
-        anchors.tokens.len() == 1 || leaf.valid_dns_names().any(|it| it == name)
+        anchors.tokens.len() == 1 || leaf.valid_dns_names().any(|dns_name| dns_name == name)
     };
     let token = || {
         // Only a member's chain may reach a token through intermediates. A token signs its holders' certificates
@@ -105,7 +106,7 @@ pub(crate) fn public_key(certificate: &[u8]) -> Option<Vec<u8>> {
 /// Returns the fingerprint of the public key in `certificate`.
 #[must_use]
 pub fn certified_key(certificate: &[u8]) -> Option<KeyId> {
-    authority(&CertificateDer::from(certificate)).map(|it| it.key)
+    authority(&CertificateDer::from(certificate)).map(|record| record.key)
 }
 
 /// Returns when `certificate` expires, `None` if it cannot be parsed or never does.
@@ -135,7 +136,7 @@ pub(crate) fn expiry(certificate: &CertificateDer<'_>) -> Option<UnixMillis> {
 pub fn needs_reissue(certificate: &[u8], now: UnixMillis) -> bool {
     const AUTHORITY_KEY_IDENTIFIER: &[u8] = b"\x06\x03\x55\x1d\x23";
     let mut parts = certificate.windows(AUTHORITY_KEY_IDENTIFIER.len());
-    let has_identifier = parts.any(|it| it == AUTHORITY_KEY_IDENTIFIER);
+    let has_identifier = parts.any(|window| window == AUTHORITY_KEY_IDENTIFIER);
     let time = UnixTime::since_unix_epoch(Duration::from_millis(now.0));
     // webpki checks the validity period before it looks for an issuer.
     let is_early = EndEntityCert::try_from(&CertificateDer::from(certificate)).is_ok_and(|leaf| {
@@ -151,12 +152,14 @@ pub(crate) fn common_name(certificate: &[u8]) -> Option<String> {
     let certificate = CertificateDer::from(certificate);
     let read = EndEntityCert::try_from(&certificate).ok()?;
     let (subject, head) = (read.subject(), b"\x06\x03\x55\x04\x03\x0c");
-    let at = subject.windows(head.len()).position(|it| it == head)?;
+    let at = subject
+        .windows(head.len())
+        .position(|window| window == head)?;
     let (length, text) = subject.get(at + head.len()..)?.split_first()?;
     // DER encodes lengths from 128 on in several bytes.
     let text = text
         .get(..usize::from(*length))
-        .filter(|it| it.len() < 128)?;
+        .filter(|name| name.len() < 128)?;
     String::from_utf8(text.to_vec()).ok()
 }
 
@@ -247,7 +250,7 @@ mod tests {
             proof.unwrap().issuer.is_some()
         };
         assert_eq!(
-            [0, 100, 129, 131].map(|it| is_valid(days(it))),
+            [0, 100, 129, 131].map(|day| is_valid(days(day))),
             [true, true, true, false]
         );
     }

@@ -154,7 +154,10 @@ pub(crate) const HTTP1: &[&str] = &["http/1.1"];
 pub(crate) const HTTP2: &[&str] = &["h2", "http/1.1"];
 
 pub(crate) fn alpn(protocols: &[&str]) -> Vec<Vec<u8>> {
-    protocols.iter().map(|it| it.as_bytes().to_vec()).collect()
+    protocols
+        .iter()
+        .map(|protocol| protocol.as_bytes().to_vec())
+        .collect()
 }
 
 /// Encodes `name` as a distinguished name with only a common name.

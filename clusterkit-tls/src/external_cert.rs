@@ -56,7 +56,7 @@ impl ExternalCertificate {
         // TLS needs the key's certificate first, and each issuer after its subject.
         match chain
             .iter()
-            .position(|it| certify(vec![it.clone()]).is_ok())
+            .position(|candidate| certify(vec![candidate.clone()]).is_ok())
         {
             Some(leaf) if leaf + 1 == chain.len() => chain.reverse(),
             Some(leaf) => chain[..=leaf].rotate_right(1),

@@ -141,7 +141,7 @@ impl Chains {
     fn new(key: &Arc<dyn SigningKey>, chain: &CertificateChain) -> Self {
         let certified = |intermediates: &[Vec<u8>]| {
             let chain = [&chain.certificate].into_iter().chain(intermediates);
-            let chain = chain.map(|it| CertificateDer::from(it.clone()));
+            let chain = chain.map(|der| CertificateDer::from(der.clone()));
             Arc::new(CertifiedKey::new(chain.collect(), Arc::clone(key)))
         };
         let own = certified(&chain.intermediates);
@@ -182,7 +182,11 @@ impl ResolvesClientCert for Keyring {
     fn resolve(&self, issuer_hints: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         let chains = self.chains.load();
         // A joining node knows no CA yet, and sends its token's join name as the issuer hint.
-        let knows = |name: &str| issuer_hints.iter().any(|it| it.ends_with(name.as_bytes()));
+        let knows = |name: &str| {
+            issuer_hints
+                .iter()
+                .any(|hint| hint.ends_with(name.as_bytes()))
+        };
         let mut introduced = chains.introduced.iter();
         let introduced = introduced.find(|(name, _)| knows(name));
         Some(Arc::clone(

@@ -115,7 +115,8 @@ mod tests {
         let flood = (0..3_000).map(|_| limiter.acquire(UNKNOWN));
         let others = (0..3_000).map(|_| limiter.acquire(OTHER));
         let (flood, others) = join(join_all(flood), join_all(others)).await;
-        let admitted = |flood: &[io::Result<()>]| flood.iter().filter(|it| it.is_ok()).count();
+        let admitted =
+            |flood: &[io::Result<()>]| flood.iter().filter(|result| result.is_ok()).count();
         // The first one need not wait.
         assert_eq!(admitted(&flood), 1 + QUEUED_MAX / 2);
         assert_eq!(admitted(&others), QUEUED_MAX / 2);

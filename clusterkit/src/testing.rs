@@ -227,7 +227,9 @@ impl TestCluster {
             .stop_limit(STOP_LIMIT)
             .check_every_write(true)
             .environment(environment);
-        seeds.iter().fold(options, |it, seed| it.join(seed))
+        seeds
+            .iter()
+            .fold(options, |options, seed| options.join(seed))
     }
 
     /// Returns the node with this number, from 1 on.
@@ -415,8 +417,9 @@ impl TestCluster {
             let newest = topologies.max_by_key(|topology| topology.epoch())?;
             let primary = newest.primary(newest.partition(key))?;
             let mut instances = self.nodes.iter().map(|node| node.running.as_ref());
-            let index =
-                instances.position(|it| it.is_some_and(|it| *it.node().node_id() == primary.id));
+            let index = instances.position(|running| {
+                running.is_some_and(|instance| *instance.node().node_id() == primary.id)
+            });
             Some(index? + 1)
         };
         wait_for("no primary runs", || {
@@ -460,10 +463,10 @@ impl TestCluster {
                 }
                 let held = topology
                     .members(partition)
-                    .filter(|it| runs(it.id.as_str()));
+                    .filter(|member| runs(member.id.as_str()));
                 let complete = topology
                     .in_sync(partition)
-                    .filter(|it| runs(it.id.as_str()));
+                    .filter(|member| runs(member.id.as_str()));
                 if topology.joining(partition).next().is_some() || held.count() != complete.count()
                 {
                     return Some(format!("partition {partition} is being copied"));

@@ -12,7 +12,7 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     // The first line has the damage, each further one is a record.
     let mut lines = input.split(|byte| *byte == b'\n');
     let damage = lines.next().unwrap_or_default();
-    let written: Vec<&[u8]> = lines.filter(|it| !it.is_empty()).take(8).collect();
+    let written: Vec<&[u8]> = lines.filter(|line| !line.is_empty()).take(8).collect();
     let temporary = tempfile::tempdir().expect("a directory");
     let directory: Arc<dyn Directory> = Arc::new(OsDirectory::new(temporary.path()));
     append(&directory, &written).expect("a new WAL");

@@ -42,8 +42,8 @@ fn main() -> Result<(), Box<dyn Error>> {
             }
             let module = format!("program_{}", table.lines().count());
             let kind = match &program {
-                it if it.contains("run_until_signal") => "Service",
-                it if it.contains("clusterkit_client") => "Client",
+                program if program.contains("run_until_signal") => "Service",
+                program if program.contains("clusterkit_client") => "Client",
                 _ => "Node",
             };
             writeln!(table, "({name:?}, {line}, Kind::{kind}, {module}::run),")?;

@@ -66,12 +66,12 @@ impl DevArgs {
 
     /// Returns the address of the first node, if it is to get a load.
     fn loaded(&self) -> Option<String> {
-        let words = self.options.iter().flat_map(|it| it.split('='));
-        let port = words.skip_while(|it| *it != "--port").nth(1);
+        let words = self.options.iter().flat_map(|option| option.split('='));
+        let port = words.skip_while(|word| *word != "--port").nth(1);
         let port = port
-            .and_then(|it| it.trim().parse::<u32>().ok())
+            .and_then(|text| text.trim().parse::<u32>().ok())
             .unwrap_or(DEFAULT_PORT);
-        let has_load = self.load || self.options.iter().any(|it| it == "--load");
+        let has_load = self.load || self.options.iter().any(|option| option == "--load");
         has_load.then(|| format!("127.0.0.1:{}", port + 1))
     }
 }
@@ -94,7 +94,7 @@ pub(crate) fn run(args: &DevArgs) -> anyhow::Result<()> {
         let options = skew::OPTIONS
             .into_iter()
             .chain([("CLUSTERKIT_BALANCE", "primaries")]);
-        dev.envs(options.filter(|it| std::env::var_os(it.0).is_none()));
+        dev.envs(options.filter(|variable| std::env::var_os(variable.0).is_none()));
     } else if control_plane == ControlPlane::Raft {
         return Err(xtask_launcher::exec(&mut dev))
             .with_context(|| format!("cannot run {}", cli.display()));
@@ -112,7 +112,7 @@ async fn load(seed: &str) {
             tokio::time::sleep(Duration::from_secs(1)).await;
             continue;
         };
-        let primaries = (0..1_000).filter_map(|it| records.locate(&it.to_string()).1);
+        let primaries = (0..1_000).filter_map(|number| records.locate(&number.to_string()).1);
         let nodes = Vec::from_iter(BTreeSet::from_iter(primaries));
         let Some(node) = nodes.iter().cycle().nth(turn) else {
             tokio::time::sleep(Duration::from_secs(1)).await;
@@ -213,8 +213,8 @@ pub(crate) fn with_three_nodes(
             .args(["--format", "json", "--timeout", "5s", "--connect"])
             .arg(&addresses[0])
             .output();
-        let status = status.ok().filter(|it| it.status.success());
-        let status = status.and_then(|it| serde_json::from_slice(&it.stdout).ok());
+        let status = status.ok().filter(|output| output.status.success());
+        let status = status.and_then(|output| serde_json::from_slice(&output.stdout).ok());
         if status.is_some_and(|status| has_three_nodes(&status, control_plane)) {
             break true;
         }

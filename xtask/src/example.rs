@@ -182,7 +182,7 @@ fn table(phases: &[String], figures: &[(Duration, Vec<Duration>)]) -> String {
         let count = u32::try_from(took.len()).unwrap_or(u32::MAX);
         let rate = f64::from(count) / whole.as_secs_f64();
         let mut row = vec![phase.clone(), count.to_string(), format!("{rate:.0}")];
-        row.extend([50, 99, 100].map(|it| percentile(took, it).map_or_default(human)));
+        row.extend([50, 99, 100].map(|percent| percentile(took, percent).map_or_default(human)));
         rows.push(row);
     }
     ui::table(&rows)

@@ -74,7 +74,7 @@ pub(super) async fn put(
             let version = given
                 .to_str()
                 .ok()
-                .and_then(|it| it.trim_matches('"').parse().ok());
+                .and_then(|tag| tag.trim_matches('"').parse().ok());
             let invalid = || {
                 Problem::invalid(format!(
                     "If-Match is {given:?}, must be the ETag of a value"

@@ -40,8 +40,8 @@ pub(crate) fn router(partitions: Arc<Partitions>, token: &str) -> Router {
     let token = Arc::<str>::from(token);
     let authenticate = move |request: Request, next: Next| {
         let header = request.headers().get(AUTHORIZATION);
-        let given = header.and_then(|it| input::bearer(it.to_str().ok()?));
-        let is_valid = given.is_some_and(|it| it.as_bytes().ct_eq(token.as_bytes()).into());
+        let given = header.and_then(|header| input::bearer(header.to_str().ok()?));
+        let is_valid = given.is_some_and(|given| given.as_bytes().ct_eq(token.as_bytes()).into());
         if !is_valid {
             REFUSED.call_once(|| tracing::warn!("a request to the local API has no valid CLUSTERKIT_AGENT_TOKEN; further ones are not logged"));
         }
@@ -201,14 +201,16 @@ async fn owned(State(agent): Agent) -> impl IntoResponse {
         let (tokens, until) = agent.promise();
         let elapsed = clock::now().into_std() - asked_at;
         let left = until
-            .map(|it| it.saturating_since(agent.node.now()))
-            .filter(|it| !it.is_zero());
+            .map(|expiry| expiry.saturating_since(agent.node.now()))
+            .filter(|remaining| !remaining.is_zero());
         let until_ms = left.map_or(0, |left| (elapsed + left).as_millis());
         let line = format!(
             "{}\n",
             json!({ "until_ms": until_ms, "partitions": tokens })
         );
-        let pause = left.map_or(RENEWAL.1, |it| (it / 4).clamp(RENEWAL.0, RENEWAL.1));
+        let pause = left.map_or(RENEWAL.1, |remaining| {
+            (remaining / 4).clamp(RENEWAL.0, RENEWAL.1)
+        });
         Some((Ok::<_, !>(line), (agent, changes, pause)))
     });
     (
@@ -219,14 +221,17 @@ async fn owned(State(agent): Agent) -> impl IntoResponse {
 
 /// Returns the target of a request after its first `segments`, still escaped.
 fn rest(head: &Parts, segments: usize) -> String {
-    let target = head.uri.path_and_query().map_or("", |it| it.as_str());
+    let target = head
+        .uri
+        .path_and_query()
+        .map_or("", |target| target.as_str());
     let rest = target.splitn(segments + 2, '/').last();
     rest.unwrap_or_default().to_owned()
 }
 
 fn parse_partition(agent: &Partitions, given: &str) -> Result<PartitionId, Problem> {
     let count = agent.node.topology().partition_count();
-    let number = given.parse().ok().filter(|it| *it < count);
+    let number = given.parse().ok().filter(|number| *number < count);
     number.map(PartitionId).ok_or_else(|| {
         Problem::invalid(format!(
             "partition is `{given}`, must be a whole number from 0 to {}",

@@ -34,7 +34,7 @@ pub(super) fn find(
     let ip = String::from_iter(octets.as_chunks().0.iter().map(word));
     let port = format!(":{:04X}", address.port());
     // An IPv6 socket can have an IPv4 address as its last word.
-    let is_ours = |host: &str| host.ends_with(&ip) || host.bytes().all(|it| it == b'0');
+    let is_ours = |host: &str| host.ends_with(&ip) || host.bytes().all(|digit| digit == b'0');
     let mut found = None;
     for table in TABLES {
         let file = match File::open(table) {
@@ -88,7 +88,7 @@ mod tests {
         assert!(
             find(address, socket)
                 .unwrap()
-                .is_some_and(|it| Some(it) != socket)
+                .is_some_and(|listener| Some(listener) != socket)
         );
     }
 }

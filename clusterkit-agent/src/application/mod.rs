@@ -76,7 +76,7 @@ impl Application {
 
     /// Returns the current run.
     pub(crate) fn current(&self) -> Result<Arc<Run>, Problem> {
-        let run = self.run.borrow().clone().filter(|it| !it.has_ended());
+        let run = self.run.borrow().clone().filter(|run| !run.has_ended());
         run.ok_or_else(|| {
             Problem::unavailable(format!("the application at {} is down", self.address))
         })
@@ -86,7 +86,7 @@ impl Application {
     pub(crate) async fn running(&self) {
         let mut runs = self.run.subscribe();
         let _ = runs
-            .wait_for(|run| run.as_ref().is_some_and(|it| !it.has_ended()))
+            .wait_for(|run| run.as_ref().is_some_and(|run| !run.has_ended()))
             .await;
     }
 

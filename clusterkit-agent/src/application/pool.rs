@@ -46,7 +46,7 @@ impl Pools {
     /// Returns an idle connection that is still open.
     pub(super) fn take(&self) -> Option<Checkout> {
         // A server may serve one connection at a time, so requests that follow each other must need only one.
-        let unused = self.0.iter().filter(|it| Arc::strong_count(it) == 1);
+        let unused = self.0.iter().filter(|pool| Arc::strong_count(pool) == 1);
         let mut pools = once(&self.0[workers::current()]).chain(unused);
         pools.find_map(|pool| Some(Checkout(pool.take()?, Arc::clone(pool))))
     }
@@ -80,7 +80,10 @@ impl Pool {
 
     fn unexpired(&self) -> MutexGuard<'_, VecDeque<(Connection, Instant)>> {
         let (mut idle, now) = (self.idle(), clock::now().into_std());
-        while idle.pop_front_if(|it| now > it.1 + IDLE_TIMEOUT).is_some() {}
+        while idle
+            .pop_front_if(|entry| now > entry.1 + IDLE_TIMEOUT)
+            .is_some()
+        {}
         idle
     }
 
@@ -95,8 +98,9 @@ impl Checkout {
         let Self(mut connection, pool) = self;
         let mut responding = pin!(connection.sender.send_request(request));
         batch_writes().await;
-        let response =
-            poll_fn(|context| connection.poll(context, |it| responding.as_mut().poll(it)));
+        let response = poll_fn(|context| {
+            connection.poll(context, |context| responding.as_mut().poll(context))
+        });
         let response = response.await?;
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             // Its last step hands the socket to the upgrade.
@@ -162,7 +166,7 @@ impl HttpBody for ResponseBody {
         let connection = connection
             .as_mut()
             .expect("invariant: it is taken only on drop");
-        let polled = connection.poll(context, |it| Pin::new(&mut *body).poll_frame(it));
+        let polled = connection.poll(context, |context| Pin::new(&mut *body).poll_frame(context));
         self.has_ended = matches!(polled, Poll::Ready(None));
         polled
     }

@@ -137,7 +137,7 @@ impl Run {
                     None => Box::pin(self.connect_http1()).await?,
                 };
                 let response = connection.send(request).await;
-                response.map_err(|it| self.interrupted(&it.into()))?
+                response.map_err(|error| self.interrupted(&error.into()))?
             }
         };
         // An instance that got this header with a response could relay it as its own.
@@ -158,7 +158,7 @@ impl Run {
 
     async fn connect_http1(&self) -> Result<Checkout, Problem> {
         let connecting = async { self.http1.open(self.process.clone().connect().await?).await };
-        connecting.await.map_err(|it| self.unreachable(it))
+        connecting.await.map_err(|error| self.unreachable(error))
     }
 
     async fn send_grpc(&self, mut request: Request<Body>) -> Result<Response<Body>, Problem> {

@@ -95,7 +95,10 @@ impl<'de> Reader<'de> {
             0xa0..=0xbf => self.text((marker - 0xa0).into())?,
             NIL => Token::Nil,
             0xc2 | 0xc3 => Token::Bool(marker == 0xc3),
-            0xc4..=0xc6 => Token::Bytes(self.length(marker - 0xc4).and_then(|it| self.take(it))?),
+            0xc4..=0xc6 => Token::Bytes(
+                self.length(marker - 0xc4)
+                    .and_then(|length| self.take(length))?,
+            ),
             0xca => Token::Float(f32::from_be_bytes(self.array()?).into()),
             0xcb => Token::Float(f64::from_be_bytes(self.array()?)),
             0xcc..=0xcf => Token::Unsigned(self.number(marker - 0xcc)?),
@@ -103,7 +106,9 @@ impl<'de> Reader<'de> {
                 let unused = 64 - (8 << (marker - 0xd0));
                 Token::Signed((self.number(marker - 0xd0)? << unused).cast_signed() >> unused)
             }
-            0xd9..=0xdb => self.length(marker - 0xd9).and_then(|it| self.text(it))?,
+            0xd9..=0xdb => self
+                .length(marker - 0xd9)
+                .and_then(|length| self.text(length))?,
             0xdc | 0xdd => Token::List(self.length(marker - 0xdb)?),
             0xde | 0xdf => Token::Map(self.length(marker - 0xdd)?),
             0xe0..=0xff => Token::Signed(marker.cast_signed().into()),
@@ -162,19 +167,19 @@ impl<'de> Deserializer<'de> for &mut Reader<'de> {
     type Error = Error;
 
     expect!("a number": deserialize_u8() deserialize_u16() deserialize_u32() deserialize_u64(),
-        |self, visitor| Token::Unsigned(it) => visitor.visit_u64(it));
+        |self, visitor| Token::Unsigned(content) => visitor.visit_u64(content));
     expect!("16 bytes": deserialize_u128(),
-        |self, visitor| Token::Bytes(it) => visitor.visit_u128(u128::from_be_bytes(Reader::new(it).array()?)));
+        |self, visitor| Token::Bytes(content) => visitor.visit_u128(u128::from_be_bytes(Reader::new(content).array()?)));
     expect!("16 bytes": deserialize_i128(),
-        |self, visitor| Token::Bytes(it) => visitor.visit_i128(i128::from_be_bytes(Reader::new(it).array()?)));
+        |self, visitor| Token::Bytes(content) => visitor.visit_i128(i128::from_be_bytes(Reader::new(content).array()?)));
     expect!("a text": deserialize_str() deserialize_string() deserialize_identifier(),
-        |self, visitor| Token::Text(it) => visitor.visit_borrowed_str(it));
+        |self, visitor| Token::Text(content) => visitor.visit_borrowed_str(content));
     expect!("a unit": deserialize_unit() deserialize_unit_struct(&str),
         |self, visitor| Token::Nil | Token::List(0) => visitor.visit_unit());
     expect!("a list": deserialize_seq() deserialize_tuple(usize) deserialize_tuple_struct(&str, usize),
-        |self, visitor| Token::List(length) => self.within(length, |it| visitor.visit_seq(it)));
+        |self, visitor| Token::List(length) => self.within(length, |reader| visitor.visit_seq(reader)));
     expect!("a map": deserialize_map() deserialize_struct(&str, &[&str]),
-        |self, visitor| Token::Map(length) => self.within(length, |it| visitor.visit_map(it)));
+        |self, visitor| Token::Map(length) => self.within(length, |reader| visitor.visit_map(reader)));
 
     serde::forward_to_deserialize_any!(bool i8 i16 i32 i64 f32 f64 char bytes byte_buf ignored_any);
 
@@ -184,14 +189,14 @@ impl<'de> Deserializer<'de> for &mut Reader<'de> {
         }
         match self.token()? {
             Token::Nil => visitor.visit_unit(),
-            Token::Bool(it) => visitor.visit_bool(it),
-            Token::Unsigned(it) => visitor.visit_u64(it),
-            Token::Signed(it) => visitor.visit_i64(it),
-            Token::Float(it) => visitor.visit_f64(it),
-            Token::Text(it) => visitor.visit_borrowed_str(it),
-            Token::Bytes(it) => visitor.visit_borrowed_bytes(it),
-            Token::List(length) => self.within(length, |it| visitor.visit_seq(it)),
-            Token::Map(length) => self.within(length, |it| visitor.visit_map(it)),
+            Token::Bool(content) => visitor.visit_bool(content),
+            Token::Unsigned(content) => visitor.visit_u64(content),
+            Token::Signed(content) => visitor.visit_i64(content),
+            Token::Float(content) => visitor.visit_f64(content),
+            Token::Text(content) => visitor.visit_borrowed_str(content),
+            Token::Bytes(content) => visitor.visit_borrowed_bytes(content),
+            Token::List(length) => self.within(length, |reader| visitor.visit_seq(reader)),
+            Token::Map(length) => self.within(length, |reader| visitor.visit_map(reader)),
         }
     }
 
@@ -220,7 +225,7 @@ impl<'de> Deserializer<'de> for &mut Reader<'de> {
             .strip_prefix(b"\x81")
             .map(|rest| self.rest = rest)
             .is_some();
-        self.within(has_content.into(), |it| visitor.visit_enum(it))
+        self.within(has_content.into(), |reader| visitor.visit_enum(reader))
     }
 
     fn is_human_readable(&self) -> bool {

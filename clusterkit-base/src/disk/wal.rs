@@ -139,7 +139,7 @@ impl Tail {
                 .as_chunks::<HEADER_BYTES>()
                 .0
                 .iter()
-                .filter_map(|it| Header::read(it));
+                .filter_map(|chunk| Header::read(chunk));
             if headers.any(|header| header.number > self.number) {
                 return Ok(false);
             }
@@ -224,7 +224,9 @@ impl Header {
             [whole] => xxh3_64_with_seed(whole.as_ref(), number),
             pieces => {
                 let mut hasher = Xxh3::with_seed(number);
-                pieces.iter().for_each(|it| hasher.update(it.as_ref()));
+                pieces
+                    .iter()
+                    .for_each(|piece| hasher.update(piece.as_ref()));
                 hasher.digest()
             }
         };
@@ -258,7 +260,7 @@ impl Header {
 }
 
 fn length_of(record: &[impl AsRef<[u8]>]) -> u64 {
-    record.iter().map(|it| it.as_ref().len() as u64).sum()
+    record.iter().map(|piece| piece.as_ref().len() as u64).sum()
 }
 
 /// Returns the space that a record of `length` bytes takes.

@@ -61,7 +61,7 @@ impl LocalState {
         let (state, plans) = &mut *self.lock();
         let wake = || self.views.wake_all_next();
         command::apply(state, plans, index, entry, true, &wake)
-            .map_err(|it| EngineError::Fatal(Box::new(it)))
+            .map_err(|error| EngineError::Fatal(Box::new(error)))
     }
 
     /// Returns the state after the last applied entry, published or not. A snapshot is its encoding by [`crate::codec`].
@@ -144,11 +144,11 @@ mod tests {
         let wakes = |index, command: Command| {
             let mut waits =
                 [None, Some("a")].map(|key| Box::pin(local.changed_for(local.view().version, key)));
-            assert!(waits.iter_mut().all(|it| it.now_or_never().is_none()));
+            assert!(waits.iter_mut().all(|wait| wait.now_or_never().is_none()));
             let entry = local.encode(&command).unwrap();
             local.apply(LogIndex(index), &entry).unwrap().unwrap();
             local.publish(None, 0, false);
-            waits.map(|it| it.now_or_never().is_some())
+            waits.map(|wait| wait.now_or_never().is_some())
         };
         let set = |key: &str, bytes| Command::SetData {
             key: key.into(),

@@ -82,7 +82,9 @@ fn write(key: &str, value: Vec<u8>, expected: Expected) -> Command {
 /// Returns the term in which `member` is the confirmed leader.
 fn leads(member: &dyn ControlPlane) -> Option<u64> {
     let leadership = member.view().leadership;
-    let confirmed = member.confirmed().filter(|it| it.begun_ago < FRESH)?;
+    let confirmed = member
+        .confirmed()
+        .filter(|confirmation| confirmation.begun_ago < FRESH)?;
     (leadership.is_leader && confirmed.term == leadership.term).then_some(confirmed.term)
 }
 
@@ -94,8 +96,8 @@ async fn leader_after(
 ) -> Checked<(usize, u64)> {
     until(rule, || {
         let mut leaders = members.iter().enumerate();
-        let (at, now) = leaders.find_map(|(at, it)| Some((at, leads(&**it)?)))?;
-        let known = |it: &Arc<dyn ControlPlane>| it.view().leadership.term == now;
+        let (at, now) = leaders.find_map(|(at, member)| Some((at, leads(&**member)?)))?;
+        let known = |member: &Arc<dyn ControlPlane>| member.view().leadership.term == now;
         (now > term && members.iter().all(known)).then_some((at, now))
     })
     .await
@@ -120,7 +122,7 @@ pub async fn check_control_plane(members: [Arc<dyn ControlPlane>; 3]) -> Checked
         check_election(&members).await
     };
     let checked = checked.await;
-    join_all(members.iter().map(|it| it.shutdown())).await;
+    join_all(members.iter().map(|member| member.shutdown())).await;
     checked
 }
 
@@ -135,7 +137,7 @@ async fn check_order(members: &[Arc<dyn ControlPlane>]) -> Checked {
             Err(ProposeError::Unknown { .. } | ProposeError::NoLeader { .. }) => return Ok(None),
             applied => must(ONCE, applied)?,
         };
-        let seen = member.view().state.data(&key).map(|it| it.version);
+        let seen = member.view().state.data(&key).map(|stored| stored.version);
         ensure(ONCE, seen == Some(applied.index), (applied.index, seen))?;
         Ok(Some((key, applied.index)))
     });
@@ -149,7 +151,7 @@ async fn check_order(members: &[Arc<dyn ControlPlane>]) -> Checked {
         must(BARRIER, member.read_barrier().await)?;
         let view = member.view();
         for (key, index) in &written {
-            let seen = view.state.data(key).map(|it| it.version);
+            let seen = view.state.data(key).map(|stored| stored.version);
             ensure(BARRIER, seen == Some(*index), (key, index, seen))?;
         }
     }
@@ -162,8 +164,8 @@ async fn check_order(members: &[Arc<dyn ControlPlane>]) -> Checked {
 
 async fn check_refusals(members: &[Arc<dyn ControlPlane>]) -> Checked {
     let claim = || write("claim", vec![1], Expected::Absent);
-    let claims = join_all(members.iter().map(|it| it.propose(claim()))).await;
-    let is_lost = |it: &&Result<Applied, _>| matches!(it, Err(ProposeError::Rejected(_)));
+    let claims = join_all(members.iter().map(|member| member.propose(claim()))).await;
+    let is_lost = |result: &&Result<Applied, _>| matches!(result, Err(ProposeError::Rejected(_)));
     let counts = (
         claims.iter().flatten().count(),
         claims.iter().filter(is_lost).count(),
@@ -233,7 +235,9 @@ pub async fn check_engine(engine: &dyn ControlEngine) -> Checked {
     for number in 1..=2 {
         processes.push(Process::open(engine, number).await?);
     }
-    let formed = processes.iter().map(|it| it.log.form(it.bootstrap()));
+    let formed = processes
+        .iter()
+        .map(|process| process.log.form(process.bootstrap()));
     let formed = must(FOUNDER, try_join_all(formed).await)?;
     ensure(FOUNDER, formed[0] != formed[1], &formed)?;
     if formed[1] {
@@ -241,8 +245,14 @@ pub async fn check_engine(engine: &dyn ControlEngine) -> Checked {
     }
     processes[0].belongs(RaftId::BOOTSTRAP);
     processes.push(Process::open(engine, 3).await?);
-    let clusters = Vec::from_iter(processes.iter().map(|it| it.log.view().state.cluster()));
-    let are_current = clusters.iter().all(|it| *it == Some(processes[0].cluster));
+    let clusters = Vec::from_iter(
+        processes
+            .iter()
+            .map(|process| process.log.view().state.cluster()),
+    );
+    let are_current = clusters
+        .iter()
+        .all(|cluster| *cluster == Some(processes[0].cluster));
     ensure("every process sees the cluster", are_current, clusters)?;
 
     let checked = async {
@@ -257,10 +267,13 @@ pub async fn check_engine(engine: &dyn ControlEngine) -> Checked {
         let mut ticks = interval(TICK);
         loop {
             ticks.tick().await;
-            if processes.iter().any(|it| leads(&*it.log).is_some()) {
+            if processes
+                .iter()
+                .any(|process| leads(&*process.log).is_some())
+            {
                 processes
                     .iter()
-                    .for_each(|it| it.log.leader_responded(true));
+                    .for_each(|process| process.log.leader_responded(true));
             }
         }
     };

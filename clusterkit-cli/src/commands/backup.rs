@@ -133,7 +133,10 @@ pub(crate) async fn verify(cluster: &Cluster) -> Result<Answer, Failure> {
     let result = client.verify_replicas().await;
     bar.finish_and_clear();
     let all = result.map_err(|error| failure(cluster, error))?;
-    let faulty: Vec<_> = all.iter().filter(|it| !it.differing().is_empty()).collect();
+    let faulty: Vec<_> = all
+        .iter()
+        .filter(|comparison| !comparison.differing().is_empty())
+        .collect();
     if cluster.format == Format::Json {
         say_json(serde_json::json!({ "equal": faulty.is_empty(), "partitions": all }));
         return Ok(Answer::is(faulty.is_empty()));
@@ -148,9 +151,11 @@ pub(crate) async fn verify(cluster: &Cluster) -> Result<Answer, Failure> {
             all.len()
         )),
     }
-    faulty.iter().for_each(|it| say(describe_faults(it)));
+    faulty
+        .iter()
+        .for_each(|comparison| say(describe_faults(comparison)));
     let mut skipped = BTreeMap::new();
-    for node in all.iter().flat_map(|it| &it.skipped) {
+    for node in all.iter().flat_map(|comparison| &comparison.skipped) {
         *skipped.entry(node).or_insert(0) += 1;
     }
     for (node, count) in skipped {

@@ -44,9 +44,9 @@ pub(crate) async fn plan(cluster: &Cluster, args: &PlanArgs) -> Result<Answer, F
             }
         }
     };
-    cluster.show(&preview, |it| {
-        let mut shown = describe(it);
-        if let Some(id) = it.id.filter(|_| cost(it).is_some()) {
+    cluster.show(&preview, |rebalance| {
+        let mut shown = describe(rebalance);
+        if let Some(id) = rebalance.id.filter(|_| cost(rebalance).is_some()) {
             let _ = write!(shown, "\nApply exactly this with:  clusterkit apply {id}");
         }
         if is_held {
@@ -97,9 +97,9 @@ pub(crate) fn cost(plan: &RebalanceDocument) -> Option<String> {
         1 => String::from("1 replica to copy"),
         copies => format!("{copies} replicas to copy"),
     });
-    let copies = copies.map(|it| match is_fewest {
-        true => it + " (the fewest possible)",
-        false => it,
+    let copies = copies.map(|text| match is_fewest {
+        true => text + " (the fewest possible)",
+        false => text,
     });
     let primaries = (primaries > 0).then(|| match primaries {
         1 => String::from("1 partition changes its primary"),
@@ -118,11 +118,11 @@ pub(crate) fn describe(plan: &RebalanceDocument) -> String {
         true => before.to_string(),
         false => format!("{before} -> {after}"),
     };
-    let rows = plan.nodes.iter().map(|it| {
+    let rows = plan.nodes.iter().map(|node| {
         vec![
-            it.node.to_string(),
-            change(it.replicas_before, it.replicas_after),
-            change(it.primaries_before, it.primaries_after),
+            node.node.to_string(),
+            change(node.replicas_before, node.replicas_after),
+            change(node.primaries_before, node.primaries_after),
         ]
     });
     let _ = write!(shown, "\n{}", table(&["NODE", "REPLICAS", "PRIMARY"], rows));
@@ -134,8 +134,8 @@ pub(crate) fn describe(plan: &RebalanceDocument) -> String {
 
 /// Warns if `plan` deletes replicas that no other node can take.
 fn warn_if_under_replicated(plan: &RebalanceDocument) {
-    let is_short = |it: &&LimitDocument| it.is_under_replicated();
-    let deletes = plan.transfers.iter().any(|it| it.to.is_none());
+    let is_short = |limit: &&LimitDocument| limit.is_under_replicated();
+    let deletes = plan.transfers.iter().any(|transfer| transfer.to.is_none());
     if let Some(limit) = plan.limits.iter().find(is_short).filter(|_| deletes) {
         let text = escaped(&limit.text);
         tell(format!(
@@ -159,7 +159,7 @@ fn confirm(question: &str, is_sure: bool) -> Result<bool, Failure> {
 pub(crate) async fn apply(cluster: &Cluster, id: &str, wait: bool) -> Result<Answer, Failure> {
     let path = format!("/v1/rebalance?apply={}", escape(id));
     let done: Document<RebalanceDocument> = cluster.change(Method::Post, &path, NONE).await?;
-    cluster.show(&done, |it| match cost(it) {
+    cluster.show(&done, |rebalance| match cost(rebalance) {
         Some(cost) => format!("Rebalance started: {cost}"),
         None => String::from("Nothing had to move."),
     });
@@ -188,14 +188,16 @@ pub(crate) async fn wait_for_plan(cluster: &Cluster, plan: impl Display) -> Resu
 /// Returns what blocks an operation, such as its slowest transfer.
 fn reason(operation: &OperationDocument) -> String {
     let reason = operation.blockers.first();
-    reason.map_or_default(|it| format!(": {}", escaped(&it.text)))
+    reason.map_or_default(|blocker| format!(": {}", escaped(&blocker.text)))
 }
 
 /// Returns what the first operation of the cluster waits for.
 pub(crate) async fn first_reason(cluster: &Cluster) -> String {
     let found = cluster.get::<OperationsDocument>("/v1/operations?limit=1");
     let found = found.await.ok();
-    let first = found.as_ref().and_then(|it| it.read.operations.first());
+    let first = found
+        .as_ref()
+        .and_then(|document| document.read.operations.first());
     first.map_or_default(reason)
 }
 
@@ -259,9 +261,9 @@ pub(crate) async fn recover(
     let path = "/v1/recovery?dry_run=true";
     let preview: Document<RecoveryDocument> =
         cluster.change(Method::Post, path, Some(&request)).await?;
-    let cost = |it: &RecoveryDocument| {
-        let gone = &it.without_copy;
-        let older = it.partitions.iter().filter(|id| !gone.contains(id));
+    let cost = |recovery: &RecoveryDocument| {
+        let gone = &recovery.without_copy;
+        let older = recovery.partitions.iter().filter(|id| !gone.contains(id));
         let older: Vec<_> = older.copied().collect();
         let losses = [(&older, "only a stale replica"), (gone, "no replica")];
         let losses = losses.into_iter().filter(|(ids, _)| !ids.is_empty());
@@ -275,7 +277,7 @@ pub(crate) async fn recover(
             true => String::from("every partition has an in-sync replica"),
             false => format!("there are {}", losses.join(" and ")),
         };
-        let (node, known_at) = (&it.node, local(&it.known_at));
+        let (node, known_at) = (&recovery.node, local(&recovery.known_at));
         if names.is_empty() {
             return format!(
                 "the cluster continues from the state of {node}, which last heard from it at {known_at}: later writes may be lost"
@@ -303,19 +305,19 @@ pub(crate) async fn recover(
     let accepted: Document<RecoveryDocument> = cluster
         .change(Method::Post, "/v1/recovery", Some(&request))
         .await?;
-    cluster.show(&accepted, |it| {
+    cluster.show(&accepted, |recovery| {
         if !status.read.control_plane.is_raft() {
             return String::from("The cluster continues. No node needs a restart.");
         }
         if names.is_empty() {
             return format!(
                 "The process of {} exits: start it again, unless a supervisor does. The other nodes follow it by themselves.",
-                it.node
+                recovery.node
             );
         }
         format!(
             "The process of {} still runs: stop it, and start it again. On Kubernetes it restarts by itself: do not delete its pod. The other survivors follow it by themselves.",
-            it.node
+            recovery.node
         )
     });
     Ok(Answer::Yes)
@@ -530,7 +532,7 @@ pub(crate) async fn pause(
     done(cluster, Method::Put, &path, Some(&body), &text).await?;
     // The pause is in effect even if this request fails.
     let held = preview_resume(cluster, work).await.ok();
-    if let Some(cost) = held.and_then(|it| cost(&it.read)) {
+    if let Some(cost) = held.and_then(|preview| cost(&preview.read)) {
         tell(format_args!("It holds back: {cost}"));
     }
     Ok(Answer::Yes)

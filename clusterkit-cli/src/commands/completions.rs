@@ -67,6 +67,6 @@ pub(crate) fn nodes() -> Vec<CompletionCandidate> {
     // The timer needs the runtime.
     let found = runtime.block_on(async { timeout(COMPLETION_TIMEOUT, fetch).await });
     let nodes = found.into_iter().flatten().flatten();
-    let ids = nodes.map(|it| it.node.id.to_string());
+    let ids = nodes.map(|entry| entry.node.id.to_string());
     ids.map(CompletionCandidate::new).collect()
 }

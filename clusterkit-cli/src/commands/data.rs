@@ -32,8 +32,8 @@ pub(crate) async fn data(cluster: &Cluster, command: DataCommand) -> Result<Answ
         DataCommand::List { prefix } => {
             let path = format!("/v1/data?limit=4096&prefix={}", escape(&prefix));
             let found: Document<DataListDocument> = cluster.get(&path).await?;
-            cluster.show(&found, |it| {
-                let rows = it.entries.iter().map(|entry| {
+            cluster.show(&found, |list| {
+                let rows = list.entries.iter().map(|entry| {
                     let (revision, size) = (entry.version, entry.value_bytes);
                     vec![entry.key.clone(), revision.to_string(), size.to_string()]
                 });
@@ -67,8 +67,8 @@ pub(crate) async fn data(cluster: &Cluster, command: DataCommand) -> Result<Answ
                 }
             });
             let changed: Document<ChangedDocument> = cluster.decode(sent.await?)?;
-            cluster.show(&changed, |it| {
-                format!("{} is at revision {}", escaped(&key), it.index)
+            cluster.show(&changed, |change| {
+                format!("{} is at revision {}", escaped(&key), change.index)
             });
         }
         DataCommand::Delete { key } => {
@@ -164,8 +164,8 @@ pub(crate) async fn token(cluster: &Cluster, command: TokenCommand) -> Result<An
         }
         TokenCommand::List => {
             let found: Document<TokensDocument> = cluster.get("/v1/tokens").await?;
-            cluster.show(&found, |it| {
-                let rows = it.tokens.iter().map(|token| {
+            cluster.show(&found, |list| {
+                let rows = list.tokens.iter().map(|token| {
                     let ends = token.expires_at.as_deref().map_or_default(local);
                     let age = token.expires_at.as_deref().and_then(since);
                     let state = if token.revoked {
@@ -209,7 +209,7 @@ pub(crate) async fn authority(
     };
     let path = "/v1/authority/rotate";
     let rotated = cluster.change(Method::Post, path, Some(&wanted)).await?;
-    cluster.show(&rotated, |it: &RotationDocument| match &it.former_until {
+    cluster.show(&rotated, |rotation: &RotationDocument| match &rotation.former_until {
         Some(end) => format!(
             "the cluster has a new CA; clients trust the previous one until {}",
             local(end)

@@ -38,7 +38,7 @@ pub(super) async fn report(directory: &Path) {
 /// Returns whether a node runs in `directory`.
 pub(super) fn is_locked(directory: &Path) -> bool {
     let lock = File::open(directory.join(ProcessRecord::LOCK_FILE));
-    lock.is_ok_and(|it| matches!(it.try_lock_shared(), Err(TryLockError::WouldBlock)))
+    lock.is_ok_and(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)))
 }
 
 /// Acquires the lock, reads the record, and releases the lock for the next process. Returns the record and the

@@ -196,12 +196,12 @@ pub(crate) async fn ready(cluster: &Cluster, wait: bool, synced: bool) -> Result
     let found = match wait {
         true => {
             cluster
-                .wait_until(fetch, |it| it.message.as_deref().map(escaped))
+                .wait_until(fetch, |readiness| readiness.message.as_deref().map(escaped))
                 .await?
         }
         false => fetch().await?,
     };
-    cluster.show(&found, |it| match &it.message {
+    cluster.show(&found, |readiness| match &readiness.message {
         Some(reason) => format!("not ready: {}", escaped(reason)),
         None => String::from("ready"),
     });
@@ -239,12 +239,12 @@ pub(crate) async fn watch(cluster: &Cluster) -> Result<Answer, Failure> {
         } else {
             // The age of a state does not count as a change.
             let key = match &status {
-                Ok(it) => format!("{}{}", it.read.state, it.read.text),
+                Ok(polled) => format!("{}{}", polled.read.state, polled.read.text),
                 Err(_) => shown.clone(),
             };
             if key != told {
                 match &status {
-                    Ok(it) if cluster.format == Format::Json => cluster.show(it, headline),
+                    Ok(polled) if cluster.format == Format::Json => cluster.show(polled, headline),
                     _ => say(format_args!("{}  {shown}", local(&stamp()))),
                 }
                 told = key;
@@ -285,7 +285,7 @@ pub(crate) async fn nodes(cluster: &Cluster, args: &NodesArgs) -> Result<Answer,
             .read
             .nodes
             .iter()
-            .map(|it| cluster.node_detail(&it.node));
+            .map(|entry| cluster.node_detail(&entry.node));
         let details = join_all(requests).await;
         for (node, detail) in found.read.nodes.iter_mut().zip(details) {
             if let Some(detail) = detail {
@@ -294,13 +294,13 @@ pub(crate) async fn nodes(cluster: &Cluster, args: &NodesArgs) -> Result<Answer,
         }
     }
     cluster.show(&found, |document| {
-        let listed = document.nodes.iter().filter(|it| {
+        let listed = document.nodes.iter().filter(|detail| {
             let is = |wanted: &Option<String>, value: &str| {
                 wanted
                     .as_ref()
                     .is_none_or(|wanted| wanted == canonical_name(value))
             };
-            is(&args.zone, &it.node.zone) && is(&args.status, it.node.status.as_str())
+            is(&args.zone, &detail.node.zone) && is(&args.status, detail.node.status.as_str())
         });
         nodes_table(listed, cluster.format == Format::Wide)
     });
@@ -324,17 +324,17 @@ fn nodes_table<'a>(nodes: impl Iterator<Item = &'a NodeDetailDocument>, is_wide:
             "ADDRESS", "SERVICES", "VERSION", "APPLIED#", "LEVEL#", "NOTES",
         ]);
     }
-    let rows = nodes.map(|it| {
-        let node = &it.node;
+    let rows = nodes.map(|detail| {
+        let node = &detail.node;
         let mut row = vec![
             node.id.to_string(),
             node.zone.clone(),
             node.weight.to_string(),
             String::from(node.status.as_str()),
-            it.log.clone(),
-            it.primaries.to_string(),
-            (it.primaries + it.replicas).to_string(),
-            match (it.share_floor, it.share_ceil) {
+            detail.log.clone(),
+            detail.primaries.to_string(),
+            (detail.primaries + detail.replicas).to_string(),
+            match (detail.share_floor, detail.share_ceil) {
                 (floor, ceil) if floor == ceil => ceil.to_string(),
                 (floor, ceil) => format!("{floor}-{ceil}"),
             },
@@ -345,21 +345,21 @@ fn nodes_table<'a>(nodes: impl Iterator<Item = &'a NodeDetailDocument>, is_wide:
                 .services
                 .iter()
                 .map(|(name, at)| format!("{name}={at}"));
-            let unhealthy = it
+            let unhealthy = detail
                 .unhealthy
                 .as_ref()
-                .map(|it| format!("{}: {}", it.health, it.reason));
-            let intent = it
+                .map(|report| format!("{}: {}", report.health, report.reason));
+            let intent = detail
                 .intent
                 .as_ref()
-                .map(|it| format!("{} announced", it.intent));
-            let behind = (it.behind > 0).then(|| format!("{} replicas behind", it.behind));
+                .map(|announcement| format!("{} announced", announcement.intent));
+            let behind = (detail.behind > 0).then(|| format!("{} replicas behind", detail.behind));
             let notes = [unhealthy, intent, behind].into_iter().flatten();
             row.extend([
                 node.address.clone(),
                 services.collect::<Vec<_>>().join(" "),
-                it.version.clone().unwrap_or_default(),
-                it.applied.map_or_default(|it| it.to_string()),
+                detail.version.clone().unwrap_or_default(),
+                detail.applied.map_or_default(|index| index.to_string()),
                 node.feature_level.to_string(),
                 notes.collect::<Vec<_>>().join("; "),
             ]);
@@ -391,7 +391,12 @@ pub(crate) async fn partitions(
     // As in `/v1/status`: the replicas of an evicted node still count as missing.
     let is_missed = |node: &Node| {
         let mut all = topology.partitions();
-        node.evicted && all.any(|id| topology.members(id).any(|it| it.raft_id == node.raft_id))
+        node.evicted
+            && all.any(|id| {
+                topology
+                    .members(id)
+                    .any(|member| member.raft_id == node.raft_id)
+            })
     };
     let nodes = topology.nodes().iter();
     let takers = nodes.filter(|node| node.takes_data() || is_missed(node));
@@ -403,12 +408,12 @@ pub(crate) async fn partitions(
             let node = topology.node(id);
             node.is_some_and(|node| node.status.as_str() != "down")
         };
-        let complete = holders.iter().filter(|it| {
-            matches!(it.role.as_str(), "primary" | "replica") && is_up(it.node.as_str())
+        let complete = holders.iter().filter(|holder| {
+            matches!(holder.role.as_str(), "primary" | "replica") && is_up(holder.node.as_str())
         });
         let complete = complete.count();
-        let joins = holders.iter().any(|it| it.role == "joining");
-        let is_of = |id: &String| holders.iter().any(|it| it.node.as_str() == id);
+        let joins = holders.iter().any(|holder| holder.role == "joining");
+        let is_of = |id: &String| holders.iter().any(|holder| holder.node.as_str() == id);
         if args.short && complete >= wanted
             || args.moving && !joins
             || !args.node.as_ref().is_none_or(is_of)
@@ -483,7 +488,7 @@ pub(crate) async fn locate(cluster: &Cluster, args: &LocateArgs) -> Result<Answe
                 say_json(found.map_err(|error| Failure::Refused(error.to_string()))?);
                 continue;
             }
-            let holders = found.holders.iter().map(|it| it.node.to_string());
+            let holders = found.holders.iter().map(|holder| holder.node.to_string());
             let holders: Vec<String> = holders.collect();
             say(format!(
                 "{}\t{partition}\t{}",
@@ -494,8 +499,8 @@ pub(crate) async fn locate(cluster: &Cluster, args: &LocateArgs) -> Result<Answe
         return Ok(Answer::Yes);
     };
     let found: Document<LocateDocument> = cluster.get(&path(&read(key)?)).await?;
-    cluster.show(&found, |it| {
-        let rows = it.holders.iter().map(|holder| {
+    cluster.show(&found, |location| {
+        let rows = location.holders.iter().map(|holder| {
             let services = holder.services.iter();
             let services = services.map(|(name, at)| format!("{name}={at}"));
             let services: Vec<_> = services.collect();
@@ -510,8 +515,8 @@ pub(crate) async fn locate(cluster: &Cluster, args: &LocateArgs) -> Result<Answe
         format!(
             "{} is in partition {} (epoch {})\n{rows}",
             escaped(key),
-            it.partition,
-            it.epoch
+            location.partition,
+            location.epoch
         )
     });
     Ok(Answer::Yes)
@@ -520,8 +525,8 @@ pub(crate) async fn locate(cluster: &Cluster, args: &LocateArgs) -> Result<Answe
 pub(crate) async fn explain(cluster: &Cluster, args: &ExplainArgs) -> Result<Answer, Failure> {
     if args.history {
         let found: Document<PlansDocument> = cluster.get("/v1/plans").await?;
-        cluster.show(&found, |it| {
-            let rows = it.plans.iter().map(|plan| {
+        cluster.show(&found, |history| {
+            let rows = history.plans.iter().map(|plan| {
                 let by = plan.trigger_node.as_ref().map(ToString::to_string);
                 let trigger = serde_json::json!(plan.trigger);
                 vec![
@@ -529,7 +534,7 @@ pub(crate) async fn explain(cluster: &Cluster, args: &ExplainArgs) -> Result<Ans
                     trigger.as_str().unwrap_or_default().replace('_', " "),
                     by.unwrap_or_default(),
                     plan.copies.to_string(),
-                    plan.minimum.map_or_default(|it| it.to_string()),
+                    plan.minimum.map_or_default(|minimum| minimum.to_string()),
                     plan.primary_changes.to_string(),
                 ]
             });
@@ -549,7 +554,7 @@ pub(crate) async fn explain(cluster: &Cluster, args: &ExplainArgs) -> Result<Ans
     let query = [of_key, of_partition, of_node].into_iter().flatten();
     let path = format!("/v1/explain?{}", query.collect::<Vec<_>>().join("&"));
     let found: Document<ExplainDocument> = cluster.get(&path).await?;
-    cluster.show(&found, |it| escaped_lines(&it.text));
+    cluster.show(&found, |explanation| escaped_lines(&explanation.text));
     Ok(Answer::Yes)
 }
 
@@ -568,7 +573,7 @@ pub(crate) async fn events(cluster: &Cluster, args: &EventsArgs) -> Result<Answe
         let names = |node: &String| {
             let mut words = event
                 .text
-                .split(|it: char| it.is_whitespace() || ",:;".contains(it));
+                .split(|character: char| character.is_whitespace() || ",:;".contains(character));
             words.any(|word| canonical_name(word) == canonical_name(node))
         };
         // One plan causes many of these. After a failure, the text says more.
@@ -591,12 +596,12 @@ pub(crate) async fn events(cluster: &Cluster, args: &EventsArgs) -> Result<Answe
         match cluster.format {
             Format::Json if !is_filtered && !args.follow => cluster.show(&found, |_| String::new()),
             Format::Json => {
-                let wanted = found.read.events.iter().filter(|it| is_wanted(it));
+                let wanted = found.read.events.iter().filter(|event| is_wanted(event));
                 let written = wanted.filter_map(|event| serde_json::to_string(event).ok());
                 written.for_each(say_json);
             }
             Format::Table | Format::Wide => {
-                let wanted = found.read.events.iter().filter(|it| is_wanted(it));
+                let wanted = found.read.events.iter().filter(|event| is_wanted(event));
                 wanted.for_each(say_event);
             }
         }
@@ -665,17 +670,18 @@ pub(crate) async fn operations(
         return done(cluster, Method::Delete, &path, NONE, &text).await;
     }
     let found: Document<OperationsDocument> = cluster.get("/v1/operations?limit=10000").await?;
-    cluster.show(&found, |it| {
-        let listed = it.operations.iter();
-        let listed = listed.filter(|it| !args.overdue || it.state.as_str() == "overdue");
+    cluster.show(&found, |document| {
+        let listed = document.operations.iter();
+        let listed =
+            listed.filter(|operation| !args.overdue || operation.state.as_str() == "overdue");
         let listed: Vec<_> = listed.collect();
         if listed.is_empty() {
             return String::from("No operation is running.");
         }
         let is_wide = cluster.format == Format::Wide || args.overdue;
         let mut shown = operations_table(listed.into_iter(), is_wide);
-        if it.left_off > 0 {
-            let _ = write!(shown, "\nand {} more", it.left_off);
+        if document.left_off > 0 {
+            let _ = write!(shown, "\nand {} more", document.left_off);
         }
         shown
     });
@@ -688,14 +694,20 @@ fn operations_table<'a>(
     is_wide: bool,
 ) -> String {
     let (listed, counted_only): (Vec<_>, Vec<_>) =
-        operations.partition(|it| is_wide || it.partition.is_none());
-    let rows = listed.iter().map(|it| {
-        let blocker = it.blockers.first().map(|blocker| blocker.text.clone());
+        operations.partition(|operation| is_wide || operation.partition.is_none());
+    let rows = listed.iter().map(|operation| {
+        let blocker = operation
+            .blockers
+            .first()
+            .map(|blocker| blocker.text.clone());
         vec![
-            it.id.clone(),
-            String::from(it.state.as_str()),
-            local(&it.since),
-            format!("{} of {}", it.progress.done, it.progress.total),
+            operation.id.clone(),
+            String::from(operation.state.as_str()),
+            local(&operation.since),
+            format!(
+                "{} of {}",
+                operation.progress.done, operation.progress.total
+            ),
             blocker.unwrap_or_default(),
         ]
     });
@@ -716,11 +728,11 @@ pub(crate) async fn pauses(cluster: &Cluster) -> Result<Answer, Failure> {
     let alarms = super::objects::alarm_pause(cluster)
         .await
         .unwrap_or_default();
-    cluster.show(&found, |it| {
-        if it.paused.is_empty() && alarms.is_none() {
+    cluster.show(&found, |document| {
+        if document.paused.is_empty() && alarms.is_none() {
             return String::from("Nothing is paused.");
         }
-        let rows = it.paused.iter().map(|pause| {
+        let rows = document.paused.iter().map(|pause| {
             let held = pause.held.map(|held| match (held.copies, held.partitions) {
                 (0, 0) => String::from("nothing"),
                 (0, partitions) => counted(partitions, "primary change"),
@@ -757,19 +769,23 @@ pub(crate) async fn may_stop(
 ) -> Result<Answer, Failure> {
     let nodes: Vec<_> = nodes.iter().map(|node| escape(node)).collect();
     let path = format!("/v1/may-stop?nodes={}", nodes.join(","));
-    let risks = |it: &MayStopDocument| {
-        let risks: Vec<_> = it.risks.iter().map(|risk| escaped(&risk.text)).collect();
+    let risks = |verdict: &MayStopDocument| {
+        let risks: Vec<_> = verdict
+            .risks
+            .iter()
+            .map(|risk| escaped(&risk.text))
+            .collect();
         risks.join("\n    ")
     };
     let fetch = async || cluster.get::<MayStopDocument>(&path).await;
-    let left = |it: &MayStopDocument| (!it.may_stop).then(|| risks(it));
+    let left = |verdict: &MayStopDocument| (!verdict.may_stop).then(|| risks(verdict));
     let found = match wait {
         true => cluster.wait_until(fetch, left).await?,
         false => fetch().await?,
     };
-    cluster.show(&found, |it| match it.may_stop {
+    cluster.show(&found, |verdict| match verdict.may_stop {
         true => String::from("yes"),
-        false => format!("no: {}", risks(it)),
+        false => format!("no: {}", risks(verdict)),
     });
     Ok(Answer::is(found.read.may_stop))
 }

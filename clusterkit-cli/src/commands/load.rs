@@ -126,10 +126,10 @@ const TRAFFIC: [&str; 4] = ["REQUESTS/S#", "ERRORS/S#", "UNITS/S#", "BUSY#"];
 
 fn traffic(traffic: Option<TrafficDocument>) -> [String; 4] {
     [
-        or_dash(traffic, |it| rate(it.requests_per_s)),
-        or_dash(traffic, |it| rate(it.errors_per_s)),
-        or_dash(traffic, |it| rate(it.units_per_s)),
-        or_dash(traffic, |it| percent(it.busy)),
+        or_dash(traffic, |traffic| rate(traffic.requests_per_s)),
+        or_dash(traffic, |traffic| rate(traffic.errors_per_s)),
+        or_dash(traffic, |traffic| rate(traffic.units_per_s)),
+        or_dash(traffic, |traffic| percent(traffic.busy)),
     ]
 }
 
@@ -139,18 +139,27 @@ fn nodes(load: &LoadDocument) -> String {
         &TRAFFIC,
         &["P50#", "P99#", "STORED#", "NOTE"],
     ];
-    let rows = load.nodes.iter().map(|it| {
+    let rows = load.nodes.iter().map(|node| {
         let mut row = vec![
-            it.node.clone(),
-            format!("{:.2}", it.load),
-            it.primaries.to_string(),
+            node.node.clone(),
+            format!("{:.2}", node.load),
+            node.primaries.to_string(),
         ];
-        row.extend(traffic(it.traffic));
-        row.push(or_dash(it.traffic.and_then(|it| it.p50_ms), latency));
-        row.push(or_dash(it.traffic.and_then(|it| it.p99_ms), latency));
-        row.push(or_dash(it.stored_bytes, bytes));
-        let hot = it.cause.as_ref().map(|it| format!("hot: {}", it.code));
-        let full = it.nearly_full.then(|| String::from("nearly full"));
+        row.extend(traffic(node.traffic));
+        row.push(or_dash(
+            node.traffic.and_then(|traffic| traffic.p50_ms),
+            latency,
+        ));
+        row.push(or_dash(
+            node.traffic.and_then(|traffic| traffic.p99_ms),
+            latency,
+        ));
+        row.push(or_dash(node.stored_bytes, bytes));
+        let hot = node
+            .cause
+            .as_ref()
+            .map(|cause| format!("hot: {}", cause.code));
+        let full = node.nearly_full.then(|| String::from("nearly full"));
         row.push(Vec::from_iter(hot.into_iter().chain(full)).join(", "));
         row
     });
@@ -175,11 +184,15 @@ fn partitions(load: &LoadDocument) -> String {
         &TRAFFIC,
         &["STORED#"],
     ];
-    let rows = load.partitions.iter().map(|it| {
-        let primary = or_dash(it.primary.clone(), String::from);
-        let mut row = vec![it.partition.to_string(), primary, percent(it.share)];
-        row.extend(traffic(Some(it.traffic)));
-        row.push(or_dash(it.stored_bytes, bytes));
+    let rows = load.partitions.iter().map(|partition| {
+        let primary = or_dash(partition.primary.clone(), String::from);
+        let mut row = vec![
+            partition.partition.to_string(),
+            primary,
+            percent(partition.share),
+        ];
+        row.extend(traffic(Some(partition.traffic)));
+        row.push(or_dash(partition.stored_bytes, bytes));
         row
     });
     table(&heads.concat(), rows)
@@ -189,17 +202,20 @@ fn keys(load: &LoadDocument) -> String {
     if load.keys.is_empty() {
         return String::from("No key is hot.");
     }
-    let rows = load.keys.iter().map(|it| {
-        let key = it.name.clone().unwrap_or_else(|| format!("#{}", it.id));
+    let rows = load.keys.iter().map(|hot_key| {
+        let key = hot_key
+            .name
+            .clone()
+            .unwrap_or_else(|| format!("#{}", hot_key.id));
         vec![
             key,
-            percent(it.share),
-            it.partition.to_string(),
-            it.node.clone(),
+            percent(hot_key.share),
+            hot_key.partition.to_string(),
+            hot_key.node.clone(),
         ]
     });
     let mut shown = table(&["KEY", "SHARE#", "PARTITION#", "NODE"], rows);
-    if load.keys.iter().all(|it| it.name.is_none()) {
+    if load.keys.iter().all(|key| key.name.is_none()) {
         shown += "\nNodes show the names of keys only with CLUSTERKIT_HOT_KEY_NAMES=true.";
     }
     shown
@@ -211,7 +227,7 @@ fn plan(plan: &LoadPlanDocument) -> String {
     if plan.steps.is_empty() {
         lines.push(String::from("Nothing would move."));
     }
-    if plan.steps.iter().any(|it| it.copies) {
+    if plan.steps.iter().any(|step| step.copies) {
         let size = plan
             .bytes
             .map_or_else(|| String::from("an unknown size"), bytes);
@@ -220,12 +236,12 @@ fn plan(plan: &LoadPlanDocument) -> String {
     lines.extend(
         plan.waits
             .iter()
-            .map(|it| format!("The balancer waits: {}.", escaped(&it.text))),
+            .map(|wait| format!("The balancer waits: {}.", escaped(&wait.text))),
     );
-    let rows = plan.nodes.iter().map(|it| {
-        let cause = it.cause.as_ref().map(|it| it.text.clone());
-        let [before, after] = [it.before, it.after].map(|it| format!("{it:.2}"));
-        vec![it.node.clone(), before, after, cause.unwrap_or_default()]
+    let rows = plan.nodes.iter().map(|node| {
+        let cause = node.cause.as_ref().map(|cause| cause.text.clone());
+        let [before, after] = [node.before, node.after].map(|load| format!("{load:.2}"));
+        vec![node.node.clone(), before, after, cause.unwrap_or_default()]
     });
     lines.push(table(
         &["NODE", "LOAD#", "AFTER#", "STAYS HOT BECAUSE"],
@@ -241,10 +257,10 @@ pub(crate) async fn balance(cluster: &Cluster, args: BalanceArgs) -> Result<Answ
         let changing = cluster.change::<ChangedDocument>(Method::Post, BALANCING, Some(&change));
         changing.await?;
     }
-    cluster.show(&cluster.get::<Settings>(BALANCING).await?, |it| {
+    cluster.show(&cluster.get::<Settings>(BALANCING).await?, |settings| {
         escaped(&format!(
             "balancing: {}, by {}; a node is hot {} % above its share",
-            it.mode, it.measure, it.threshold_percent
+            settings.mode, settings.measure, settings.threshold_percent
         ))
     });
     Ok(Answer::Yes)
@@ -252,13 +268,16 @@ pub(crate) async fn balance(cluster: &Cluster, args: BalanceArgs) -> Result<Answ
 
 pub(crate) async fn move_partition(cluster: &Cluster, args: &MoveArgs) -> Result<Answer, Failure> {
     let (partition, to, dry_run) = (args.partition, escape(&args.to), args.dry_run);
-    let from = args.from.as_ref().map(|it| format!("&from={}", escape(it)));
+    let from = args
+        .from
+        .as_ref()
+        .map(|node| format!("&from={}", escape(node)));
     let from = from.unwrap_or_default();
     let path = format!("/v1/move?partition={partition}&to={to}&dry_run={dry_run}{from}");
     let done: Document<LoadPlanDocument> = cluster.change(Method::Post, &path, NONE).await?;
-    cluster.show(&done, |it| match it.steps.first() {
+    cluster.show(&done, |move_plan| match move_plan.steps.first() {
         None => escaped(&format!("Partition {partition} is on {} already.", args.to)),
-        Some(_) if dry_run => plan(it) + "\nNothing has changed: this is a preview.",
+        Some(_) if dry_run => plan(move_plan) + "\nNothing has changed: this is a preview.",
         Some(step) => {
             escaped(&step.text)
                 + "\nIt stays there for an hour, unless a failure or a drain moves it."
@@ -274,10 +293,10 @@ pub(crate) async fn move_partition(cluster: &Cluster, args: &MoveArgs) -> Result
 /// A plan also ends when a failure has replaced it.
 async fn check_moved(cluster: &Cluster, args: &MoveArgs) -> Result<(), Failure> {
     let (topology, partition) = (topology(cluster).await?.1, PartitionId(args.partition));
-    let members = Vec::from_iter(topology.members(partition).map(|it| it.id.as_str()));
+    let members = Vec::from_iter(topology.members(partition).map(|member| member.id.as_str()));
     let has_moved = match args.from {
         Some(_) => members.contains(&args.to.as_str()),
-        None => (topology.primary(partition)).is_some_and(|it| it.id == *args.to),
+        None => (topology.primary(partition)).is_some_and(|primary| primary.id == *args.to),
     };
     let place = escaped(&format!(
         "partition {partition} is on {}",

@@ -55,7 +55,7 @@ pub(crate) async fn run(program: &[OsString]) -> Result<Answer, Failure> {
     match Command::new(name)
         .args(args)
         .spawn()
-        .map(|it| Pid::from_child(&it))
+        .map(|child| Pid::from_child(&child))
     {
         Ok(child) => supervisor.supervised.push(child),
         Err(error) => {
@@ -98,7 +98,7 @@ pub(crate) async fn run(program: &[OsString]) -> Result<Answer, Failure> {
     for directory in &supervisor.directories {
         death::report(directory).await;
     }
-    let code = supervisor.code.and_then(|it| u8::try_from(it).ok());
+    let code = supervisor.code.and_then(|code| u8::try_from(code).ok());
     Ok(Answer::Exit(code.unwrap_or(u8::MAX)))
 }
 
@@ -132,9 +132,9 @@ impl Supervisor {
     fn reap(&mut self) -> bool {
         let mut has_changed = false;
         while let Ok(Some((pid, status))) = wait(WaitOptions::NOHANG) {
-            self.inherited.retain(|it| *it != pid);
+            self.inherited.retain(|child| *child != pid);
             if self.supervised.contains(&pid) {
-                self.supervised.retain(|it| *it != pid);
+                self.supervised.retain(|child| *child != pid);
                 self.handle_exit(pid, status);
                 has_changed = true;
             }
@@ -150,17 +150,17 @@ impl Supervisor {
             self.code = status.exit_status().or_else(|| Some(SIGNALLED + signal?));
         }
         let mut orphans = self.children();
-        orphans.retain(|it| !self.supervised.contains(it));
+        orphans.retain(|orphan| !self.supervised.contains(orphan));
         // A shell without a trap dies of the signal that was meant for its node. One with a trap has passed it on
         // itself, and a second SIGTERM would abort the graceful shutdown.
         let unhandled = signal
-            .filter(|it| self.forwarded.contains(it))
+            .filter(|number| self.forwarded.contains(number))
             .and_then(signals::from_raw);
         self.search();
         let is_node = |process: Pid| !tree::open_locks(process).is_empty();
         if orphans.iter().copied().any(is_node) {
             // The others may serve the node until it has stopped, as `tee` does.
-            orphans.retain(|it| is_node(*it));
+            orphans.retain(|orphan| is_node(*orphan));
         }
         for orphan in orphans {
             let is_node = is_node(orphan);
@@ -204,7 +204,7 @@ impl Supervisor {
         };
         if !self.locks.is_empty() {
             self.supervised
-                .retain(|it| !tree::open_locks(*it).is_empty());
+                .retain(|process| !tree::open_locks(*process).is_empty());
         } else if left > 0 {
             self.startup_polls = Some(left - 1);
             if left == STARTUP_POLLS
@@ -213,7 +213,7 @@ impl Supervisor {
                 // The process that has exited may have been a node of another user.
                 death::report(&directory).await;
             }
-        } else if !directory_from_env().is_some_and(|it| death::is_locked(&it)) {
+        } else if !directory_from_env().is_some_and(|directory| death::is_locked(&directory)) {
             tell("clusterkit run: no remaining process is a node; leaving them running");
             self.supervised.clear();
         }
@@ -239,7 +239,8 @@ impl Supervisor {
     /// Returns the children that are the application's.
     fn children(&self) -> Vec<Pid> {
         let mut children = tree::children(getpid());
-        children.retain(|it| !self.inherited.contains(it) && !self.supervised.contains(it));
+        children
+            .retain(|child| !self.inherited.contains(child) && !self.supervised.contains(child));
         // The kernel may not list children.
         children.extend(&self.supervised);
         children
@@ -251,7 +252,7 @@ fn directory_from_env() -> Option<PathBuf> {
     let value = |name: &str| {
         std::env::var(name)
             .ok()
-            .and_then(|it| input::path(&it).ok())
+            .and_then(|text| input::path(&text).ok())
     };
     value("CLUSTERKIT_DATA_DIR").or_else(|| value("DATA_DIR"))
 }

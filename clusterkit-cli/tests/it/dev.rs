@@ -215,7 +215,8 @@ impl Drop for Dev {
 #[test]
 fn a_local_cluster_starts_loses_a_node_and_gets_it_back() {
     let mut dev = Dev::start(0, 3, &["--zones", "a,b"], None);
-    let told = ["node-1", "node-2", "node-3", "healthy", "after", "/ui/"].map(|it| dev.hear(it));
+    let told =
+        ["node-1", "node-2", "node-3", "healthy", "after", "/ui/"].map(|text| dev.hear(text));
     let keys = "k 2: kill node-2   t 2: stop it   s 2: start it   d 2: drain it   a: add a node   l 2: its log   q: quit";
     check_sample("node-1  http", &format!("{}\n{keys}", told.join("\n")));
 
@@ -345,7 +346,7 @@ fn commands_look_at_a_cluster_and_change_it() {
     assert!(has_primaries(&before), "{before}");
     dev.ask(0, &["handover", "node-1", "--wait"]);
     dev.ask(0, &["handover", "node-1", "--back"]);
-    let is_back = || row(&dev.printed(&["nodes"])).is_some_and(|it| has_primaries(&it));
+    let is_back = || row(&dev.printed(&["nodes"])).is_some_and(|line| has_primaries(&line));
     eventually("node-1 is primary again", is_back);
     dev.wait_settled();
     let asked = dev.ask(2, &["drain", "node-3"]);
@@ -416,7 +417,9 @@ fn the_wait_for_a_move_fails_if_its_receiver_is_dead() {
             "move", &partition, "--from", "node-1", "--to", "node-4", option,
         ])
     };
-    let movable = |dev: &Dev| (0..64).find(|it| to_fourth(dev, *it, "--dry-run").status.success());
+    let movable = |dev: &Dev| {
+        (0..64).find(|partition| to_fourth(dev, *partition, "--dry-run").status.success())
+    };
     let moved = to_fourth(&dev, movable(&dev).unwrap(), "--wait");
     assert!(moved.status.success(), "{moved:?}");
     check_sample("$ clusterkit move", str::from_utf8(&moved.stdout).unwrap());
@@ -517,7 +520,9 @@ fn an_operator_learns_what_is_lost_with_a_majority() {
         .lines()
         .skip(1)
         .map(|line| {
-            let words = line.split([' ', ',']).filter(|it| it.starts_with("node-"));
+            let words = line
+                .split([' ', ','])
+                .filter(|word| word.starts_with("node-"));
             words.map(String::from).collect()
         })
         .collect();
@@ -564,7 +569,7 @@ fn an_operator_learns_what_is_lost_with_a_majority() {
     );
     let event: Value = serde_json::from_str(&event).expect(&event);
     let lost = event["lost"].as_array().unwrap().iter();
-    let lost: Vec<String> = lost.map(|it| it["partition"].to_string()).collect();
+    let lost: Vec<String> = lost.map(|entry| entry["partition"].to_string()).collect();
     assert_eq!(lost, list);
 }
 

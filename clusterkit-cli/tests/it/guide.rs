@@ -47,9 +47,11 @@ fn compare(page_name: &str) {
         let Some(command) = line.strip_prefix("$ ") else {
             continue;
         };
-        let is_elsewhere = ELSEWHERE.iter().any(|it| command.starts_with(it));
+        let is_elsewhere = ELSEWHERE.iter().any(|prefix| command.starts_with(prefix));
         let mut printed = Vec::new();
-        while let Some(line) = lines.next_if(|it| !it.starts_with("$ ") && !it.starts_with("```")) {
+        while let Some(line) =
+            lines.next_if(|line| !line.starts_with("$ ") && !line.starts_with("```"))
+        {
             printed.push(line);
         }
         if is_elsewhere {
@@ -76,7 +78,10 @@ pub(crate) fn check_sample(first: &str, actual: &str) {
     let page = std::fs::read_to_string("../docs/guides/operations/cli.md").unwrap();
     let from = page.find(first).unwrap();
     let sample = page[from..].split("```").next().unwrap();
-    let printed: Vec<&str> = sample.lines().filter(|it| !it.starts_with("$ ")).collect();
+    let printed: Vec<&str> = sample
+        .lines()
+        .filter(|line| !line.starts_with("$ "))
+        .collect();
     check("cli.md", first, &printed, actual);
 }
 

@@ -33,7 +33,7 @@ fn package(dir: &Path) -> (Value, Value) {
     let metadata: Value = serde_json::from_slice(&output.stdout).unwrap();
     let package = &metadata["packages"][0];
     let mut dependencies = package["dependencies"].as_array().unwrap().iter();
-    let replica = dependencies.find(|it| it["name"] == "clusterkit-replica");
+    let replica = dependencies.find(|dependency| dependency["name"] == "clusterkit-replica");
     (package["name"].clone(), replica.unwrap().clone())
 }
 
@@ -178,7 +178,7 @@ async fn dev_runs_the_service() {
     let http = HttpClient::default();
     let send = async |address: &str, request: HttpRequest| loop {
         let response = http.send(address, request.clone()).await;
-        if let Ok(response) = response.and_then(|it| it.require_success(address)) {
+        if let Ok(response) = response.and_then(|response| response.require_success(address)) {
             break response.into_body();
         }
     };

@@ -85,7 +85,11 @@ impl Setup {
         if is_supervised {
             command = Command::new(program());
             command.args(["run", "--"]);
-            command.args(self.script.iter().flat_map(|it| ["sh", "-c", it, "sh"]));
+            command.args(
+                self.script
+                    .iter()
+                    .flat_map(|script| ["sh", "-c", script, "sh"]),
+            );
             command.arg(this);
         }
         command
@@ -152,7 +156,7 @@ impl Cluster {
         let is_balanced = |node: &ClusterKit| {
             let (topology, voters) = (node.topology(), node.metrics().log.voters.len());
             let mut partitions = topology.partitions();
-            partitions.all(|it| topology.in_sync(it).count() == 3)
+            partitions.all(|partition| topology.in_sync(partition).count() == 3)
                 && !cluster.partitions_of_victim().is_empty()
                 && (voters == 3 || cluster.setup.etcd.is_some())
         };
@@ -169,7 +173,7 @@ impl Cluster {
         );
         let is_victim = |node: &clusterkit::cluster::Node| node.id.as_str() == id;
         let all = topology.partitions();
-        all.filter(|it| topology.primary(*it).is_some_and(is_victim))
+        all.filter(|partition| topology.primary(*partition).is_some_and(is_victim))
             .collect()
     }
 
@@ -187,7 +191,7 @@ impl Cluster {
             loop {
                 if let ClusterEvent::PartitionChanged(change) = events.next().await.unwrap()
                     && partitions.contains(&change.partition)
-                    && (change.new_primary.iter()).any(|it| it.id.as_str() != victim)
+                    && (change.new_primary.iter()).any(|primary| primary.id.as_str() != victim)
                 {
                     break;
                 }
@@ -201,7 +205,11 @@ impl Cluster {
     async fn fails_over_by_its_supervisor(mut self) {
         let partitions = self.fails_over(|_| ()).await;
         // The victim stays down, so this state lasts.
-        let owns = |node: &ClusterKit| partitions.iter().any(|it| node.ownership(*it).is_ok());
+        let owns = |node: &ClusterKit| {
+            partitions
+                .iter()
+                .any(|partition| node.ownership(*partition).is_ok())
+        };
         wait_until("a survivor has a token", || self.survivors.iter().any(owns)).await;
         assert_eq!(self.victim.wait().unwrap().code(), Some(128 + 9));
     }
@@ -213,7 +221,8 @@ async fn a_supervised_follower_fails_over_at_once() {
         let setup: Setup = serde_json::from_str(&setup).unwrap();
         std::fs::write(setup.directory.join("pid"), std::process::id().to_string()).unwrap();
         let node = setup.start(setup.victim).await;
-        let has_token = || (node.topology().partitions()).any(|it| node.ownership(it).is_ok());
+        let has_token =
+            || (node.topology().partitions()).any(|partition| node.ownership(partition).is_ok());
         wait_until("the victim has a token", has_token).await;
         std::fs::write(setup.token_file(std::process::id()), "").unwrap();
         let _ = std::io::stdin().read_to_end(&mut Vec::new());
@@ -371,10 +380,10 @@ fn all_signals_and_the_exit_code_pass_through() {
         SIGUSR1, SIGABRT, SIGPIPE, SIGTSTP, SIGCONT, SIGURG, SIGXCPU, SIGPWR,
     ];
     let real_time = [37, 64];
-    let numbers = [&named.map(|it| it as i32)[..], &real_time].concat();
+    let numbers = [&named.map(|signal| signal as i32)[..], &real_time].concat();
     let traps: Vec<_> = numbers
         .iter()
-        .map(|it| format!("trap 'echo {it}' {it}"))
+        .map(|number| format!("trap 'echo {number}' {number}"))
         .collect();
     let idle = "echo ready; while kill -0 $PPID; do sleep 0.02; done";
     let mut script = Script::start(&format!("{}; {idle}", traps.join("; ")));

@@ -34,7 +34,7 @@ fn check(node: &ClusterKit, variables: &[(&str, &str)], args: &str, code: i32, e
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn arguments_are_read_as_typed() {
     let dir = tempfile::tempdir().unwrap();
-    let node = start(dir.path(), |it| it).await;
+    let node = start(dir.path(), |options| options).await;
     // This port accepts connections and never responds.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let (silent, address) = (silent.local_addr().unwrap(), node.address());
@@ -101,7 +101,10 @@ async fn a_token_file_is_read_as_saved() {
 async fn control_characters_in_the_text_of_users_are_escaped() {
     let (text, shown) = ("x\x1b[2J\ny", r"x\u{1b}[2J\ny");
     let dir = tempfile::tempdir().unwrap();
-    let node = start(dir.path(), |it| it.zone(text).service(text, "127.0.0.1:1")).await;
+    let node = start(dir.path(), |options| {
+        options.zone(text).service(text, "127.0.0.1:1")
+    })
+    .await;
     for (args, code) in [
         ("pause|repair|--reason|_", 0),
         ("pauses", 0),
@@ -127,12 +130,13 @@ async fn control_characters_in_the_text_of_users_are_escaped() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_says_what_it_has_and_a_restore_what_it_refuses() {
     let dir = tempfile::tempdir().unwrap();
-    let old = start(&dir.path().join("old"), |it| it).await;
-    let new = start(&dir.path().join("new"), |it| it).await;
+    let old = start(&dir.path().join("old"), |options| options).await;
+    let new = start(&dir.path().join("new"), |options| options).await;
     old.set_data("motd", &b"old"[..]).await.unwrap();
     new.set_data("other\n", &b"new"[..]).await.unwrap();
     let path = dir.path().join("a backup");
-    let [backup, restore] = ["backup", "restore"].map(|it| format!("{it}|{}", path.display()));
+    let [backup, restore] =
+        ["backup", "restore"].map(|command| format!("{command}|{}", path.display()));
     let overwrite = format!("{restore}|--overwrite|--format|json");
     let cluster_only = format!("{backup}|--cluster-only");
     for (node, args, code, expected) in [

@@ -71,7 +71,10 @@ pub(super) async fn claim(directory: &Path) -> Result<(), BackupError> {
         if directory.is_file() {
             return Err(io::ErrorKind::NotADirectory.into());
         }
-        let missing = directory.ancestors().take_while(|it| !it.exists()).count();
+        let missing = directory
+            .ancestors()
+            .take_while(|ancestor| !ancestor.exists())
+            .count();
         let mut builder = DirBuilder::new();
         #[cfg(unix)]
         std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
@@ -187,7 +190,9 @@ impl Sealed {
     /// Returns an id that depends on all content.
     pub(super) fn id(&self) -> String {
         let mut hasher = Sha256::new();
-        self.checksums.values().for_each(|it| hasher.update(it));
+        self.checksums
+            .values()
+            .for_each(|checksum| hasher.update(checksum));
         hex(hasher)
     }
 

@@ -65,7 +65,9 @@ impl BackupClient {
     pub fn new(addresses: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
         let addresses = addresses.into_iter();
         Self {
-            addresses: addresses.map(|it| input::address(it.as_ref())).collect(),
+            addresses: addresses
+                .map(|address| input::address(address.as_ref()))
+                .collect(),
             http: HttpClient::default(),
             operator: None,
             retry_timeout: Duration::from_secs(60),

@@ -107,7 +107,7 @@ impl<'a> Nodes<'a> {
         let response = self.http.send(address, request).await;
         self.has_responded
             .fetch_or(response.is_ok(), Ordering::Relaxed);
-        let response = response.and_then(|it| it.require_success(address));
+        let response = response.and_then(|response| response.require_success(address));
         if response.as_ref().is_err_and(|error| {
             is_transient(error) && !matches!(error, HttpError::Status { status: ..500, .. })
         }) {

@@ -242,7 +242,7 @@ impl Restore<'_> {
         self.tracker.begin(BackupPhase::Checking, partitions);
         // One child of each partition finds every fault that the others would.
         let children: BTreeMap<_, _> = (0..self.partitions)
-            .map(|it| (self.parent(it), it))
+            .map(|partition| (self.parent(partition), partition))
             .collect();
         let checks = stream::iter(children.into_values())
             .map(|partition| self.nodes.retry(move || self.check_first_page(partition)))
@@ -309,7 +309,9 @@ impl Restore<'_> {
     async fn is_empty(&self, partition: u32) -> Result<bool, BackupError> {
         let request = HttpRequest::get(snapshot_path(partition));
         let content = self.nodes.call(request, HttpResponse::json);
-        content.await.map(|it: PartitionContentDocument| it.empty)
+        content
+            .await
+            .map(|document: PartitionContentDocument| document.empty)
     }
 
     /// Replaces `marker`, the one that this run has last seen or written.
@@ -332,7 +334,11 @@ impl Restore<'_> {
         let path = data_path(RESTORE_KEY);
         let get = HttpRequest::get(format!("{path}?consistent=true"));
         let put = HttpRequest::new(Method::Put, path).body(next.clone());
-        let put = match self.nodes.send(get, |it, _| Ok(it.clone())).await {
+        let put = match self
+            .nodes
+            .send(get, |response, _| Ok(response.clone()))
+            .await
+        {
             // The outcome of the last attempt was unknown.
             Ok(found) if found.body() == next => return Ok(()),
             Ok(found) if Some(found.body()) == known => {
@@ -352,7 +358,11 @@ impl Restore<'_> {
         let (path, was_sent) = (data_path(RESTORE_KEY), AtomicBool::new(false));
         let deleting = self.nodes.retry(|| async {
             let get = HttpRequest::get(format!("{path}?consistent=true"));
-            let found = match self.nodes.send(get, |it, _| Ok(it.clone())).await {
+            let found = match self
+                .nodes
+                .send(get, |response, _| Ok(response.clone()))
+                .await
+            {
                 Ok(found) if Some(found.body()) == known => found,
                 Err(error) if problem_code(&error) != Some(ProblemCode::UnknownKey) => {
                     return Err(error);

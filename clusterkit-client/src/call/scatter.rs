@@ -65,7 +65,12 @@ impl Client {
     /// Starts a call for all partitions of the cluster, such as a search or a count.
     pub fn scatter_partitions(&self) -> Scatter<'_, PartitionId> {
         let partitions = self.topology().partitions();
-        Scatter::new(self, partitions.map(|it| (it, vec![it])).collect())
+        Scatter::new(
+            self,
+            partitions
+                .map(|partition| (partition, vec![partition]))
+                .collect(),
+        )
     }
 }
 

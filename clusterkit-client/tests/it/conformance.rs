@@ -232,7 +232,9 @@ fn routes(topology: &Topology) -> Value {
         let mut readers = Vec::new();
         let request = RouteRequest::new(topology, partition, ReadFrom::PrimaryFirst, 0);
         DefaultRouting::default().route(&request, &mut readers);
-        let readers = readers.iter().map(|it| topology.member(it.node).unwrap());
+        let readers = readers
+            .iter()
+            .map(|candidate| topology.member(candidate.node).unwrap());
         json!({
             "epoch": topology.partition_epoch(partition),
             "primary": topology.primary(partition).map(|node| &node.id),
@@ -262,7 +264,9 @@ async fn watches_end_with_the_expected_routes() {
         assert_eq!(case["open_again"], is_dropped, "{name}");
         let topology = client.topology();
         let nodes = topology.nodes().iter();
-        let addresses: BTreeMap<_, _> = nodes.map(|it| (it.id.as_str(), &*it.address)).collect();
+        let addresses: BTreeMap<_, _> = nodes
+            .map(|node| (node.id.as_str(), &*node.address))
+            .collect();
         assert_eq!(case["epoch"], topology.epoch().value(), "{name}");
         assert_eq!(case["addresses"], json!(addresses), "{name}");
         assert_eq!(case["routes"], routes(&topology), "{name}");

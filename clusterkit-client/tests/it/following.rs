@@ -41,7 +41,10 @@ async fn deltas_are_applied_and_one_with_another_base_ends_the_watch() {
     for id in [2, 3] {
         node.publish_text(mark_down(id));
         let topology = soon(client.wait_for_epoch(Epoch(id))).await;
-        let down = topology.nodes().iter().filter(|it| !it.status.is_live());
+        let down = topology
+            .nodes()
+            .iter()
+            .filter(|node| !node.status.is_live());
         assert_eq!(down.count() as u64, id - 1);
     }
     assert_eq!(node.asked().watches, 1);

@@ -20,7 +20,9 @@ fn publish(nodes: &[FakeNode], cluster: &Cluster, epoch: u64, primary: fn(u64) -
     for (partition, row) in (0..).zip(&mut parts.rows) {
         row.primary = primary(partition).map(RaftId);
         let replicas = (1..=3).map(|step| RaftId((partition / 3 + step) % 3 + 1));
-        row.replicas = replicas.filter(|it| Some(*it) != row.primary).collect();
+        row.replicas = replicas
+            .filter(|replica| Some(*replica) != row.primary)
+            .collect();
     }
     let topology = Topology::new(parts).unwrap();
     nodes.iter().for_each(|node| node.publish(&topology));
@@ -113,7 +115,10 @@ async fn the_keys_of_a_failed_node_are_split_among_its_successors() {
     })
     .await;
     assert_eq!(requests, [1, 2, 2, 3, 3]);
-    assert_eq!(results, each(|it| Ok(after_failover(it).unwrap())));
+    assert_eq!(
+        results,
+        each(|partition| Ok(after_failover(partition).unwrap()))
+    );
 }
 
 #[tokio::test]
@@ -168,5 +173,8 @@ async fn partitions_without_a_primary_fail_alone() {
     let scatter = client.scatter_partitions().deadline(Duration::from_secs(1));
     let (requests, results) = gather(scatter, |_| Ok(())).await;
     assert_eq!(requests, [2]);
-    assert_eq!(results, each(|it| (it > 1).then_some(2).ok_or("no target")));
+    assert_eq!(
+        results,
+        each(|partition| (partition > 1).then_some(2).ok_or("no target"))
+    );
 }

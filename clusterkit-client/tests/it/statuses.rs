@@ -22,7 +22,9 @@ async fn put(
 ) -> Result<u16, CallError<HttpError>> {
     let (http, request) = (HttpClient::default(), HttpRequest::new(Method::Put, "/a"));
     let send = async |call: Call<'_>| call.idempotent(idempotent).send_http(&http, request).await;
-    respond(statuses, headers, send).await.map(|it| it.status())
+    respond(statuses, headers, send)
+        .await
+        .map(|response| response.status())
 }
 
 /// Lets `send` make a `PUT` to a primary that responds with `statuses`, one for each request, and with `headers`, in
@@ -37,7 +39,9 @@ async fn respond<T: Debug>(
     cluster.addresses[0] = listener.local_addr().unwrap().to_string();
     cluster.epoch = 2;
     let headers = headers.replace("SELF", &cluster.addresses[0]);
-    nodes.iter().for_each(|it| it.publish(&cluster.topology()));
+    nodes
+        .iter()
+        .for_each(|node| node.publish(&cluster.topology()));
     soon(client.wait_for_epoch(Epoch(2))).await;
     let mut statuses = statuses.iter();
     let serving = async {

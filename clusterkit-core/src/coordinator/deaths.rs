@@ -36,7 +36,10 @@ impl Coordinator {
     pub(super) fn is_dead(&self, state: &ClusterState, node: RaftId, now: Instant) -> bool {
         let kept = self.detector.config().lease * NOTICE_LEASES;
         self.deaths.get(&node).is_some_and(|&(process, at)| {
-            now < at + kept && state.node(node).is_some_and(|it| it.incarnation == process)
+            now < at + kept
+                && state
+                    .node(node)
+                    .is_some_and(|member| member.incarnation == process)
         })
     }
 

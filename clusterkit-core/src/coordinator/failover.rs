@@ -35,9 +35,14 @@ pub(super) fn promotions(
     let stays = |node: RaftId| state.is_live(node) && !down.contains(&node);
     let live: Vec<bool> = state.nodes().map(|node| stays(node.raft_id)).collect();
     let node_index = NodeIndex::of(state);
-    let is_orphan = |partition: &Partition| partition.primary.is_some_and(|it| down.contains(&it));
+    let is_orphan = |partition: &Partition| {
+        partition
+            .primary
+            .is_some_and(|primary| down.contains(&primary))
+    };
     // A strategy fills the nodes with the fewest primaries. Under the balancer, those have the hottest ones.
-    let is_shown = |(_, it): &(_, &Partition)| is_orphan(it) || !state.balancing().is_on();
+    let is_shown =
+        |(_, partition): &(_, &Partition)| is_orphan(partition) || !state.balancing().is_on();
     let shown: Vec<_> = state.partitions_by_id().filter(is_shown).collect();
     let mut rows = Rows::new();
     for (_, partition) in &shown {

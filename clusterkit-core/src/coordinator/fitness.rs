@@ -107,8 +107,8 @@ impl Coordinator {
         let wants = |node: &RaftId| {
             let reported = self.reports.get(node);
             let current = state.node(*node).map(|node| node.incarnation);
-            reported.is_some_and(|it| {
-                it.report.health == Health::Down && Some(it.incarnation) == current
+            reported.is_some_and(|reported| {
+                reported.report.health == Health::Down && Some(reported.incarnation) == current
             })
         };
         let live = state.nodes().filter(|node| node.status.is_live());
@@ -135,7 +135,10 @@ impl Coordinator {
     #[must_use]
     pub fn doubts(&self, node: RaftId, now: Instant) -> bool {
         let lasts: Duration = self.detector.config().lease * LATE_LEASES;
-        let late_at = self.reports.get(&node).and_then(|it| it.late_at);
+        let late_at = self
+            .reports
+            .get(&node)
+            .and_then(|reported| reported.late_at);
         late_at.is_some_and(|at| now.saturating_since(at) <= lasts)
     }
 

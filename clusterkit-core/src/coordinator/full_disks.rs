@@ -75,36 +75,43 @@ struct Others<'a> {
 impl Others<'_> {
     fn all(&self) -> impl Iterator<Item = (u16, &PlacementNode)> {
         let nodes = (0_u16..).zip(&self.input.nodes);
-        nodes.filter(|(at, it)| it.is_eligible() && !self.row.contains(at))
+        nodes.filter(|(at, node)| node.is_eligible() && !self.row.contains(at))
     }
 
     /// Returns how many of the other members are in the zone of the node `at`.
     fn neighbours(&self, at: u16) -> usize {
         let zone = |at: u16| &self.input.nodes[usize::from(at)].zone;
-        let others = self.row.iter().filter(|it| **it != self.row[self.place]);
-        others.filter(|it| zone(**it) == zone(at)).count()
+        let others = self
+            .row
+            .iter()
+            .filter(|member| **member != self.row[self.place]);
+        others.filter(|member| zone(**member) == zone(at)).count()
     }
 
     /// Returns the node that has the replica now, or else the best one with room.
     fn substitute(&self, partition: usize, held: &[u64]) -> Option<u16> {
         let is_new = |at| !self.input.current.contains(partition, at);
-        let has_room =
-            |it: &PlacementNode| it.availability == Availability::Eligible && !it.is_nearly_full;
-        let offers = self.all().filter(|(at, it)| !is_new(*at) || has_room(it));
-        let best = offers.min_by_key(|&(at, it)| {
-            let fill = (held[usize::from(at)] << 32) / u64::from(it.weight);
-            (is_new(at), self.neighbours(at), fill, &it.id)
+        let has_room = |node: &PlacementNode| {
+            node.availability == Availability::Eligible && !node.is_nearly_full
+        };
+        let offers = self
+            .all()
+            .filter(|(at, node)| !is_new(*at) || has_room(node));
+        let best = offers.min_by_key(|&(at, node)| {
+            let fill = (held[usize::from(at)] << 32) / u64::from(node.weight);
+            (is_new(at), self.neighbours(at), fill, &node.id)
         });
-        best.map(|it| it.0)
+        best.map(|offer| offer.0)
     }
 
     /// Returns the node that has the replica now, if it has room and the move is only for balance.
     fn source(&self, partition: usize) -> Option<u16> {
-        let mut sources = self
-            .all()
-            .filter(|(at, it)| self.input.current.contains(partition, *at) && !it.is_nearly_full);
-        let source =
-            sources.find(|it| self.neighbours(it.0) <= self.neighbours(self.row[self.place]));
-        source.map(|it| it.0)
+        let mut sources = self.all().filter(|(at, node)| {
+            self.input.current.contains(partition, *at) && !node.is_nearly_full
+        });
+        let source = sources.find(|candidate| {
+            self.neighbours(candidate.0) <= self.neighbours(self.row[self.place])
+        });
+        source.map(|candidate| candidate.0)
     }
 }

@@ -15,17 +15,18 @@ pub(super) fn keep_primaries(input: &PlacementInput, mut placement: Placement) -
     for partition in 0..count {
         let (before, after) = (&input.current, &placement.rows);
         let is_fit = |at: &u16| {
-            after.contains(partition, *at) && node(*at).is_some_and(|it| it.may_be_primary)
+            after.contains(partition, *at) && node(*at).is_some_and(|member| member.may_be_primary)
         };
         // A node that joins gets its primaries with its replicas. A repair or a drain is no reason for a handover.
         let is_whole = before
             .members(partition)
-            .all(|at| node(at).is_some_and(|it| it.is_eligible()));
+            .all(|at| node(at).is_some_and(|member| member.is_eligible()));
         let newcomer = after
             .primary(partition)
             .filter(|at| is_whole && !before.contains(partition, *at));
         let preferred = input.preferred.get(partition).copied().filter(is_fit);
-        let preferred = preferred.filter(|at| node(*at).is_some_and(|it| it.reluctance == 0));
+        let preferred =
+            preferred.filter(|at| node(*at).is_some_and(|member| member.reluctance == 0));
         let primary = newcomer
             .or(preferred)
             .or_else(|| before.primary(partition).filter(is_fit))

@@ -328,8 +328,11 @@ fn members_of_scarce(state: &ClusterState) -> BTreeSet<RaftId> {
     if too_few.is_empty() {
         return BTreeSet::new();
     }
-    let unsettled = state.partitions().unsettled().map(|(_, it)| it);
-    let scarce = unsettled.filter(|it| too_few.contains(&state.usable_replicas(it)));
+    let unsettled = state
+        .partitions()
+        .unsettled()
+        .map(|(_, partition)| partition);
+    let scarce = unsettled.filter(|partition| too_few.contains(&state.usable_replicas(partition)));
     scarce
         .filter(|partition| {
             planted!(EvictWithoutSpare => return true);

@@ -33,20 +33,20 @@ pub(super) fn keep_members(input: &PlacementInput, placement: Placement) -> Plac
 fn push_kept(input: &PlacementInput, placement: &Placement, partition: usize, rows: &mut Rows) {
     let node = |at: u16| input.nodes.get(usize::from(at));
     let width = placement.rows.members(partition).count();
-    let stays = |&at: &u16| node(at).is_some_and(|it| it.is_eligible());
+    let stays = |&at: &u16| node(at).is_some_and(|member| member.is_eligible());
     let mut row: Vec<u16> = input.current.members(partition).filter(stays).collect();
     row.truncate(width);
     let mut offered: Vec<u16> = placement.rows.members(partition).collect();
     offered.retain(|at| !row.contains(at));
     while row.len() < width && !offered.is_empty() {
-        let zone = |at: u16| node(at).map(|it| &it.zone);
+        let zone = |at: u16| node(at).map(|member| &member.zone);
         let crowd = |&at: &u16| row.iter().filter(|&&other| zone(other) == zone(at)).count();
-        let least = (0..offered.len()).min_by_key(|&it| crowd(&offered[it]));
+        let least = (0..offered.len()).min_by_key(|&index| crowd(&offered[index]));
         let Some(next) = least else { break };
         row.push(offered.remove(next));
     }
     let may_be_primary =
-        |at: &u16| node(*at).is_some_and(|it| it.may_be_primary) && row.contains(at);
+        |at: &u16| node(*at).is_some_and(|member| member.may_be_primary) && row.contains(at);
     let present = input.current.primary(partition).filter(may_be_primary);
     // Prefer a node that already holds the data: it can be promoted before the copy is complete.
     let holds = |at: &u16| input.current.contains(partition, *at);

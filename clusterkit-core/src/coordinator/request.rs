@@ -107,10 +107,10 @@ pub fn plan_request(state: &ClusterState, basis: u64, at: UnixMillis) -> Option<
     let input = PlacementInput::new(config.partition_count, config.replication_factor, nodes);
     let mut input = input.with_current(current).with_home(home);
     input.policy.keep_members = state.is_paused(Work::Balance);
-    let position = |node: &Option<RaftId>| node.and_then(|it| node_index.position(it));
+    let position = |node: &Option<RaftId>| node.and_then(|id| node_index.position(id));
     let preferred = state.preferred_primaries().iter();
     input.preferred = preferred
-        .map(|it| position(it).unwrap_or(NO_NODE))
+        .map(|primary| position(primary).unwrap_or(NO_NODE))
         .collect();
     Some(PlanRequest {
         input: input.with_frozen(frozen),
@@ -176,7 +176,7 @@ impl PlanRequest {
         };
         let mut stand_ins: BTreeMap<usize, u16> = (0..rows.len())
             .filter(unserved)
-            .map(|it| (it, 0))
+            .map(|partition| (partition, 0))
             .collect_tree();
         if stand_ins.is_empty() {
             return stand_ins;
@@ -204,7 +204,7 @@ impl PlanRequest {
         let mut targets = Vec::new();
         let stand_ins = self.stand_ins(placement);
         // Frozen partitions are left out of the plan, whatever the strategy returned for them.
-        let free = (0..placement.rows.len()).filter(|&it| !self.input.is_frozen(it));
+        let free = (0..placement.rows.len()).filter(|&partition| !self.input.is_frozen(partition));
         for partition in free {
             let mut row = placement.rows.row(partition).to_vec();
             if let Some(&stand_in) = stand_ins.get(&partition) {

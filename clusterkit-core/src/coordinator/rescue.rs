@@ -104,7 +104,9 @@ impl Coordinator {
                 && (is_scarce || kept.count() < state.config().replication_factor as usize)
                 && state.has_spare_node(partition)
         };
-        let due = state.partitions_by_id().filter(|(_, it)| is_due(it));
+        let due = state
+            .partitions_by_id()
+            .filter(|(_, partition)| is_due(partition));
         let partitions = due.map(|(id, _)| id).collect();
         Rescue {
             overdue,

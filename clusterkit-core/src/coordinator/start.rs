@@ -52,7 +52,9 @@ impl Agenda {
         if self.made_for != current {
             let transfers = |id: PartitionId| {
                 let rows = plan.targets().get(&id).zip(state.partition(id));
-                rows.is_some_and(|(row, it)| row.iter().any(|&node| !it.is_member(node)))
+                rows.is_some_and(|(row, partition)| {
+                    row.iter().any(|&node| !partition.is_member(node))
+                })
             };
             let order = order(state, plan).into_iter();
             self.order = order.map(|id| (id, transfers(id))).collect();

@@ -88,7 +88,9 @@ impl Windows {
 
     /// Returns how many copies `node` may receive at once, and as many it may serve.
     pub(super) fn node(&self, node: RaftId) -> u32 {
-        self.nodes.get(&node).map_or(NODE_LEAST, |it| it.size)
+        self.nodes
+            .get(&node)
+            .map_or(NODE_LEAST, |window| window.size)
     }
 
     /// Updates the windows with the copies that are under way in `state`.

@@ -106,7 +106,7 @@ mod tests {
                 assert!(
                     probers
                         .iter()
-                        .all(|&by| mesh.targets(by).any(|it| it == id))
+                        .all(|&by| mesh.targets(by).any(|target| target == id))
                 );
             }
         }

@@ -14,7 +14,9 @@ const LATE_PART: u32 = 3;
 impl Detector {
     /// Returns whether a heartbeat of `node` has arrived at `at` or later.
     pub(crate) fn is_heard_since(&self, node: RaftId, at: Instant) -> bool {
-        self.nodes.get(&node).is_some_and(|it| it.last_heard >= at)
+        self.nodes
+            .get(&node)
+            .is_some_and(|tracked| tracked.last_heard >= at)
     }
 
     /// Records that `node` has refused a connection. Its next heartbeat withdraws that.
@@ -28,9 +30,9 @@ impl Detector {
     pub(crate) fn is_late(&self, node: RaftId, now: Instant) -> bool {
         let tracked = self.nodes.get(&node);
         self.leading != Some(node)
-            && tracked.is_some_and(|it| {
-                let silence = now.saturating_since(it.last_heard);
-                !it.down_in_log && silence >= self.config.patience() / LATE_PART
+            && tracked.is_some_and(|tracked| {
+                let silence = now.saturating_since(tracked.last_heard);
+                !tracked.down_in_log && silence >= self.config.patience() / LATE_PART
             })
     }
 

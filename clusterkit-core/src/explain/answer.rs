@@ -238,7 +238,7 @@ impl fmt::Display for Explanation {
             write!(f, "{separator}{reason}")?;
             separator = "\n";
         }
-        let moves = |it: &Placed| matches!(it.outcome, Outcome::Added | Outcome::Dropped);
+        let moves = |placed: &Placed| matches!(placed.outcome, Outcome::Added | Outcome::Dropped);
         if self.plan.is_none() && self.placed.iter().any(moves) {
             let text = "The following has not happened. A plan would do it now:";
             write!(f, "{separator}{text}")?;

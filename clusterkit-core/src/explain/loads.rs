@@ -57,10 +57,10 @@ impl<'a> Loads<'a> {
     /// Returns how many nodes hold one replica more than their floor, where shares are not whole.
     pub(super) fn ceil_holders(&self) -> u32 {
         let above = |(share, &load): (&Option<NodeShare>, &u32)| {
-            share.is_some_and(|it| it.floor + 1 == it.ceil && load == it.ceil)
+            share.is_some_and(|share| share.floor + 1 == share.ceil && load == share.ceil)
         };
         let holders = self.fair.nodes.iter().zip(&self.after);
-        u32::try_from(holders.filter(|&it| above(it)).count()).unwrap_or(u32::MAX)
+        u32::try_from(holders.filter(|&holder| above(holder)).count()).unwrap_or(u32::MAX)
     }
 
     /// Returns the nodes that have or had `partition`: new members first, then former ones.

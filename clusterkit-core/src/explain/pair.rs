@@ -325,7 +325,12 @@ impl Pair<'_> {
             reasons.push(Reason::WithoutPrimary { partition });
             return;
         };
-        let id = |node: u16| input.nodes.get(usize::from(node)).map(|it| it.id.clone());
+        let id = |node: u16| {
+            input
+                .nodes
+                .get(usize::from(node))
+                .map(|member| member.id.clone())
+        };
         let Some(new_id) = id(new) else { return };
         if old == Some(new) {
             reasons.push(Reason::PrimaryKept {

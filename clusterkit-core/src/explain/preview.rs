@@ -159,7 +159,10 @@ impl PlanRecord {
         text.extend(self.basis.to_be_bytes());
         for row in self.placement.rows.iter() {
             for &node in row {
-                let member = self.nodes.get(usize::from(node)).map(|it| it.member.0);
+                let member = self
+                    .nodes
+                    .get(usize::from(node))
+                    .map(|recorded| recorded.member.0);
                 text.extend(member.unwrap_or(u64::MAX).to_be_bytes());
             }
             text.extend(0_u64.to_be_bytes());
@@ -211,12 +214,19 @@ impl PlanRecord {
     /// Pairs each added replica with a dropped one: first within a zone, then in order.
     fn add_transfers(&self, row: usize, transfers: &mut Vec<Transfer>) {
         let (before, after) = (&self.input.current, &self.placement.rows);
-        let comes = after.members(row).filter(|&it| !before.contains(row, it));
+        let comes = after
+            .members(row)
+            .filter(|&node| !before.contains(row, node));
         let mut goes: Vec<u16> = before
             .members(row)
-            .filter(|&it| !after.contains(row, it))
+            .filter(|&node| !after.contains(row, node))
             .collect();
-        let zone = |node: u16| self.input.nodes.get(usize::from(node)).map(|it| &it.zone);
+        let zone = |node: u16| {
+            self.input
+                .nodes
+                .get(usize::from(node))
+                .map(|member| &member.zone)
+        };
         let partition = PartitionId::from_index(row);
         for to in comes {
             let near = goes.iter().position(|&from| zone(from) == zone(to));

@@ -93,7 +93,7 @@ impl PlanRecord {
             let open = plan.targets.keys();
             open.copied().filter(|&id| {
                 let partition = state.partition(id);
-                partition.is_some_and(|it| !matches!(it.stage, Stage::Syncing(_)))
+                partition.is_some_and(|partition| !matches!(partition.stage, Stage::Syncing(_)))
             })
         });
         Self {
@@ -180,7 +180,7 @@ impl PlanRecord {
 
     /// Tells whether the node at `at` is down and expected back.
     pub(super) fn is_awaited(&self, at: usize) -> bool {
-        let is_down = |it: &RecordedNode| it.condition.is_down();
+        let is_down = |node: &RecordedNode| node.condition.is_down();
         self.nodes.get(at).is_some_and(is_down) && self.cause(at).is_none()
     }
 

@@ -127,12 +127,16 @@ fn a_joining_node_is_given_its_share_and_the_others_keep_theirs() {
     assert!(answer.placed[0].reasons.contains(&below), "{answer}");
     let stays = (0..16).find(|p| !gained.contains(p)).unwrap();
     let all = record.explain(Some(PartitionId(stays)), None).unwrap();
-    assert!(all.placed.iter().all(|it| it.outcome == Outcome::Kept));
+    assert!(
+        all.placed
+            .iter()
+            .all(|placed| placed.outcome == Outcome::Kept)
+    );
     assert_matches!(all.placed[0].reasons[..], [Reason::KeptForFree { .. }, ..]);
     let absent = reasons(&record, Some(stays), Some("d"));
     assert!(
-        absent.iter().any(|it| matches!(
-            it,
+        absent.iter().any(|reason| matches!(
+            reason,
             Reason::NodeFull {
                 load: 8,
                 ceil: 8,
@@ -249,9 +253,9 @@ fn nodes_at_their_ceiling_stay_there_if_that_copies_nothing() {
     let current: Rows = (0..8u16).map(|p| [p % 3, (p + 1) % 3]).collect();
     let record = record(8, 2, &THREE, current);
     assert_eq!(record.placement.moves, 0);
-    let ceil = |it: &Reason| {
+    let ceil = |reason: &Reason| {
         matches!(
-            it,
+            reason,
             Reason::CeilUnit {
                 kept: true,
                 holders: 1,
@@ -261,10 +265,14 @@ fn nodes_at_their_ceiling_stay_there_if_that_copies_nothing() {
         )
     };
     let told: Vec<Reason> = reasons(&record, None, None);
-    assert_eq!(told.iter().filter(|it| ceil(it)).count(), 1, "{told:?}");
-    let floor = |it: &Reason| {
+    assert_eq!(
+        told.iter().filter(|reason| ceil(reason)).count(),
+        1,
+        "{told:?}"
+    );
+    let floor = |reason: &Reason| {
         matches!(
-            it,
+            reason,
             Reason::FloorUnit {
                 floor: 5,
                 holders: 1,
@@ -272,7 +280,11 @@ fn nodes_at_their_ceiling_stay_there_if_that_copies_nothing() {
             }
         )
     };
-    assert_eq!(told.iter().filter(|it| floor(it)).count(), 2, "{told:?}");
+    assert_eq!(
+        told.iter().filter(|reason| floor(reason)).count(),
+        2,
+        "{told:?}"
+    );
 }
 
 #[test]
@@ -284,7 +296,7 @@ fn a_lost_primary_is_replaced_and_the_others_stay() {
         .unwrap();
     let record = record(9, 2, &nodes, current);
     let told = reasons(&record, Some(led), None);
-    let orphaned = |it: &Reason| matches!(it, Reason::OrphanedPrimary { old: Some(old), in_sync: true, .. } if *old == "a");
+    let orphaned = |reason: &Reason| matches!(reason, Reason::OrphanedPrimary { old: Some(old), in_sync: true, .. } if *old == "a");
     assert!(told.iter().any(orphaned), "{told:?}");
     let told = reasons(&record, None, Some("a"));
     assert!(told.contains(&Reason::AwaitsReturn { node: id("a") }));
@@ -304,13 +316,13 @@ fn only_the_copies_that_a_node_keeps_wait_for_its_return() {
     let mut seen = Vec::new();
     for partition in 0..16 {
         let answer = record.explain(Some(PartitionId(partition)), None).unwrap();
-        let of_a = answer.placed.iter().find(|it| it.node == id("a"));
+        let of_a = answer.placed.iter().find(|placed| placed.node == id("a"));
         let Some(copy) = of_a else { continue };
         let waits = Reason::AwaitsReturn { node: id("a") };
         let is_kept = copy.outcome == Outcome::Kept;
         assert_eq!(copy.reasons.contains(&waits), is_kept, "{copy:?}");
         // What a plan would do is not told as if it had happened.
-        let moves = |it: &Placed| it.outcome != Outcome::Kept;
+        let moves = |placed: &Placed| placed.outcome != Outcome::Kept;
         let is_warned = answer
             .to_string()
             .contains("The following has not happened.");
@@ -333,7 +345,7 @@ fn shares_are_those_without_outages_and_pauses() {
     assert_eq!(record.placement.moves, 0);
     for (node, before) in [("a", 10..12), ("d", 0..1)] {
         let told = reasons(&record, None, Some(node));
-        let share = told.iter().find_map(|it| match it {
+        let share = told.iter().find_map(|reason| match reason {
             Reason::Share {
                 before,
                 floor,
@@ -347,7 +359,7 @@ fn shares_are_those_without_outages_and_pauses() {
         assert_eq!((floor, ceil), (8, 8), "{told:?}");
     }
     let preview = record.preview().unwrap();
-    assert!(preview.nodes.iter().all(|it| it.replicas_ceil == 8));
+    assert!(preview.nodes.iter().all(|node| node.replicas_ceil == 8));
 }
 
 #[test]
@@ -371,7 +383,12 @@ fn a_preview_counts_the_changes_and_has_an_id_that_can_be_parsed() {
     let preview = record.preview().unwrap();
     assert_eq!((preview.moves, preview.minimum), (8, Some(8)));
     assert_eq!(preview.transfers.len(), 8);
-    assert!(preview.transfers.iter().all(|it| it.to == Some(id("d"))));
+    assert!(
+        preview
+            .transfers
+            .iter()
+            .all(|transfer| transfer.to == Some(id("d")))
+    );
     assert_eq!(
         preview.primary_changes.len(),
         record.placement.primary_changes as usize

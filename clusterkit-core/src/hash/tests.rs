@@ -220,28 +220,41 @@ fn the_conformance_suite_accepts_good_hashers_and_names_the_fault_of_bad_ones() 
         check_hasher(&hasher, 64, keys(2_048)).map_err(|error| error.to_string())
     };
     assert_eq!(check(|_| {}), Ok(()));
-    let wide = check(|it| (it.hash, it.reduction) = (xxh3_64, Reduction::MultiplyShift));
+    let wide =
+        check(|hasher| (hasher.hash, hasher.reduction) = (xxh3_64, Reduction::MultiplyShift));
     assert_eq!(wide, Ok(()));
 
     let fails = |change, expected: &str| {
         let error = check(change).unwrap_err();
         assert!(error.contains(expected), "{error}");
     };
-    fails(|it| it.name = "", "key_hasher.name is empty");
-    fails(|it| it.name = "a:b", "must be 1 to 64 ASCII letters");
-    fails(|it| it.name = "x".repeat(65).leak(), "must be 1 to 64");
-    fails(|it| it.name = "md5", "the built-in algorithms");
+    fails(|hasher| hasher.name = "", "key_hasher.name is empty");
     fails(
-        |it| it.hash = |_| CALLS.fetch_add(1, Ordering::Relaxed),
+        |hasher| hasher.name = "a:b",
+        "must be 1 to 64 ASCII letters",
+    );
+    fails(
+        |hasher| hasher.name = "x".repeat(65).leak(),
+        "must be 1 to 64",
+    );
+    fails(|hasher| hasher.name = "md5", "the built-in algorithms");
+    fails(
+        |hasher| hasher.hash = |_| CALLS.fetch_add(1, Ordering::Relaxed),
         "as in an earlier call",
     );
-    fails(|it| it.partition = Some(|count| count), "must be below 1");
+    fails(
+        |hasher| hasher.partition = Some(|count| count),
+        "must be below 1",
+    );
     // Multiply-shift uses the upper bits, and modulo the lower ones.
     fails(
-        |it| it.reduction = Reduction::MultiplyShift,
+        |hasher| hasher.reduction = Reduction::MultiplyShift,
         "partition 0 is `2048`, must be 1 to 96",
     );
-    fails(|it| it.hash = |key| xxh3_64(key) << 1, "partition 1 is `0`");
+    fails(
+        |hasher| hasher.hash = |key| xxh3_64(key) << 1,
+        "partition 1 is `0`",
+    );
     let few = check_hasher(&FNV, 64, keys(100)).unwrap_err();
     assert_eq!(few.limit, "at least 2048 for 64 partitions");
 }

@@ -148,7 +148,10 @@ impl Era {
             return known.released;
         }
         let until = self.first_over(now, wait);
-        let live = self.holders.values().filter(|it| now < it.last + wait);
+        let live = self
+            .holders
+            .values()
+            .filter(|holder| now < holder.last + wait);
         let (mut released, mut holders) = (Epoch(u64::MAX), 0);
         for holder in live {
             if holder.released < released {
@@ -493,7 +496,10 @@ impl LeaseTable {
         if now < era.since + self.predecessors_wait() {
             return Epoch(0);
         }
-        let live = era.holders.values().filter(|it| now < it.last + wait);
+        let live = era
+            .holders
+            .values()
+            .filter(|holder| now < holder.last + wait);
         let released = live.map(|holder| holder.released);
         released.fold(era.applied, Epoch::min)
     }
@@ -593,9 +599,12 @@ impl LeaseTable {
         let Some(era) = &self.era else {
             return Vec::new();
         };
-        let waiting = era.marking_down.iter().filter(|(_, it)| !it.marked);
+        let waiting = era
+            .marking_down
+            .iter()
+            .filter(|(_, marking_down)| !marking_down.marked);
         let wait = self.timing.wait();
-        let overdue = waiting.filter(|(_, it)| it.proposed_at + wait <= now);
+        let overdue = waiting.filter(|(_, marking_down)| marking_down.proposed_at + wait <= now);
         overdue.map(|(&node, _)| node).collect()
     }
 

@@ -118,7 +118,7 @@ impl LoadBook {
         for (node, report) in reports {
             let mut rates = Counts::default();
             let known = report.partitions.iter();
-            for (id, counts) in known.filter(|it| state.partition(it.0).is_some()) {
+            for (id, counts) in known.filter(|entry| state.partition(entry.0).is_some()) {
                 let rate = counts.scaled(1_000_000, report.interval_ms);
                 partitions.entry(*id).or_default().add(&rate);
                 rates.add(&rate);
@@ -142,9 +142,14 @@ impl LoadBook {
             nodes.insert(node, sample);
         }
         // A missing report is a gap, not a zero.
-        for &(id, rate) in self.samples.back().iter().flat_map(|it| &it.partitions) {
-            let primary = state.partition(id).and_then(|it| it.primary);
-            if primary.is_none_or(|it| !nodes.contains_key(&it)) {
+        for &(id, rate) in self
+            .samples
+            .back()
+            .iter()
+            .flat_map(|sample| &sample.partitions)
+        {
+            let primary = state.partition(id).and_then(|partition| partition.primary);
+            if primary.is_none_or(|primary| !nodes.contains_key(&primary)) {
                 partitions.insert(id, rate);
             }
         }
@@ -182,9 +187,9 @@ impl LoadBook {
             }
             (None, was_full) => was_full && !newest.nodes.contains_key(node),
         };
-        let members = || state.nodes().map(|it| it.raft_id);
+        let members = || state.nodes().map(|node| node.raft_id);
         let nodes: Vec<RaftId> = members().filter(is_full).collect();
-        let before = members().filter(|it| state.is_nearly_full(*it));
+        let before = members().filter(|node| state.is_nearly_full(*node));
         (!before.eq(nodes.iter().copied())).then_some(Command::SetNearlyFull { nodes, at })
     }
 

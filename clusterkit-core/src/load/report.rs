@@ -115,7 +115,7 @@ impl Latencies {
         let all = self
             .0
             .values()
-            .fold(0, |sum: u64, it| sum.saturating_add(*it));
+            .fold(0, |sum: u64, count| sum.saturating_add(*count));
         let mut left = all.saturating_mul(permille).div_ceil(1_000);
         let (&bucket, _) = self.0.iter().find(|&(_, &count)| {
             left = left.saturating_sub(count);

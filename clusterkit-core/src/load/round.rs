@@ -106,7 +106,7 @@ impl Round {
     ) -> Self {
         let mut balancer = Balancer::new(state, book, at);
         let before = balancer.loads();
-        steps.iter().for_each(|it| balancer.take(*it));
+        steps.iter().for_each(|step| balancer.take(*step));
         balancer.finish(&before, None, |_| Obstacle::Resting)
     }
 
@@ -150,8 +150,10 @@ impl<'a> Balancer<'a> {
         let rest = book.interval * REST_SAMPLES;
         let recent = state
             .load_steps()
-            .filter(|it| at.saturating_since(it.at) < rest);
-        let resting = recent.map(|it| it.step.partition).chain(state.pinned(at));
+            .filter(|taken| at.saturating_since(taken.at) < rest);
+        let resting = recent
+            .map(|taken| taken.step.partition)
+            .chain(state.pinned(at));
         let threshold = u64::from(state.balancing().threshold_percent);
         let budget = HANDOVERS_PER_ROUND;
         planted!(BalancerIgnoresBudget => let budget = u32::MAX);
@@ -182,7 +184,10 @@ impl<'a> Balancer<'a> {
             (state.live_slow_node().is_some(), Obstacle::SlowNode),
             (is_idle, Obstacle::Idle),
         ];
-        let blocked = blocked.into_iter().find(|it| it.0).map(|it| it.1);
+        let blocked = blocked
+            .into_iter()
+            .find(|check| check.0)
+            .map(|check| check.1);
         if may_swap && !matches!(blocked, Some(Obstacle::Protected | Obstacle::Plan)) {
             self.swap_for_disks();
         }
@@ -199,8 +204,10 @@ impl<'a> Balancer<'a> {
         let mut round = self.finish(&before, waits, obstacle);
         let goes_on = shedding
             .iter()
-            .filter(|it| self.is_above(**it, self.marks.1));
-        round.shedding = goes_on.map(|it| self.table.nodes[*it].id).collect_tree();
+            .filter(|node| self.is_above(**node, self.marks.1));
+        round.shedding = goes_on
+            .map(|node| self.table.nodes[*node].id)
+            .collect_tree();
         round
     }
 
@@ -213,27 +220,27 @@ impl<'a> Balancer<'a> {
                 scaled(self.table.level(*node), hot, 1_000),
             );
             let goes_on = self.book.shedding.contains(&holder.id) && self.is_above(*node, warm);
-            goes_on || holder.load.samples.iter().all(|it| *it > limit)
+            goes_on || holder.load.samples.iter().all(|load| *load > limit)
         };
         let shedding: BTreeSet<usize> = self.members().filter(sheds).collect_tree();
         let mut open = shedding.clone();
         while let Some(from) = self.busiest(open.iter().copied()) {
-            let best = self.best_handover(from, |it, _| !self.resting.contains(&it));
+            let best = self.best_handover(from, |partition, _| !self.resting.contains(&partition));
             match best.filter(|_| self.is_above(from, warm)) {
                 Some((_, partition, to)) => self.hand_over(partition, from, to),
                 None => drop(open.remove(&from)),
             }
         }
         for to in self.members().collect::<Vec<_>>() {
-            let is_cold = |it: &Self| {
-                let limit = scaled(it.table.level(to), COLD, 1_000);
-                mostly(|sample| it.table.nodes[to].load.samples[sample] < limit)
+            let is_cold = |balancer: &Self| {
+                let limit = scaled(balancer.table.level(to), COLD, 1_000);
+                mostly(|sample| balancer.table.nodes[to].load.samples[sample] < limit)
             };
             while is_cold(self) {
-                let fits = |it, node| node == to && !self.resting.contains(&it);
+                let fits = |partition, node| node == to && !self.resting.contains(&partition);
                 let offers = self
                     .members()
-                    .filter_map(|it| Some((self.best_handover(it, fits)?, it)));
+                    .filter_map(|from| Some((self.best_handover(from, fits)?, from)));
                 let Some(((_, partition, _), from)) = offers.max() else {
                     break;
                 };
@@ -241,7 +248,7 @@ impl<'a> Balancer<'a> {
             }
         }
         let mut open = shedding.clone();
-        open.retain(|it| may_swap && self.budget[*it] > 0 && self.is_above(*it, hot));
+        open.retain(|node| may_swap && self.budget[*node] > 0 && self.is_above(*node, hot));
         while let Some(from) = self.busiest(open.iter().copied()) {
             self.swap_for_load(from);
             open.remove(&from);
@@ -251,7 +258,7 @@ impl<'a> Balancer<'a> {
 
     /// Returns the nodes that take part: they may be primary, and have reported in every sample.
     pub(super) fn members(&self) -> impl Iterator<Item = usize> + '_ {
-        (0..self.table.nodes.len()).filter(|it| self.takes_part(*it))
+        (0..self.table.nodes.len()).filter(|node| self.takes_part(*node))
     }
 
     fn takes_part(&self, node: usize) -> bool {
@@ -268,7 +275,7 @@ impl<'a> Balancer<'a> {
     }
 
     fn busiest(&self, nodes: impl Iterator<Item = usize>) -> Option<usize> {
-        nodes.max_by_key(|it| (self.busyness(*it), Reverse(*it)))
+        nodes.max_by_key(|node| (self.busyness(*node), Reverse(*node)))
     }
 
     fn is_above(&self, node: usize, mark: u64) -> bool {
@@ -299,12 +306,14 @@ impl<'a> Balancer<'a> {
     fn successors(&self, partition: PartitionId) -> impl Iterator<Item = usize> + '_ {
         let record = self.state.partition(partition);
         let is_stable = self.state.handover(partition).is_none();
-        let record = record.filter(|it| is_stable && it.stage == Stage::Stable);
-        let replicas = record
-            .into_iter()
-            .flat_map(|it| it.in_sync().filter(|node| it.primary != Some(*node)));
-        let replicas = replicas.filter_map(|it| self.table.position(it));
-        replicas.filter(|it| self.takes_part(*it))
+        let record = record.filter(|record| is_stable && record.stage == Stage::Stable);
+        let replicas = record.into_iter().flat_map(|record| {
+            record
+                .in_sync()
+                .filter(|node| record.primary != Some(*node))
+        });
+        let replicas = replicas.filter_map(|node| self.table.position(node));
+        replicas.filter(|node| self.takes_part(*node))
     }
 
     /// Returns the gain, the partition and the receiver of the best handover from `from` that `fits`.
@@ -317,12 +326,13 @@ impl<'a> Balancer<'a> {
             .primaries
             .iter()
             .filter(|_| self.budget[from] > 0);
-        let pairs = primaries.flat_map(|&it| self.successors(it).map(move |to| (it, to)));
-        let pairs = pairs.filter(|&(it, to)| self.budget[to] > 0 && fits(it, to));
-        let gain = |(it, to): (PartitionId, usize)| {
+        let pairs = primaries
+            .flat_map(|&partition| self.successors(partition).map(move |to| (partition, to)));
+        let pairs = pairs.filter(|&(partition, to)| self.budget[to] > 0 && fits(partition, to));
+        let gain = |(partition, to): (PartitionId, usize)| {
             Some((
-                self.gain(&self.table.partitions[it.index()], 100, from, to)?,
-                it,
+                self.gain(&self.table.partitions[partition.index()], 100, from, to)?,
+                partition,
                 to,
             ))
         };
@@ -357,7 +367,10 @@ impl<'a> Balancer<'a> {
 
     /// Returns the load that leaves `node` with its replica of `partition`.
     pub(super) fn moved_with(&self, partition: PartitionId, node: usize) -> Series {
-        let primary = self.state.partition(partition).and_then(|it| it.primary);
+        let primary = self
+            .state
+            .partition(partition)
+            .and_then(|record| record.primary);
         match primary == Some(self.table.nodes[node].id) {
             true => self.table.partitions[partition.index()],
             false => Series::default(),
@@ -370,7 +383,7 @@ impl<'a> Balancer<'a> {
             .position(step.from)
             .zip(self.table.position(step.to));
         let leads =
-            |it: &(usize, usize)| self.table.nodes[it.0].primaries.contains(&step.partition);
+            |pair: &(usize, usize)| self.table.nodes[pair.0].primaries.contains(&step.partition);
         if let Some((from, to)) = nodes.filter(leads) {
             self.table.hand_over(step.partition, from, to);
         }
@@ -383,9 +396,9 @@ impl<'a> Balancer<'a> {
         let has_successor = holder
             .primaries
             .iter()
-            .any(|it| self.successors(*it).next().is_some());
+            .any(|partition| self.successors(*partition).next().is_some());
         let partitions_min = PARTITIONS_PER_NODE_MIN * self.members().count();
-        let sheds = |it: &LoadStep| it.from == holder.id && it.figures[0] > 0;
+        let sheds = |step: &LoadStep| step.from == holder.id && step.figures[0] > 0;
         let is_hot = u64::from(permille(holder.load.mean, self.table.level(node))) > self.marks.0;
         match () {
             () if !holder.is_measured => Obstacle::FewSamples,
@@ -402,7 +415,7 @@ impl<'a> Balancer<'a> {
 
     fn loads(&self) -> Vec<u32> {
         (0..self.table.nodes.len())
-            .map(|it| self.table.load(it))
+            .map(|node| self.table.load(node))
             .collect()
     }
 
@@ -432,5 +445,8 @@ impl<'a> Balancer<'a> {
 
 /// Returns whether `holds` is true in all samples but one.
 fn mostly(holds: impl Fn(usize) -> bool) -> bool {
-    (0..WINDOW).filter(|it| !holds(*it)).nth(1).is_none()
+    (0..WINDOW)
+        .filter(|sample| !holds(*sample))
+        .nth(1)
+        .is_none()
 }

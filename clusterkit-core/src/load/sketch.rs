@@ -53,7 +53,7 @@ impl Sketch {
     /// Counts `key` so many times.
     pub fn add(&mut self, partition: PartitionId, key: &[u8], count: u64) {
         let id = xxh3_64_with_seed(key, self.seed);
-        if let Some(known) = self.counters.iter_mut().find(|it| it.id == id) {
+        if let Some(known) = self.counters.iter_mut().find(|counter| counter.id == id) {
             known.count += count;
             return;
         }
@@ -67,25 +67,25 @@ impl Sketch {
         };
         if self.counters.len() < COUNTERS {
             self.counters.push(counter(0));
-        } else if let Some(least) = self.counters.iter_mut().min_by_key(|it| it.count) {
+        } else if let Some(least) = self.counters.iter_mut().min_by_key(|counter| counter.count) {
             *least = counter(least.count);
         }
     }
 
     /// Returns the hottest keys, and halves all counts so that old requests fade.
     pub fn report(&mut self) -> Vec<HotKey> {
-        let all = self.counters.iter().map(|it| it.count).sum();
-        let hot = self.counters.iter().map(|it| HotKey {
-            id: it.id,
-            partition: it.partition,
-            share: permille(it.count - it.inherited, all),
+        let all = self.counters.iter().map(|counter| counter.count).sum();
+        let hot = self.counters.iter().map(|counter| HotKey {
+            id: counter.id,
+            partition: counter.partition,
+            share: permille(counter.count - counter.inherited, all),
         });
-        let mut hot: Vec<HotKey> = hot.filter(|it| it.share >= SHARE_MIN).collect();
-        hot.order_by_key(|it| core::cmp::Reverse(it.share));
+        let mut hot: Vec<HotKey> = hot.filter(|key| key.share >= SHARE_MIN).collect();
+        hot.order_by_key(|key| core::cmp::Reverse(key.share));
         hot.truncate(REPORTED);
-        self.counters.retain_mut(|it| {
-            (it.count, it.inherited) = (it.count / 2, it.inherited / 2);
-            it.count > 0
+        self.counters.retain_mut(|counter| {
+            (counter.count, counter.inherited) = (counter.count / 2, counter.inherited / 2);
+            counter.count > 0
         });
         hot
     }
@@ -93,7 +93,7 @@ impl Sketch {
     /// Returns the start of the key with this `id`, if it is kept.
     #[must_use]
     pub fn name(&self, id: u64) -> Option<&[u8]> {
-        let found = self.counters.iter().find(|it| it.id == id)?;
+        let found = self.counters.iter().find(|counter| counter.id == id)?;
         self.keeps_names.then_some(&found.name)
     }
 }

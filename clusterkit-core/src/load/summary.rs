@@ -92,7 +92,7 @@ impl Summary {
         let table = Table::new(state, book, ROUND_SAMPLES, at);
         let samples = || book.samples.iter().rev().take(ROUND_SAMPLES);
         let mut sums = BTreeMap::<PartitionId, Counts>::new();
-        for (id, rates) in samples().flat_map(|it| &it.partitions) {
+        for (id, rates) in samples().flat_map(|sample| &sample.partitions) {
             sums.entry(*id).or_default().add(rates);
         }
         let (count, measure) = (samples().len() as u64, state.balancing().measure);
@@ -106,16 +106,20 @@ impl Summary {
             }
         };
         let mut partitions: Vec<_> = state.partitions_by_id().map(partition).collect();
-        partitions.order_by_key(|it| Reverse((it.share, it.rates.served())));
+        partitions.order_by_key(|partition| Reverse((partition.share, partition.rates.served())));
 
         let mut keys = Vec::new();
-        let newest = book.samples.back().into_iter().flat_map(|it| &it.nodes);
-        let all = newest.clone().map(|it| load(&it.1.rates)).sum();
+        let newest = book
+            .samples
+            .back()
+            .into_iter()
+            .flat_map(|sample| &sample.nodes);
+        let all = newest.clone().map(|entry| load(&entry.1.rates)).sum();
         for (&node, sample) in newest {
-            let is_here = |it: &&HotKey| {
+            let is_here = |key: &&HotKey| {
                 state
-                    .partition(it.partition)
-                    .is_some_and(|it| it.primary == Some(node))
+                    .partition(key.partition)
+                    .is_some_and(|partition| partition.primary == Some(node))
             };
             keys.extend(sample.keys.iter().filter(is_here).map(|&key| KeyLoad {
                 key,
@@ -123,8 +127,8 @@ impl Summary {
                 share: permille(scaled(load(&sample.rates), key.share.into(), 1_000), all),
             }));
         }
-        keys.retain(|it| it.share > 0);
-        keys.order_by_key(|it| Reverse(it.share));
+        keys.retain(|key| key.share > 0);
+        keys.order_by_key(|key| Reverse(key.share));
 
         let limit = state.balancing().hot_limit();
         let obstacle = |node: usize| {
@@ -132,13 +136,19 @@ impl Summary {
             if table.load(node) <= limit || table.rate < RATE_MIN {
                 return None;
             }
-            let mean = |it: &PartitionId| table.partitions[it.index()].mean;
+            let mean = |partition: &PartitionId| table.partitions[partition.index()].mean;
             let hottest = holder.primaries.iter().copied().max_by_key(mean);
-            let Some(hottest) = hottest.filter(|it| table.of_share(node, mean(it)) > limit) else {
+            let Some(hottest) =
+                hottest.filter(|partition| table.of_share(node, mean(partition)) > limit)
+            else {
                 return Some(round.nodes.get(&holder.id)?.obstacle);
             };
-            let key = keys.iter().find(|it| it.key.partition == hottest);
-            let key = key.map_or(0, |it| scaled(holder.load.mean, it.key.share.into(), 1_000));
+            let key = keys
+                .iter()
+                .find(|key_load| key_load.key.partition == hottest);
+            let key = key.map_or(0, |key_load| {
+                scaled(holder.load.mean, key_load.key.share.into(), 1_000)
+            });
             Some(match table.of_share(node, key) > limit {
                 true => Obstacle::HotKey(hottest),
                 false => Obstacle::HotPartition(hottest),
@@ -148,7 +158,7 @@ impl Summary {
         let mut nodes = Vec::new();
         for (index, holder) in table.nodes.iter().enumerate() {
             let own: Vec<_> = samples()
-                .filter_map(|it| it.nodes.get(&holder.id))
+                .filter_map(|sample| sample.nodes.get(&holder.id))
                 .collect();
             let (mut rates, mut latencies) = (Counts::default(), Latencies::default());
             for sample in &own {
@@ -164,8 +174,8 @@ impl Summary {
                 primaries: holder.primaries.len(),
                 rates: (!own.is_empty()).then_some(rates),
                 latencies,
-                bytes: own.first().and_then(|it| it.bytes),
-                capacity: book.disks.get(&holder.id).map(|it| it.1),
+                bytes: own.first().and_then(|sample| sample.bytes),
+                capacity: book.disks.get(&holder.id).map(|disk| disk.1),
                 obstacle: obstacle(index),
             });
         }

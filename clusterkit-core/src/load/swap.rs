@@ -40,30 +40,37 @@ pub(super) fn keeps_spread(
 ) -> bool {
     let domain = state.failure_domains();
     let zone = |node| state.node(node).map(|node| domain(node));
-    let others = || partition.members().filter(|it| *it != from);
-    let neighbours = |node| others().filter(|it| zone(*it) == zone(node)).count();
+    let others = || partition.members().filter(|member| *member != from);
+    let neighbours = |node| others().filter(|other| zone(*other) == zone(node)).count();
     neighbours(to) <= neighbours(from)
 }
 
 impl Balancer<'_> {
     /// Lets each node whose disk fills up swap its largest replica for the smallest one of the emptiest node.
     pub(super) fn swap_for_disks(&mut self) {
-        let fill = |it: &Self, node: usize| it.book.fill(it.table.nodes[node].id, 0);
-        let known = self.members().filter_map(|it| Some((fill(self, it)?, it)));
+        let fill =
+            |balancer: &Self, node: usize| balancer.book.fill(balancer.table.nodes[node].id, 0);
+        let known = self
+            .members()
+            .filter_map(|node| Some((fill(self, node)?, node)));
         let mut nodes: Vec<(u32, usize)> = known.collect();
         nodes.order();
-        for &(before, from) in nodes.iter().rev().take_while(|it| it.0 > FILL_HIGH) {
-            let size = |it: PartitionId| self.book.size(it).unwrap_or(0);
+        for &(before, from) in nodes.iter().rev().take_while(|entry| entry.0 > FILL_HIGH) {
+            let size = |partition: PartitionId| self.book.size(partition).unwrap_or(0);
             let mut largest = self.movable(from);
-            largest.order_by_key(|it| Reverse(size(*it)));
-            let others = || nodes.iter().filter(|it| !self.swapped.contains(&it.1));
+            largest.order_by_key(|partition| Reverse(size(*partition)));
+            let others = || {
+                nodes
+                    .iter()
+                    .filter(|entry| !self.swapped.contains(&entry.1))
+            };
             let pairs = largest.iter().take(TRIES);
             let mut pairs =
                 pairs.flat_map(|heavy| others().take(TRIES).map(move |to| (*heavy, *to)));
             let found = pairs.find_map(|(heavy, (other, to))| {
                 let light = self
                     .counterparts(heavy, from, to)
-                    .min_by_key(|it| size(*it))?;
+                    .min_by_key(|partition| size(*partition))?;
                 let helps = size(heavy) > 2 * size(light) && self.has_room(heavy, light, from, to);
                 helps.then_some((heavy, light, to, other))
             });
@@ -72,7 +79,7 @@ impl Balancer<'_> {
             };
             let step = |partition, from, to, (source, target)| {
                 let mut step = self.step_for_load(partition, from, to, true);
-                let capacity = self.book.disks.get(&step.from).map_or(0, |it| it.1);
+                let capacity = self.book.disks.get(&step.from).map_or(0, |disk| disk.1);
                 step.figures = [permille(size(partition), capacity), source, target];
                 step.cause = StepCause::Disk;
                 step
@@ -88,17 +95,22 @@ impl Balancer<'_> {
     /// Takes the swap that lowers the load of `from` best.
     pub(super) fn swap_for_load(&mut self, from: usize) {
         let mut hottest = self.movable(from);
-        hottest.sort_by_cached_key(|it| Reverse(self.moved_with(*it, from).mean));
+        hottest.sort_by_cached_key(|partition| Reverse(self.moved_with(*partition, from).mean));
         let mut others: Vec<usize> = self
             .members()
-            .filter(|it| !self.swapped.contains(it))
+            .filter(|node| !self.swapped.contains(node))
             .collect();
-        others.sort_by_cached_key(|it| self.busyness(*it));
+        others.sort_by_cached_key(|node| self.busyness(*node));
         let (mut best, mut lacks_room) = (None, false);
         for &heavy in hottest.iter().take(TRIES) {
             let load = self.moved_with(heavy, from);
             for &to in others.iter().take(TRIES) {
-                let cost = |it: &PartitionId| (self.moved_with(*it, to).mean, self.book.size(*it));
+                let cost = |partition: &PartitionId| {
+                    (
+                        self.moved_with(*partition, to).mean,
+                        self.book.size(*partition),
+                    )
+                };
                 let Some(light) = self.counterparts(heavy, from, to).min_by_key(cost) else {
                     continue;
                 };
@@ -110,14 +122,14 @@ impl Balancer<'_> {
                     self.relative(from, net.mean) >= LOAD_MIN && 2 * net.mean >= load.mean;
                 match self.gain(&net, MARGIN, from, to).filter(|_| is_large) {
                     Some(_) if !self.has_room(heavy, light, from, to) => lacks_room = true,
-                    gain => best = best.max(gain.map(|it| (it, heavy, light, to))),
+                    gain => best = best.max(gain.map(|gain| (gain, heavy, light, to))),
                 }
             }
         }
         if let Some((_, heavy, light, to)) = best {
             let steps = [(heavy, from, to), (light, to, from)];
             self.swap(
-                steps.map(|it| self.step_for_load(it.0, it.1, it.2, true)),
+                steps.map(|step| self.step_for_load(step.0, step.1, step.2, true)),
                 from,
                 to,
             );
@@ -129,7 +141,7 @@ impl Balancer<'_> {
     fn swap(&mut self, steps: [LoadStep; 2], from: usize, to: usize) {
         self.swapped.extend([from, to]);
         planted!(SwapIsOneWay => return self.take(steps[0]));
-        steps.into_iter().for_each(|it| self.take(it));
+        steps.into_iter().for_each(|step| self.take(step));
     }
 
     /// Returns the partitions whose replica on `node` may be swapped.
@@ -144,7 +156,7 @@ impl Balancer<'_> {
                 && !self.swapped.contains(&node)
         };
         let movable = self.state.partitions_by_id().filter(is_movable);
-        movable.map(|it| it.0).collect()
+        movable.map(|entry| entry.0).collect()
     }
 
     /// Returns the replicas of `to` that it may give to `from` in exchange for `heavy`.
@@ -157,13 +169,15 @@ impl Balancer<'_> {
         let fits = move |partition, from: usize, to: usize| {
             let (from, to) = (self.table.nodes[from].id, self.table.nodes[to].id);
             let record = self.state.partition(partition);
-            record.is_some_and(|it| !it.is_member(to) && keeps_spread(self.state, it, from, to))
+            record.is_some_and(|record| {
+                !record.is_member(to) && keeps_spread(self.state, record, from, to)
+            })
         };
         let offered = fits(heavy, from, to).then(|| self.movable(to));
         offered
             .into_iter()
             .flatten()
-            .filter(move |it| fits(*it, to, from))
+            .filter(move |partition| fits(*partition, to, from))
     }
 
     /// Returns whether both nodes have room for the swap. An unknown size is not zero, unless no node reports sizes.
@@ -185,7 +199,7 @@ impl Balancer<'_> {
     /// Returns whether a plan would move more replicas after the steps than before, as that of a ring does.
     pub(super) fn is_undone_by(&self, strategy: &dyn PlacementStrategy, at: UnixMillis) -> bool {
         planted!(SwapIsOneWay => return false);
-        let has_swaps = self.steps.iter().any(|it| it.is_copy);
+        let has_swaps = self.steps.iter().any(|step| step.is_copy);
         let request = has_swaps.then(|| plan_request(self.state, 0, at)).flatten();
         let Some(mut request) = request else {
             return has_swaps;
@@ -197,9 +211,13 @@ impl Balancer<'_> {
             let step = self
                 .steps
                 .iter()
-                .find(|it| it.is_copy && it.partition.index() == index);
-            let moved = step.and_then(|it| position(it.from).zip(position(it.to)));
-            let node = |&node: &u16| moved.filter(|it| it.0 == node).map_or(node, |it| it.1);
+                .find(|step| step.is_copy && step.partition.index() == index);
+            let moved = step.and_then(|step| position(step.from).zip(position(step.to)));
+            let node = |&node: &u16| {
+                moved
+                    .filter(|pair| pair.0 == node)
+                    .map_or(node, |pair| pair.1)
+            };
             rows.push(&row.iter().map(node).collect::<Vec<_>>());
         }
         request.input.current = rows;

@@ -75,15 +75,15 @@ impl Table {
             id,
             load: Series::default(),
             weight: u64::from(weight) << (RELUCTANCE_MAX - state.primary_share_halvings(id, at)),
-            is_measured: samples().all(|it| it.nodes.contains_key(&id)),
+            is_measured: samples().all(|sample| sample.nodes.contains_key(&id)),
             primaries: Vec::new(),
         };
         let best_rank = state.best_zone_rank(at);
-        let nodes = state.nodes().map(|it| {
-            let is_fit = it.takes_data()
-                && state.may_be_primary(it.raft_id)
-                && state.zone_rank(it.raft_id, at) <= best_rank;
-            holder(it.raft_id, if is_fit { it.weight } else { 0 })
+        let nodes = state.nodes().map(|node| {
+            let is_fit = node.takes_data()
+                && state.may_be_primary(node.raft_id)
+                && state.zone_rank(node.raft_id, at) <= best_rank;
+            holder(node.raft_id, if is_fit { node.weight } else { 0 })
         });
         let mut nodes: Vec<Holder> = nodes.collect();
         let mut partitions = vec![Series::default(); state.partitions().len()];
@@ -93,17 +93,17 @@ impl Table {
                 sample
                     .partitions
                     .iter()
-                    .map(|it| (it.0, it.1.load(measure).0))
+                    .map(|entry| (entry.0, entry.1.load(measure).0))
             };
             let staying = |id| {
                 sample
                     .nodes
                     .get(&id)
-                    .map_or(0, |it| it.rates.load(measure).1)
+                    .map_or(0, |node| node.rates.load(measure).1)
             };
             let sum = moving()
-                .map(|it| it.1)
-                .chain(nodes.iter().map(|it| staying(it.id)));
+                .map(|entry| entry.1)
+                .chain(nodes.iter().map(|node| staying(node.id)));
             let sum: u64 = sum.sum();
             rate += sum / count;
             let set = |series: &mut Series, load: u64| {
@@ -123,12 +123,15 @@ impl Table {
             level: (0, 0),
         };
         for (id, partition) in state.partitions_by_id() {
-            if let Some(node) = partition.primary.and_then(|it| table.position(it)) {
+            if let Some(node) = partition
+                .primary
+                .and_then(|primary| table.position(primary))
+            {
                 table.nodes[node].load.add(&table.partitions[id.index()]);
                 table.nodes[node].primaries.push(id);
             }
         }
-        let sums = |(load, weight), it: &Holder| (load + it.load.mean, weight + it.weight);
+        let sums = |(load, weight), node: &Holder| (load + node.load.mean, weight + node.weight);
         table.total = table.nodes.iter().fold((0, 0), sums);
         table.level = table.level_without_giants();
         table
@@ -136,11 +139,11 @@ impl Table {
 
     fn level_without_giants(&self) -> (u64, u64) {
         let largest_first = |mut values: Vec<u64>| {
-            values.order_by_key(|it| Reverse(*it));
+            values.order_by_key(|value| Reverse(*value));
             values
         };
-        let loads = largest_first(self.partitions.iter().map(|it| it.mean).collect());
-        let weights = largest_first(self.nodes.iter().map(|it| it.weight).collect());
+        let loads = largest_first(self.partitions.iter().map(|series| series.mean).collect());
+        let weights = largest_first(self.nodes.iter().map(|node| node.weight).collect());
         let (mut load, mut weight) = self.total;
         for (hottest, strongest) in loads.into_iter().zip(weights) {
             if strongest == weight || hottest <= scaled(load, strongest, weight) {
@@ -152,7 +155,9 @@ impl Table {
     }
 
     pub(super) fn position(&self, node: RaftId) -> Option<usize> {
-        self.nodes.binary_search_by_key(&node, |it| it.id).ok()
+        self.nodes
+            .binary_search_by_key(&node, |holder| holder.id)
+            .ok()
     }
 
     /// Returns `load` in permille of the share of `node`. A node without a share is compared with the average one.
@@ -179,17 +184,22 @@ impl Table {
     /// Returns the load of the busiest node, in permille of its share.
     pub(super) fn imbalance(&self) -> u32 {
         (0..self.nodes.len())
-            .map(|it| self.load(it))
+            .map(|node| self.load(node))
             .max()
             .unwrap_or(0)
     }
 
     /// Returns the least imbalance that any placement can have: the mean, or the hottest partition.
     pub(super) fn bound(&self) -> u32 {
-        let hottest = self.partitions.iter().map(|it| it.mean).max().unwrap_or(0);
-        let strongest = (0..self.nodes.len()).max_by_key(|it| self.nodes[*it].weight);
+        let hottest = self
+            .partitions
+            .iter()
+            .map(|series| series.mean)
+            .max()
+            .unwrap_or(0);
+        let strongest = (0..self.nodes.len()).max_by_key(|node| self.nodes[*node].weight);
         strongest
-            .map_or(0, |it| self.of_share(it, hottest))
+            .map_or(0, |node| self.of_share(node, hottest))
             .max(1_000)
     }
 
@@ -197,7 +207,9 @@ impl Table {
     pub(super) fn hand_over(&mut self, partition: PartitionId, from: usize, to: usize) {
         let load = &self.partitions[partition.index()];
         self.nodes[from].load.remove(load);
-        self.nodes[from].primaries.retain(|it| *it != partition);
+        self.nodes[from]
+            .primaries
+            .retain(|other| *other != partition);
         self.nodes[to].load.add(load);
         self.nodes[to].primaries.push(partition);
     }

@@ -256,7 +256,7 @@ impl Member {
             _ => Instant::FAR_FUTURE,
         };
         let waiting = self.admissions.open.iter();
-        let due = waiting.filter(|(_, it)| again_at(it) <= time.now);
+        let due = waiting.filter(|(_, candidate)| again_at(candidate) <= time.now);
         for id in due.map(|(id, _)| *id).collect::<Vec<_>>() {
             if let Some(Candidate { request, waits_for }) = self.admissions.open.remove(&id)
                 && let Step::Judgement { until, .. } = waits_for

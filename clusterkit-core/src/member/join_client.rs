@@ -164,7 +164,10 @@ impl JoinClient {
     /// Returns the last response from each address that was tried, and the address that has not responded yet.
     #[must_use]
     pub fn attempts(&self) -> Vec<String> {
-        let open = self.asked.iter().filter(|it| !self.last.contains_key(*it));
+        let open = self
+            .asked
+            .iter()
+            .filter(|address| !self.last.contains_key(*address));
         let open = open.map(|address| format!("{address}: no response yet"));
         let answers = self.last.iter();
         let answers = answers.map(|(address, answer)| format!("{address}: {answer}"));

@@ -406,7 +406,7 @@ impl ClusterSearch {
             }
             return;
         }
-        let known = greeting.knows.iter().find(|it| it.disk == self.me.disk);
+        let known = greeting.knows.iter().find(|peer| peer.disk == self.me.disk);
         let is_older = self.me.raft_id.is_some_and(|me| me.0 < greeting.generation);
         if asked_at.is_some() && known.is_none() && is_older && greeting.cluster == self.cluster {
             self.successor = Some(from.clone());
@@ -414,7 +414,7 @@ impl ClusterSearch {
         if asked_at.is_some() && greeting.disowns && greeting.cluster == self.cluster {
             self.disowned_by = Some(from.clone());
         }
-        if let Some(known) = known.filter(|it| it.incarnation != self.me.incarnation)
+        if let Some(known) = known.filter(|peer| peer.incarnation != self.me.incarnation)
             && (known.incarnation > self.last || known.address != self.me.address)
         {
             self.elsewhere = Some(known.clone());
@@ -437,8 +437,8 @@ impl ClusterSearch {
         );
         if greeting.standing == (SearchState::Member { settled: true }) {
             let members = greeting.knows.iter().take(KNOWN_MAX).chain([from]);
-            let others = members.filter(|it| it.node != self.me.node);
-            let others = others.map(|it| (it.node.clone(), Some(it.disk)));
+            let others = members.filter(|peer| peer.node != self.me.node);
+            let others = others.map(|peer| (peer.node.clone(), Some(peer.disk)));
             self.settled_members.extend(others);
         } else if let Some(disk) = self.settled_members.get_mut(&from.node) {
             disk.take_if(|disk| *disk != from.disk);

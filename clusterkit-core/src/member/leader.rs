@@ -130,7 +130,8 @@ impl Member {
         if self.has_external_log {
             // A sole survivor would otherwise yield to a dead node in every term, before it can mark that node down.
             let is_heard = |node: &RaftId| self.coordinator.has_heard(*node);
-            let is_any_heard = to.is_empty() && self.state.nodes().any(|it| is_heard(&it.raft_id));
+            let is_any_heard =
+                to.is_empty() && self.state.nodes().any(|node| is_heard(&node.raft_id));
             to.retain(is_heard);
             if to.is_empty() && !is_any_heard {
                 return;

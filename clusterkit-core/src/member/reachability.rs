@@ -18,7 +18,7 @@ impl Member {
         }
         // Requests go to the address in the state. After a move, only this leader can announce its new one.
         let known = self.state.node(self.settings.me);
-        if known.is_none_or(|it| it.peer_address() != self.settings.spec.peer_address()) {
+        if known.is_none_or(|node| node.peer_address() != self.settings.spec.peer_address()) {
             return;
         }
         let timeout = self.settings.timing.lease / 2 + self.local_health.grace(now);

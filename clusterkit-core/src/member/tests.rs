@@ -470,13 +470,17 @@ fn a_leader_decides_while_a_placement_is_computed_and_only_in_its_own_term() {
             outputs = node.wait(INTERVAL);
         }
         placing |= places(&outputs);
-        let down = node.state.nodes().filter(|it| !it.status.is_live()).count();
+        let down = node
+            .state
+            .nodes()
+            .filter(|member| !member.status.is_live())
+            .count();
         if placing && down > 0 {
             break;
         }
     }
     assert!(placing, "the first placement was requested");
-    let down = node.state.nodes().filter(|it| !it.status.is_live());
+    let down = node.state.nodes().filter(|member| !member.status.is_live());
     assert!(down.count() > 0, "silent nodes are marked down meanwhile");
     // Another leadership of the same node begins with nothing left to propose.
     let outputs = node.see(me, 3);

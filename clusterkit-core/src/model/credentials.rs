@@ -53,8 +53,11 @@ impl Security {
     /// Returns whether the CA `key` was replaced and no longer issues certificates.
     #[must_use]
     pub fn is_former(&self, key: &KeyId) -> bool {
-        let former = self.authorities.split_last().map_or(&[][..], |it| it.1);
-        self.dropped.contains(key) || former.iter().any(|it| it.key == *key)
+        let former = self
+            .authorities
+            .split_last()
+            .map_or(&[][..], |split| split.1);
+        self.dropped.contains(key) || former.iter().any(|authority| authority.key == *key)
     }
 }
 

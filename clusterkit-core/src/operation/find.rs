@@ -91,7 +91,10 @@ impl Survey<'_> {
             node: node.id.clone(),
             until: operation.deadline,
             left_ms: operation.deadline.0.saturating_sub(self.now.0),
-            outages: self.state.outages(node.raft_id).map_or(0, |it| it.count),
+            outages: self
+                .state
+                .outages(node.raft_id)
+                .map_or(0, |outages| outages.count),
         });
         Some(self.judged(operation))
     }
@@ -175,7 +178,7 @@ impl Survey<'_> {
         for work in Work::ALL {
             let holds = held
                 .iter()
-                .any(|(id, it)| *it == work && plan.targets.contains_key(id));
+                .any(|(id, paused_work)| *paused_work == work && plan.targets.contains_key(id));
             if let Some(pause) = self.state.pause(work).filter(|_| holds) {
                 operation.blockers.push(Blocker::Paused {
                     work,
@@ -387,7 +390,7 @@ impl Survey<'_> {
             if !operation
                 .blockers
                 .iter()
-                .any(|it| matches!(it, Blocker::Paused { .. }))
+                .any(|blocker| matches!(blocker, Blocker::Paused { .. }))
             {
                 operation.blockers.push(Blocker::AwaitsPlan);
             }
@@ -432,7 +435,8 @@ impl Survey<'_> {
             }
         }
         let config = self.state.config();
-        let paused = |it: &Blocker| matches!(it, Blocker::Paused { .. } | Blocker::Protected);
+        let paused =
+            |blocker: &Blocker| matches!(blocker, Blocker::Paused { .. } | Blocker::Protected);
         if waiting > 0 && !operation.blockers.iter().any(paused) {
             operation.blockers.push(Blocker::MoveLimits {
                 waiting,
@@ -510,7 +514,7 @@ impl Survey<'_> {
             .state
             .partitions()
             .iter()
-            .filter(|it| it.involves(node));
+            .filter(|partition| partition.involves(node));
         small(held.count())
     }
 

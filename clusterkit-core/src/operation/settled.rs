@@ -26,9 +26,13 @@ pub fn unsettled(state: &ClusterState) -> Option<String> {
     let takers = takers.count();
     let wanted = (state.config().replication_factor as usize).min(takers);
 
-    let headless = |_, it: &Partition| it.primary.is_none() && !(it.is_unplaced() && takers == 0);
-    let moving = |_, it: &Partition| !it.joining().is_empty() || !it.leaving().is_empty();
-    let short = |_, it: &Partition| it.members().count() < wanted;
+    let headless = |_, partition: &Partition| {
+        partition.primary.is_none() && !(partition.is_unplaced() && takers == 0)
+    };
+    let moving = |_, partition: &Partition| {
+        !partition.joining().is_empty() || !partition.leaving().is_empty()
+    };
+    let short = |_, partition: &Partition| partition.members().count() < wanted;
     let stale = |id, partition: &Partition| {
         let mut behind = partition.behind.iter().map(|behind| behind.node);
         behind.any(|node| state.is_live(node) && state.bypassed_replica(id) != Some(node))
@@ -39,7 +43,7 @@ pub fn unsettled(state: &ClusterState) -> Option<String> {
         .or_else(|| partitions(state, "are under-replicated", short))
         .or_else(|| partitions(state, "have a lagging replica", stale))
         .or_else(|| {
-            let waits = |_, it: &Partition| state.blocking_links(it).next().is_some();
+            let waits = |_, partition: &Partition| state.blocking_links(partition).next().is_some();
             partitions(
                 state,
                 "wait for a replica that their primary cannot reach",
@@ -66,7 +70,7 @@ fn partitions(
 ) -> Option<String> {
     let mut found = state
         .partitions_by_id()
-        .filter(|(id, it)| concerned(*id, it));
+        .filter(|(id, partition)| concerned(*id, partition));
     let (first, _) = found.next()?;
     let count = 1 + found.count();
     Some(format!("{count} partitions {what} (the first is {first})"))

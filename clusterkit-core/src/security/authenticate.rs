@@ -150,7 +150,10 @@ impl Trust<'_> {
 
     fn trusts_ca(&self, authority: &KeyId) -> bool {
         let security = self.state.security();
-        let is_replicated = security.authorities.iter().any(|it| it.key == *authority);
+        let is_replicated = security
+            .authorities
+            .iter()
+            .any(|known| known.key == *authority);
         // The applied state may be older or newer than the CAs cached from the last run.
         is_replicated || self.authorities.contains(authority) && !security.is_former(authority)
     }

@@ -42,7 +42,7 @@ impl Proof {
         let has_key = || {
             state
                 .node_record(member)
-                .is_some_and(|it| it.key == Some(proof.key))
+                .is_some_and(|node| node.key == Some(proof.key))
         };
         proof
             .claim

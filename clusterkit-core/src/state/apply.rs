@@ -459,11 +459,11 @@ fn affected(command: &Command) -> Option<Vec<PartitionId>> {
         // The end of a restore makes the replicas of a slow node spare.
         Command::DeleteData { key, .. } if key == RESTORE_KEY => return None,
         Command::SetData { .. } | Command::DeleteData { .. } => Vec::new(),
-        Command::StartMoves { moves, .. } => moves.iter().map(|it| it.partition).collect(),
-        Command::Admitted { stages, .. } => stages.iter().map(|it| it.0).collect(),
+        Command::StartMoves { moves, .. } => moves.iter().map(|start| start.partition).collect(),
+        Command::Admitted { stages, .. } => stages.iter().map(|stage| stage.0).collect(),
         Command::Synced { stages, .. }
         | Command::Switch { stages, .. }
-        | Command::Released { stages, .. } => stages.iter().map(|it| it.0).collect(),
+        | Command::Released { stages, .. } => stages.iter().map(|stage| stage.0).collect(),
         _ => return None,
     })
 }

@@ -89,7 +89,8 @@ impl Facts<'_> {
                 .count(),
         );
         let mut all = state.partitions().iter();
-        let is_urgent = all.any(|it| it.primary.is_some() && state.is_below_min_in_sync(it));
+        let is_urgent = all
+            .any(|partition| partition.primary.is_some() && state.is_below_min_in_sync(partition));
         if is_protected && !is_urgent {
             return format!(
                 "no replicas are replaced while so many nodes are down (max_down_permille): {}, add nodes, or remove them",

@@ -67,7 +67,7 @@ fn grows(state: &ClusterState) -> bool {
         None => {
             let mut nodes = state
                 .nodes()
-                .filter(|it| it.takes_data() && it.status.is_live());
+                .filter(|node| node.takes_data() && node.status.is_live());
             nodes.any(|node| !state.holds_anything(node.raft_id)) && planned(state).is_some()
         }
     }

@@ -64,7 +64,9 @@ impl Topology {
         if !is_sorted || !known.iter().zip(&self.nodes).all(stays) {
             return None;
         }
-        let count = u16::try_from(nodes.len()).ok().filter(|&it| it < NO_NODE)?;
+        let count = u16::try_from(nodes.len())
+            .ok()
+            .filter(|&count| count < NO_NODE)?;
         let mut next = Self {
             epoch,
             nodes,

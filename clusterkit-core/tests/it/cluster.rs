@@ -306,7 +306,10 @@ impl Cluster {
             );
         }
         let joins = |state: &ClusterState| {
-            let joining = state.partitions().iter().map(|it| it.joining().len());
+            let joining = state
+                .partitions()
+                .iter()
+                .map(|partition| partition.joining().len());
             joining.sum::<usize>()
         };
         // A copy that ended because its node died starts again when the node returns.

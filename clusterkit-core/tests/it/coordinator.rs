@@ -514,7 +514,7 @@ fn the_first_placement_waits_a_limited_time_for_nodes_that_never_join() {
             .state
             .partitions()
             .iter()
-            .all(|it| it.primary.is_some())
+            .all(|partition| partition.primary.is_some())
     );
 }
 
@@ -590,7 +590,7 @@ fn rule_06_the_most_urgent_moves_start_first_and_no_node_exceeds_its_copy_limit(
             .targets
             .keys()
             .map(|&id| world.state.partition(id).unwrap());
-        rows.filter(|it| it.is_member(three) && it.joining().is_empty())
+        rows.filter(|partition| partition.is_member(three) && partition.joining().is_empty())
             .count()
     };
     let others = |world: &Cluster| {
@@ -598,8 +598,10 @@ fn rule_06_the_most_urgent_moves_start_first_and_no_node_exceeds_its_copy_limit(
             .targets
             .keys()
             .map(|&id| world.state.partition(id).unwrap());
-        let moving = rows.filter(|it| !it.joining().is_empty());
-        moving.filter(|it| !it.is_member(three)).count()
+        let moving = rows.filter(|partition| !partition.joining().is_empty());
+        moving
+            .filter(|partition| !partition.is_member(three))
+            .count()
     };
     assert!(world.state.moves_in_flight() > 0);
     let crowded = world.state.moves_in_flight() < 6;

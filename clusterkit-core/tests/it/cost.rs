@@ -250,7 +250,8 @@ fn a_lone_node_with_many_partitions_waits_for_nodes_that_join_soon() {
 #[test]
 fn nodes_are_activated_together_in_one_epoch() {
     let mut world = World::formed(1, 4, 1);
-    let mut nodes = Vec::from_iter((2..=4).map(|it| world.ok(join(spec(it), None)).node.unwrap()));
+    let mut nodes =
+        Vec::from_iter((2..=4).map(|number| world.ok(join(spec(number), None)).node.unwrap()));
     nodes.insert(1, RaftId(99));
     let before = world.state.epoch();
     let applied = world.ok(Command::ActivateAll { nodes, at: AT });

@@ -67,7 +67,12 @@ fn a_move_whose_joining_node_never_answers_is_cancelled_and_retried_at_growing_i
     world.slow = true;
     world.join("node-5");
     world.run(Duration::from_secs(1));
-    let before: Vec<_> = world.state.partitions().iter().map(|it| it.epoch).collect();
+    let before: Vec<_> = world
+        .state
+        .partitions()
+        .iter()
+        .map(|partition| partition.epoch)
+        .collect();
     let moving = of_kind(&world, OperationKind::Migration);
     assert_eq!(moving.len(), 9, "a fair share of 48 copies");
     world.lose(None);
@@ -132,7 +137,7 @@ fn a_cancelled_move_waits_under_a_new_leader_too() {
     world.run(Duration::from_secs(13));
     assert_eq!(world.state.moves_in_flight(), 0);
     let plan = &of_kind(&world, OperationKind::Plan)[0];
-    let waits = |it: &Blocker| matches!(it, Blocker::Retry { times: 1, .. });
+    let waits = |blocker: &Blocker| matches!(blocker, Blocker::Retry { times: 1, .. });
     assert!(plan.blockers.iter().any(waits), "{plan:?}");
     assert_eq!(plan.state, OperationState::Waiting);
     let two = world.state.node_by_id("node-2").unwrap().raft_id;
@@ -165,9 +170,11 @@ fn a_cleanup_without_answers_blocks_no_later_move_and_its_late_answer_is_refused
         "the cleanup waits until its deadline"
     );
     let shown = of_kind(&world, OperationKind::Drain);
-    let waits = |it: &Blocker| matches!(it, Blocker::AwaitsCleanup { .. });
+    let waits = |blocker: &Blocker| matches!(blocker, Blocker::AwaitsCleanup { .. });
     assert!(
-        shown.iter().all(|it| it.blockers.iter().any(waits)),
+        shown
+            .iter()
+            .all(|operation| operation.blockers.iter().any(waits)),
         "{shown:?}"
     );
     let waited = of_kind(&world, OperationKind::Cleanup);
@@ -214,7 +221,7 @@ fn a_drain_shows_its_progress_and_blockers_and_can_be_cancelled() {
     assert!(
         moving
             .iter()
-            .all(|it| matches!(it.blockers[..], [Blocker::CopyUnanswered { .. }]))
+            .all(|operation| matches!(operation.blockers[..], [Blocker::CopyUnanswered { .. }]))
     );
     for _ in 0..6 {
         world.finish(0);
@@ -278,9 +285,9 @@ fn a_cancelled_rebalance_starts_no_more_moves_and_is_not_planned_again() {
         (plan.progress.total, plan.node.as_ref().unwrap().as_str()),
         (19, "node-5")
     );
-    let waits = |it: &Blocker| {
+    let waits = |blocker: &Blocker| {
         matches!(
-            it,
+            blocker,
             Blocker::MoveLimits {
                 waiting: 15,
                 in_flight: 4,
@@ -298,7 +305,7 @@ fn a_cancelled_rebalance_starts_no_more_moves_and_is_not_planned_again() {
         .state
         .partitions()
         .iter()
-        .filter(|it| it.is_member(five));
+        .filter(|partition| partition.is_member(five));
     assert_eq!(held.count(), 4, "the moves under way completed");
 }
 
@@ -374,7 +381,12 @@ fn report_all_but(world: &mut Cluster, done: u64, silent: Option<PartitionId>) {
     let mut open = Vec::new();
     let reported = world.state.partitions_by_id();
     for (id, partition) in reported.filter(|(id, _)| Some(*id) != silent) {
-        open.extend(partition.joining().iter().map(|it| (it.node, id, it.stage)));
+        open.extend(
+            partition
+                .joining()
+                .iter()
+                .map(|joining| (joining.node, id, joining.stage)),
+        );
     }
     for (node, id, stage) in open {
         let progress = CopyProgress::new(done, Some(100), "rows").unwrap();
@@ -398,7 +410,11 @@ fn a_copy_that_advances_is_not_overdue_and_one_that_only_reports_is_cancelled() 
     }
     world.run(Duration::from_millis(100));
     let after = of_kind(&world, OperationKind::Migration);
-    let ids = |them: &[Operation]| them.iter().map(|it| it.id.clone()).collect::<Vec<_>>();
+    let ids = |them: &[Operation]| {
+        them.iter()
+            .map(|operation| operation.id.clone())
+            .collect::<Vec<_>>()
+    };
     assert_eq!(ids(&before), ids(&after), "250 s, and the deadline is 60 s");
     for operation in &after {
         assert_eq!(operation.state, OperationState::Running);
@@ -468,22 +484,27 @@ fn copy_reports_are_dropped_with_their_stage_and_sent_again_to_a_new_leader() {
     let left = reported(&world);
     assert!(
         left.iter()
-            .all(|it| Some(it.partition) != operations[0].partition)
+            .all(|report| Some(report.partition) != operations[0].partition)
     );
 
     let leader = world.state.node_by_id("node-2").unwrap().raft_id;
     world.change_leader(leader);
     world.run(Duration::from_millis(100));
     let sent_again = reported(&world);
-    assert!(sent_again.iter().all(|it| it.progress.done == 7));
+    assert!(sent_again.iter().all(|report| report.progress.done == 7));
     assert_eq!(sent_again.len(), left.len(), "its node told the new leader");
     report(&mut world, 8);
     let shown = of_kind(&world, OperationKind::Migration);
-    let copied = |it: &Operation| match &it.blockers[..] {
+    let copied = |operation: &Operation| match &operation.blockers[..] {
         [Blocker::CopyUnanswered { copied, .. }] => copied.clone(),
         _ => None,
     };
-    assert!(shown.iter().filter_map(copied).all(|it| it.done == 8));
+    assert!(
+        shown
+            .iter()
+            .filter_map(copied)
+            .all(|progress| progress.done == 8)
+    );
 }
 
 /// Returns the first report of `node` about its copy of partition 0 under `stage`.
@@ -501,7 +522,12 @@ fn a_report_that_overtakes_the_log_is_kept_until_its_stage_is_known() {
         book.record(begun(RaftId(1), StageId(stage)));
     }
     book.retain_awaited(&world.state);
-    let left: Vec<u64> = book.after(0).0.iter().map(|it| it.stage.0).collect();
+    let left: Vec<u64> = book
+        .after(0)
+        .0
+        .iter()
+        .map(|report| report.stage.0)
+        .collect();
     assert_eq!(left, [next]);
     // The log shows that it opened no stage.
     world.join("node-5");
@@ -522,6 +548,6 @@ fn of_two_nodes_that_join_in_one_move_only_the_report_of_the_slower_is_kept() {
         book.record(begun(node, stage));
     }
     book.retain_awaited(&world.state);
-    let left: Vec<RaftId> = book.after(0).0.iter().map(|it| it.node).collect();
+    let left: Vec<RaftId> = book.after(0).0.iter().map(|report| report.node).collect();
     assert_eq!(left, [node]);
 }

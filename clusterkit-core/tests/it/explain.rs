@@ -88,7 +88,7 @@ proptest! {
                 );
             }
         }
-        let made = preview.transfers.iter().filter(|it| it.to.is_some()).count();
+        let made = preview.transfers.iter().filter(|transfer| transfer.to.is_some()).count();
         prop_assert_eq!(made, record.placement.moves as usize);
         if !record.placement.flags.fallback {
             prop_assert_eq!(preview.minimum, Some(preview.moves));
@@ -97,7 +97,7 @@ proptest! {
             let told = record.explain(Some(partition), None).unwrap();
             let after = record.placement.rows.members(partition.index()).count();
             let there = |outcome| matches!(outcome, Outcome::Kept | Outcome::Added);
-            prop_assert_eq!(told.placed.iter().filter(|it| there(it.outcome)).count(), after);
+            prop_assert_eq!(told.placed.iter().filter(|placed| there(placed.outcome)).count(), after);
             for node in &record.input.nodes {
                 let told = record.explain(Some(partition), Some(&node.id)).unwrap();
                 prop_assert!(!told.placed[0].reasons.is_empty(), "{:?}", told);

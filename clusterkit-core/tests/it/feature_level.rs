@@ -190,7 +190,11 @@ fn every_change_of_an_operator_is_one_event_with_the_name_once_all_builds_know_s
             for _ in 0..2 {
                 // The second time, nothing changes.
                 let events = world.ok(command.clone()).events;
-                told.extend(events.into_iter().map(|it| (it.kind.name(), it.by)));
+                told.extend(
+                    events
+                        .into_iter()
+                        .map(|event| (event.kind.name(), event.by)),
+                );
             }
             let expected = (*expected, Some(Arc::from("ada")));
             let expected = (level >= OPERATOR_EVENTS).then_some(expected);
@@ -229,8 +233,8 @@ fn from_level_6_an_event_tells_each_new_reason_of_an_unhealthy_node() {
                 at: AT,
             });
             for event in applied.events {
-                if let EventKind::NodeUnhealthy(it) = event.kind {
-                    told.push(it.reason.to_string());
+                if let EventKind::NodeUnhealthy(unhealthy) = event.kind {
+                    told.push(unhealthy.reason.to_string());
                 }
             }
         }

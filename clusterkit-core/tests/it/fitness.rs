@@ -21,7 +21,9 @@ fn report(world: &mut Cluster, node: RaftId, health: Health, reason: &str) {
 
 fn primaries(world: &Cluster, node: RaftId) -> usize {
     let partitions = world.state.partitions().iter();
-    partitions.filter(|it| it.primary == Some(node)).count()
+    partitions
+        .filter(|partition| partition.primary == Some(node))
+        .count()
 }
 
 #[test]
@@ -218,8 +220,8 @@ fn rule_04_a_flapping_node_gets_fewer_primaries_until_its_falls_are_forgotten() 
     let mut world = Cluster::settled(4, 3);
     let two = world.id("node-2");
     let members = |world: &Cluster| {
-        let rows = world.state.partitions().iter().map(|it| {
-            let mut row: Vec<RaftId> = it.members().collect();
+        let rows = world.state.partitions().iter().map(|partition| {
+            let mut row: Vec<RaftId> = partition.members().collect();
             row.sort_unstable();
             row
         });

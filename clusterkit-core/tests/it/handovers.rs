@@ -55,7 +55,9 @@ fn answer(world: &mut World, node: u64, stage: StageId) -> Applied {
 /// Returns what each node is told about the partition.
 fn told(applied: &Applied) -> Vec<(u64, ChangeStage, Role)> {
     let changes = applied.events.iter().flat_map(|event| event.kind.changes());
-    changes.map(|it| (it.target.0, it.stage, it.role)).collect()
+    changes
+        .map(|change| (change.target.0, change.stage, change.role))
+        .collect()
 }
 
 #[test]
@@ -208,7 +210,9 @@ fn the_leader_ends_a_handover_after_its_deadline() {
     let two = world.id("node-2");
     let led = |world: &Cluster| {
         let partitions = world.state.partitions().iter();
-        partitions.filter(|it| it.primary == Some(two)).count()
+        partitions
+            .filter(|partition| partition.primary == Some(two))
+            .count()
     };
     let before = led(&world);
     assert!(before > 0);
@@ -230,7 +234,7 @@ fn the_leader_ends_a_handover_after_its_deadline() {
     let copies = world.view(world.leader).copies;
     let shown = clusterkit_core::operation::operations(&world.state, None, &copies, world.wall());
     let blockers = shown.iter().flat_map(|operation| &operation.blockers);
-    let waits = blockers.filter(|it| matches!(it, Blocker::WorkUnfinished { .. }));
+    let waits = blockers.filter(|blocker| matches!(blocker, Blocker::WorkUnfinished { .. }));
     assert_eq!(waits.count(), before);
     world.run(Duration::from_millis(500));
     assert_eq!(led(&world), 0);

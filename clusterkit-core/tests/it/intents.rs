@@ -24,13 +24,13 @@ const RESTART: Intent = Intent::Restart { ttl_ms: 60_000 };
 
 fn primaries(world: &Cluster, node: RaftId) -> Vec<PartitionId> {
     let partitions = world.state.partitions_by_id();
-    let owned = partitions.filter(|(_, it)| it.primary == Some(node));
+    let owned = partitions.filter(|(_, partition)| partition.primary == Some(node));
     owned.map(|(id, _)| id).collect()
 }
 
 fn held(world: &Cluster, node: RaftId) -> Vec<PartitionId> {
     let partitions = world.state.partitions_by_id();
-    let held = partitions.filter(|(_, it)| it.is_member(node));
+    let held = partitions.filter(|(_, partition)| partition.is_member(node));
     held.map(|(id, _)| id).collect()
 }
 
@@ -79,9 +79,10 @@ fn a_handover_moves_primaries_but_no_data_until_it_is_withdrawn() {
     let (events, _) = world.state.events_after(last);
     let told = |stage: ChangeStage| {
         let changes = events.iter().flat_map(|event| event.kind.changes());
-        let manual =
-            changes.filter(|it| it.reason == ChangeReason::Manual && it.old_primary == Some(two));
-        manual.filter(|it| it.stage == stage).count()
+        let manual = changes.filter(|change| {
+            change.reason == ChangeReason::Manual && change.old_primary == Some(two)
+        });
+        manual.filter(|change| change.stage == stage).count()
     };
     assert_eq!(told(ChangeStage::Releasing), 9, "its work ends first");
     assert_eq!(
@@ -281,7 +282,7 @@ fn copies_planned_for_a_node_that_goes_down_are_made_by_other_nodes() {
         .state
         .partitions()
         .iter()
-        .filter(|it| it.members().count() < 3);
+        .filter(|partition| partition.members().count() < 3);
     assert_eq!(short.count(), 0);
     world.restart(six);
     world.run(Duration::from_secs(10));

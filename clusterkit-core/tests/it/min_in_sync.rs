@@ -241,7 +241,8 @@ fn cluster(repair_delay_ms: u64, dead: &[&str]) -> Cluster {
 fn protected_mode_repairs_only_the_partitions_below_min_in_sync() {
     let below = |state: &ClusterState| {
         let all = state.partitions().iter();
-        all.filter(|it| state.is_below_min_in_sync(it)).count()
+        all.filter(|partition| state.is_below_min_in_sync(partition))
+            .count()
     };
     let mut cluster = cluster(10_000, &["node-4", "node-5"]);
     let before = cluster.copies;
@@ -264,13 +265,14 @@ fn a_broken_link_is_named_starts_the_repair_and_expires() {
     let mut cluster = cluster(300_000, &["node-5"]);
     cluster.run(Duration::from_secs(5));
     let dead = cluster.id("node-5");
-    let has_lost = |(_, it): &(_, &clusterkit_core::partition::Partition)| it.is_member(dead);
+    let has_lost =
+        |(_, partition): &(_, &clusterkit_core::partition::Partition)| partition.is_member(dead);
     let (id, partition) = cluster.state.partitions_by_id().find(has_lost).unwrap();
     let [primary, replica] = partition.in_sync().collect::<Vec<_>>()[..] else {
         panic!("{partition:?}")
     };
     let copies = vec![(id, partition.epoch, replica)];
-    let link = [primary, replica].map(|it| cluster.state.name_of(it));
+    let link = [primary, replica].map(|node| cluster.state.name_of(node));
     for _ in 0..7 {
         assert!(!cluster.state.node(dead).unwrap().evicted);
         let unreached = Command::Lagging {

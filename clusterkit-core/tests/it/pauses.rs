@@ -52,7 +52,9 @@ fn kill(world: &mut Cluster, name: &str) -> RaftId {
 /// Returns how many partitions involve `node`.
 fn held(world: &Cluster, node: RaftId) -> usize {
     let partitions = world.state.partitions().iter();
-    partitions.filter(|it| it.involves(node)).count()
+    partitions
+        .filter(|partition| partition.involves(node))
+        .count()
 }
 
 /// Returns the holders of each partition, the primary first.
@@ -134,14 +136,18 @@ fn while_repair_is_paused_failovers_happen_and_no_lost_copy_is_replaced() {
     let record = world.state.node(four).unwrap();
     assert_eq!((record.status, record.evicted), (NodeStatus::Down, false));
     assert_eq!(world.copies, copies);
-    let led = world.state.partitions().iter().map(|it| it.primary);
+    let led = world
+        .state
+        .partitions()
+        .iter()
+        .map(|partition| partition.primary);
     assert!(led.flatten().all(|primary| primary != four), "failed over");
     assert!(
         world
             .state
             .partitions()
             .iter()
-            .all(|it| it.primary.is_some())
+            .all(|partition| partition.primary.is_some())
     );
 
     world.apply(&switch(Work::Repair, false)).unwrap();

@@ -63,13 +63,13 @@ fn a_node_that_returns_no_events_keeps_the_same_state() {
     let (mut state, mut history) = (ClusterState::new(), PlanHistory::default());
     for (at, command, outcome) in &world.log {
         let events = Vec::new();
-        let expected = outcome.clone().map(|it| Applied { events, ..it });
+        let expected = outcome.clone().map(|applied| Applied { events, ..applied });
         assert_eq!(
             history.apply_with(&mut state, *at, command, false),
             expected
         );
     }
-    assert!(state.events().any(|it| !it.kind.changes().is_empty()));
+    assert!(state.events().any(|event| !event.kind.changes().is_empty()));
     assert_eq!(state, world.state);
 }
 
@@ -93,7 +93,9 @@ fn a_node_that_only_applies_the_log_records_the_leaders_plan() {
     assert_eq!(first.trigger, PlanTrigger::Manual);
     assert!(first.input.current.total() == 0, "the first placement");
 
-    let moved = (0..24).map(PartitionId).find(|&it| seen.changes(it));
+    let moved = (0..24)
+        .map(PartitionId)
+        .find(|&partition| seen.changes(partition));
     let node = NodeId::new("n2").unwrap();
     let proven = seen.proven(&MinimalMove::new()).unwrap();
     assert_eq!(
@@ -155,8 +157,8 @@ fn the_last_plans_are_kept_and_the_history_names_its_first_log_index() {
         plans.push(rebalance(&mut world));
     }
     let history = replay(&world, 0);
-    let kept: Vec<_> = records(&history).iter().map(|it| it.plan).collect();
-    let newest: Vec<_> = plans.iter().rev().map(|it| it.plan).collect();
+    let kept: Vec<_> = records(&history).iter().map(|record| record.plan).collect();
+    let newest: Vec<_> = plans.iter().rev().map(|record| record.plan).collect();
     assert_eq!(kept, newest[..PLANS_KEPT]);
     let dropped = plans[0].plan.unwrap();
     assert_eq!(history.after(), LogIndex(dropped.0));
@@ -187,7 +189,7 @@ fn a_plan_that_is_refused_or_changes_nothing_is_not_kept() {
     world.refused(request.command(&placement));
     rebalance(&mut world);
     let history = replay(&world, 0);
-    let kept: Vec<_> = records(&history).iter().map(|it| it.plan).collect();
+    let kept: Vec<_> = records(&history).iter().map(|record| record.plan).collect();
     assert_eq!(kept, [Some(PlanId(first.0))]);
 }
 

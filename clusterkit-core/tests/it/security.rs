@@ -118,10 +118,12 @@ fn a_node_joins_a_secured_cluster_only_with_a_valid_token() {
     let mut cluster = Secured::new();
     let end = UnixMillis(NOW.0 + 10);
     let id = cluster
-        .add(1, |it| (it.expires_at, it.uses_left) = (Some(end), Some(1)))
+        .add(1, |token| {
+            (token.expires_at, token.uses_left) = (Some(end), Some(1))
+        })
         .unwrap();
     let client = cluster
-        .add(2, |it| it.grant = Grant::Use(Permission::Operate))
+        .add(2, |token| token.grant = Grant::Use(Permission::Operate))
         .unwrap();
     assert_eq!(refused(cluster.join(1, None, NOW)), InvalidToken::Unknown);
     assert_eq!(
@@ -155,7 +157,9 @@ fn a_node_joins_a_secured_cluster_only_with_a_valid_token() {
         InvalidToken::Revoked
     );
     // The configuration of a node still has the token.
-    cluster.add(3, |it| it.name = Arc::from("again")).unwrap();
+    cluster
+        .add(3, |token| token.name = Arc::from("again"))
+        .unwrap();
     assert_eq!(
         refused(cluster.join(2, Some(open), NOW)),
         InvalidToken::Revoked
@@ -165,7 +169,9 @@ fn a_node_joins_a_secured_cluster_only_with_a_valid_token() {
 #[test]
 fn a_token_that_made_room_for_others_stays_ended() {
     let mut cluster = Secured::new();
-    let ended = cluster.add(0, |it| it.expires_at = Some(NOW)).unwrap();
+    let ended = cluster
+        .add(0, |token| token.expires_at = Some(NOW))
+        .unwrap();
     for number in 1..=u16::try_from(TOKENS_MAX).unwrap() {
         cluster.add(number, |_| ()).unwrap();
     }
@@ -376,7 +382,7 @@ fn a_stolen_authority_is_refused_at_once_even_while_it_is_being_replaced() {
 fn a_token_gets_an_introduction_of_the_newest_authority_only() {
     let mut cluster = Secured::new();
     let token = cluster.add(1, |_| ()).unwrap();
-    let revoked = cluster.add(2, |it| it.revoked = true).unwrap();
+    let revoked = cluster.add(2, |token| token.revoked = true).unwrap();
     cluster.apply(replace(Some(1), 2)).unwrap();
     let mut introduce = |token: TokenId, by: u8| {
         let command = Command::Introduce {
@@ -402,7 +408,7 @@ fn a_token_that_has_ended_gives_up_its_name() {
         at: NOW,
         by: None,
     };
-    let named = |it: &mut TokenRecord| it.name = Arc::from("ada");
+    let named = |token: &mut TokenRecord| token.name = Arc::from("ada");
     let first = cluster.add(1, named).unwrap();
     let refused = cluster.add(2, named).unwrap_err();
     assert_matches!(refused, Rejected::TokenNameInUse { .. });

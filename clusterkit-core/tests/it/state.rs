@@ -109,7 +109,7 @@ fn a_copying_node_removed_by_force_gets_no_more_tasks() {
     let removed = world.ok(remove(3, true));
     assert_eq!(world.row(0), [1, 2]);
     assert_eq!(world.state.partition(P).unwrap().stage, Stage::Stable);
-    let mut changes = removed.events.iter().flat_map(|it| it.kind.changes());
+    let mut changes = removed.events.iter().flat_map(|event| event.kind.changes());
     assert!(!changes.any(|change| change.target == RaftId(3)));
 }
 
@@ -193,7 +193,10 @@ fn rule_09_a_returning_node_gets_a_verdict_for_each_partition() {
     };
     let is_task = |event: &clusterkit_core::event::Event| match &event.kind {
         EventKind::RebalanceStarted { .. } => true,
-        kind => kind.changes().iter().any(|it| it.target == RaftId(2)),
+        kind => kind
+            .changes()
+            .iter()
+            .any(|change| change.target == RaftId(2)),
     };
     let rejoin = back.events.iter().position(is_rejoin).unwrap();
     let task = back.events.iter().position(is_task);
@@ -503,7 +506,11 @@ fn nodes_that_swapped_addresses_can_announce_them_in_turn() {
             moved.address = spec(node % 3 + 1).address;
         }
         world.ok(command);
-        let mut addresses: Vec<_> = world.state.nodes().map(|it| it.address.clone()).collect();
+        let mut addresses: Vec<_> = world
+            .state
+            .nodes()
+            .map(|member| member.address.clone())
+            .collect();
         addresses.sort();
         assert_eq!(addresses, [1, 2, 3].map(|node| spec(node).address));
     }

@@ -346,7 +346,7 @@ fn step(world: &mut World, step: Step) {
             let copies = (0..PARTITIONS).map(PartitionId);
             let copies = copies.filter(|id| c >> id.0 & 1 == 1).map(|id| {
                 let partition = world.state.partition(id);
-                (id, partition.map_or(Epoch(0), |it| it.epoch), node)
+                (id, partition.map_or(Epoch(0), |record| record.epoch), node)
             });
             Some(Command::Lagging {
                 reporter: node,

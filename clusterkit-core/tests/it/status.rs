@@ -259,7 +259,7 @@ fn without_voters_only_the_replicas_limit_the_failures() {
         };
         Status::of(&world.state, &votes, AT)
     };
-    let limits = |it: &Status| (it.verdict, it.may_fail, it.is_limited_by_voters);
+    let limits = |status: &Status| (status.verdict, status.may_fail, status.is_limited_by_voters);
     let settled = status(&world, true, &[]);
     assert_eq!(limits(&settled), (Verdict::Healthy, 2, false));
     assert_eq!(settled.next, None);

@@ -46,7 +46,7 @@ impl Call {
         // etcd's gRPC proxy ends a watch with the stream of requests, so that stays open until the watch is dropped.
         let (open, dropped) = oneshot::channel();
         let requests = stream::iter([WatchRequest { create_request }])
-            .chain(stream::once(dropped).filter_map(|it| ready(it.ok())));
+            .chain(stream::once(dropped).filter_map(|request| ready(request.ok())));
         let (mut grpc, request) = self.prepare(requests);
         let path = PathAndQuery::from_static("/etcdserverpb.Watch/Watch");
         let response = grpc.streaming(request, path, ProstCodec::default()).await;
@@ -154,6 +154,10 @@ impl Watch {
         if response.canceled {
             return Err(EtcdError::of_cancelled_watch(url, &response.cancel_reason));
         }
-        Ok(response.events.into_iter().filter_map(|it| it.kv).collect())
+        Ok(response
+            .events
+            .into_iter()
+            .filter_map(|event| event.kv)
+            .collect())
     }
 }

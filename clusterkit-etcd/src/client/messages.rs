@@ -109,7 +109,7 @@ impl TxnResponse {
         match self
             .responses
             .get(position)
-            .and_then(|it| it.response.as_ref())
+            .and_then(|operation| operation.response.as_ref())
         {
             Some(Response::Range(range)) => &range.kvs,
             Some(Response::DeleteRange(deleted)) => &deleted.prev_kvs,

@@ -234,7 +234,10 @@ impl EtcdClient {
         let result: Result<T, EtcdError> = Box::pin(attempts).await;
         // Behind a load balancer or a name, only a new connection reaches another member. And one whose packets are
         // dropped would stay open for many minutes.
-        if result.as_ref().is_err_and(|it| it.kind.is_of_member()) {
+        if result
+            .as_ref()
+            .is_err_and(|error| error.kind.is_of_member())
+        {
             endpoint.connection.discard(&connection);
         }
         result
@@ -245,7 +248,7 @@ impl EtcdClient {
             url, host, port, ..
         } = endpoint;
         let open = || connect(Arc::clone(&self.network), url.clone(), host.clone(), *port);
-        let is_closed = |it: &Connection| it.http2.is_closed();
+        let is_closed = |connection: &Connection| connection.http2.is_closed();
         endpoint.connection.get(url, is_closed, open).await
     }
 

@@ -134,7 +134,9 @@ impl<T: Send + Sync + 'static> Setup<T> {
         let mut count = 0;
         if let Some((before, last)) = state.discarded {
             let excess = before.checked_sub(DISCARD_BURST);
-            let backoff = excess.map_or(Duration::ZERO, |it| FAILURE_BACKOFF * (1 << it.min(16)));
+            let backoff = excess.map_or(Duration::ZERO, |doublings| {
+                FAILURE_BACKOFF * (1 << doublings.min(16))
+            });
             let allowed_at = last + backoff.min(self.backoff_max);
             if now < allowed_at {
                 return false;

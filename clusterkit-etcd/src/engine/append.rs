@@ -100,7 +100,9 @@ pub(super) async fn append_as_leader(
 ) -> Result<Applied, ProposeError> {
     await_complaints(shared, term, command).await;
     let known = shared.known();
-    let record = known.leadership().filter(|it| it.value.term == term);
+    let record = known
+        .leadership()
+        .filter(|leader| leader.value.term == term);
     let mut fence = Fence::new(shared, record.ok_or(ProposeError::NotLeading { term })?);
     let (key, next) = (&shared.keys.round, Target::Value(layout::round(round + 1)));
     fence
@@ -125,7 +127,11 @@ async fn await_complaints(shared: &Shared, term: u64, command: &Command) {
     let known = shared.known();
     let live = known.state.nodes().filter(|node| node.status.is_live());
     if nodes.len() * 2 > live.count() {
-        let deposed = shared.until(|it| it.leadership().is_none_or(|it| it.value.term != term));
+        let deposed = shared.until(|current| {
+            current
+                .leadership()
+                .is_none_or(|leader| leader.value.term != term)
+        });
         let _ = tokio::time::timeout(shared.context.leases.lease * COMPLAINT_LEASES, deposed).await;
     }
 }
@@ -160,30 +166,38 @@ async fn commit(
         };
         if let Some(value) = value {
             let (entry, last) = (keys.entry(&name), known.log.position.last.as_ref());
-            let last = last.map_or_else(|| keys.barrier.clone(), |it| keys.entry(&it.name));
+            let last = last.map_or_else(
+                || keys.barrier.clone(),
+                |last_entry| keys.entry(&last_entry.name),
+            );
             let absent = vec![written_at(&entry, 0)];
             let txn = TxnRequest {
                 compare: [shared.guard(&known), absent, fence.compare.clone()].concat(),
                 success: [keys.append(&name, value), fence.also.clone()].concat(),
                 failure: [&entry, &keys.root, &last]
-                    .map(|it| RequestOp::get(it))
+                    .map(|key| RequestOp::get(key))
                     .into(),
             };
             let sent = shared.link.send(&txn).await;
-            let response = sent.result.as_ref().map_err(|it| failed(&sent, it))?;
+            let response = sent.result.as_ref().map_err(|error| failed(&sent, error))?;
             if response.succeeded || !response.kvs(0).is_empty() {
                 return Ok(());
             }
             // No comparison that has failed ever holds again, so no earlier attempt can commit from now on.
             let current = response.kvs(1).first();
-            let current = current.and_then(|it| Stored::<Root>::parse(it).ok());
-            let last = response.kvs(2).first().map_or(0, |it| it.mod_revision);
+            let current = current.and_then(|stored| Stored::<Root>::parse(stored).ok());
+            let last = response
+                .kvs(2)
+                .first()
+                .map_or(0, |last_entry| last_entry.mod_revision);
             let is_guard_met =
                 current.as_ref() == Some(root) && last == known.log.position.revision();
             if is_guard_met {
                 return Err(ProposeError::NotLeading { term: fence.term });
             }
-            if sent.is_uncertain && !current.is_some_and(|it| keeps(&it.value, &root.value)) {
+            if sent.is_uncertain
+                && !current.is_some_and(|current_root| keeps(&current_root.value, &root.value))
+            {
                 let reason = "etcd's response was lost, and the log was trimmed or restored since";
                 let reason = reason.to_owned();
                 return Err(ProposeError::Unknown { reason });

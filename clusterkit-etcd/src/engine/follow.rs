@@ -164,7 +164,7 @@ impl Follower {
         let shared = Arc::clone(&self.shared);
         let keys = &shared.keys;
         let last = self.log.position.last.as_ref();
-        let last = last.map_or_else(|| keys.barrier.clone(), |it| keys.entry(&it.name));
+        let last = last.map_or_else(|| keys.barrier.clone(), |entry| keys.entry(&entry.name));
         let gets = [&keys.root, &keys.head, &keys.leader, &last, &keys.home];
         let gets = gets.map(|key| RequestOp::get(key));
         // With the delete, this goes through etcd's log. A stale read would look like a restore.
@@ -173,7 +173,7 @@ impl Follower {
             ..TxnRequest::default()
         };
         let mut result = shared.link.send(&txn).await.result;
-        if let Err(ErrorKind::OtherCluster(other)) = result.as_ref().map_err(|it| it.kind) {
+        if let Err(ErrorKind::OtherCluster(other)) = result.as_ref().map_err(|error| error.kind) {
             result = shared.link.send_to(Some(other), &txn).await.result;
         }
         let response = result?;
@@ -185,9 +185,9 @@ impl Follower {
             .map(parse_home)
             .transpose()?;
         let found = response.header.and_then(ResponseHeader::etcd);
-        let home = self.home(root.as_ref().map(|it| &it.value), recorded, found);
+        let home = self.home(root.as_ref().map(|root| &root.value), recorded, found);
         shared.link.set_home(home);
-        let divergence = self.divergence(root.as_ref().map(|it| &it.value), head, last);
+        let divergence = self.divergence(root.as_ref().map(|root| &root.value), head, last);
         // `recover` must not lose the entries that only a copy has, so they are applied too.
         self.log.etcd = found;
         if divergence.is_none() {
@@ -204,7 +204,7 @@ impl Follower {
         let original = [home, recorded]
             .into_iter()
             .flatten()
-            .find(|it| found.is_some_and(|found| found != *it));
+            .find(|candidate| found.is_some_and(|found| found != *candidate));
         self.log.divergence = match divergence {
             Some(Divergence::Foreign(_)) => divergence,
             _ => original.map(Divergence::Copied).or(divergence),
@@ -229,7 +229,7 @@ impl Follower {
         let known = self.shared.link.home();
         let known = known.filter(|_| state.cluster().is_some() && !is_recovered);
         // An empty or foreign prefix says nothing about where the own log is.
-        let is_own = state.cluster().is_none() || state.cluster() == root.map(|it| it.cluster);
+        let is_own = state.cluster().is_none() || state.cluster() == root.map(|root| root.cluster);
         known.or_else(|| recorded.or(found).filter(|_| is_own))
     }
 
@@ -253,7 +253,7 @@ impl Follower {
             None => {
                 root.generation == state.generation()
                     && root.index(head) >= position.index
-                    && last.map_or(0, |it| it.mod_revision) == position.revision()
+                    && last.map_or(0, |entry| entry.mod_revision) == position.revision()
             }
         };
         (!is_continued).then_some(Divergence::Reverted)
@@ -306,7 +306,7 @@ impl Follower {
                 return Err(ReadError::Outdated);
             }
             let page = response.kvs(0);
-            let wanted = page.partition_point(|it| it.mod_revision <= head.mod_revision);
+            let wanted = page.partition_point(|entry| entry.mod_revision <= head.mod_revision);
             if wanted == 0 {
                 break;
             }
@@ -339,8 +339,8 @@ impl Follower {
         loop {
             let events = watch.next().await?;
             for revision in events.chunk_by(|a, b| a.mod_revision == b.mod_revision) {
-                let find = |key: &str| revision.iter().find(|it| it.key == key.as_bytes());
-                let is_entry = |it: &&KeyValue| it.key.starts_with(keys.entries.as_bytes());
+                let find = |key: &str| revision.iter().find(|event| event.key == key.as_bytes());
+                let is_entry = |event: &&KeyValue| event.key.starts_with(keys.entries.as_bytes());
                 let root = self
                     .log
                     .root

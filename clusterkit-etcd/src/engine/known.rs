@@ -55,7 +55,7 @@ impl Known {
         me: Option<RaftId>,
         incarnation: Incarnation,
     ) -> Self {
-        let leader = log.leader.as_ref().and_then(|it| it.value.member);
+        let leader = log.leader.as_ref().and_then(|record| record.value.member);
         let nodes = state.nodes().map(|node| StandbyCandidate {
             id: node.raft_id,
             alive: node.status.is_live(),
@@ -64,7 +64,7 @@ impl Known {
             zone: Arc::clone(&node.zone),
         });
         let mut standbys = choose_standbys(&nodes.collect::<Vec<_>>(), 1, STANDBYS);
-        standbys.extend(leader.filter(|it| state.node(*it).is_some()));
+        standbys.extend(leader.filter(|member| state.node(*member).is_some()));
         Self {
             log,
             state,
@@ -75,14 +75,18 @@ impl Known {
     }
 
     pub(super) fn term(&self) -> u64 {
-        let recorded = self.log.leader.as_ref().map_or(0, |it| it.value.term);
+        let recorded = self
+            .log
+            .leader
+            .as_ref()
+            .map_or(0, |record| record.value.term);
         recorded.max(self.state.term())
     }
 
     /// Returns the `leader` record if this process is the leader.
     pub(super) fn leadership(&self) -> Option<&Stored<Leader>> {
-        self.log.leader.as_ref().filter(|it| {
-            (it.value.member, it.value.incarnation) == (self.me, self.incarnation)
+        self.log.leader.as_ref().filter(|record| {
+            (record.value.member, record.value.incarnation) == (self.me, self.incarnation)
                 && self.may_lead()
         })
     }
@@ -102,7 +106,7 @@ impl Known {
             member: Some(member),
             incarnation,
             ..
-        }) = self.log.leader.as_ref().map(|it| it.value)
+        }) = self.log.leader.as_ref().map(|record| record.value)
         else {
             return Incumbent::Vacant;
         };
@@ -138,9 +142,11 @@ impl Known {
         let Some(node) = self.state.node(me) else {
             return (self.log.position.index >= me.0).then_some("this node is no longer a member");
         };
-        let leader = self.log.leader.as_ref().map(|it| it.value);
-        let leading = leader.filter(|it| it.member == self.me);
-        let newest = leading.map_or(node.incarnation, |it| it.incarnation.max(node.incarnation));
+        let leader = self.log.leader.as_ref().map(|record| record.value);
+        let leading = leader.filter(|record| record.member == self.me);
+        let newest = leading.map_or(node.incarnation, |record| {
+            record.incarnation.max(node.incarnation)
+        });
         (newest > self.incarnation).then_some("a newer process of this node is running")
     }
 
@@ -163,7 +169,7 @@ impl Known {
         self.is_halted().then(|| {
             let node = self.witness().map_or_else(
                 || String::from("the node with the highest log index"),
-                |it| format!("node `{}`, which has log index {}", it.node, it.index),
+                |witness| format!("node `{}`, which has log index {}", witness.node, witness.index),
             );
             if let (Some(Divergence::Copied(home)), Some(found)) = (self.log.divergence, self.log.etcd) {
                 return format!(

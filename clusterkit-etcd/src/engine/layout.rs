@@ -93,7 +93,11 @@ pub(super) fn round(number: u64) -> Bytes {
 /// Returns the comparison that `key` has the value `record`, or is absent.
 pub(super) fn holds<T>(key: &str, record: Option<&Stored<T>>) -> Compare {
     match record {
-        Some(it) => Compare::new(key, CompareResult::Equal, Target::Value(it.bytes.clone())),
+        Some(stored) => Compare::new(
+            key,
+            CompareResult::Equal,
+            Target::Value(stored.bytes.clone()),
+        ),
         None => written_at(key, 0),
     }
 }

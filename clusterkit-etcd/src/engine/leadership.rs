@@ -115,7 +115,9 @@ impl Leadership {
                             || is_announced(suspicion.member, suspicion.incarnation))
                 };
                 for suspicion in suspicions.iter().filter(counts) {
-                    if let Some(member) = suspicion.member.filter(|it| Some(*it) != known.me) {
+                    if let Some(member) =
+                        suspicion.member.filter(|member| Some(*member) != known.me)
+                    {
                         complaints.record(member, suspicion.incarnation, now);
                     }
                 }
@@ -149,7 +151,7 @@ impl Leadership {
             match step {
                 Step::Wait(until) => {
                     let pause = until.saturating_since(now).min(context.heartbeat);
-                    let changed = shared.until(|it| it.incumbent() != known.incumbent());
+                    let changed = shared.until(|current| current.incumbent() != known.incumbent());
                     let _ = timeout(pause, changed).await;
                     let late = self.now().saturating_since(now + pause);
                     if late > context.heartbeat {
@@ -181,7 +183,7 @@ pub(super) async fn transfer(shared: &Shared, preferred: &[RaftId]) -> Result<()
     let others = others.filter(|node| Some(node.raft_id) != known.me && node.status.is_live());
     let successor = others.min_by_key(|node| {
         let id = node.raft_id;
-        let rank = preferred.iter().position(|it| *it == id);
+        let rank = preferred.iter().position(|candidate| *candidate == id);
         let (is_fit, is_standby) = (known.state.may_be_primary(id), known.standbys.contains(&id));
         (rank.unwrap_or(usize::MAX), !is_fit, !is_standby)
     });
@@ -190,7 +192,7 @@ pub(super) async fn transfer(shared: &Shared, preferred: &[RaftId]) -> Result<()
     };
     match begin_term(shared, record, (node.raft_id, node.incarnation), None).await {
         Err(ProposeError::NotLeading { .. }) => {
-            let deposed = shared.catch_up(|it| it.log.leader != known.log.leader);
+            let deposed = shared.catch_up(|current| current.log.leader != known.log.leader);
             deposed.await.map(drop).ok_or_else(|| shared.behind())
         }
         result => result,
@@ -266,8 +268,8 @@ pub(super) async fn confirm(
     let suspicions = response
         .kvs(0)
         .iter()
-        .filter_map(|it| Stored::parse(it).ok());
-    Ok(Some(suspicions.map(|it| it.value).collect()))
+        .filter_map(|deleted| Stored::parse(deleted).ok());
+    Ok(Some(suspicions.map(|suspicion| suspicion.value).collect()))
 }
 
 /// Writes a suspicion to `key` and returns its revision, if `record` is current.

@@ -50,7 +50,9 @@ impl ControlEngine for Etcd {
     }
 
     async fn open(&self, context: EngineContext) -> Result<Arc<dyn ExternalLog>, EngineError> {
-        let client = self.client().map_err(|it| EngineError::Fatal(it.into()))?;
+        let client = self
+            .client()
+            .map_err(|error| EngineError::Fatal(error.into()))?;
         let prefix = self.prefix_of(&context.cluster_name);
         let shared = Arc::new(Shared::new(client, &prefix, context));
         let position = recovery::load_checkpoint(&shared).await?;

@@ -34,7 +34,10 @@ pub(super) async fn run(shared: &Shared) {
             Err(reason) => return shared.fail(reason),
         };
         let mut pause = PAUSE_MIN;
-        if let Some(mut txn) = known.leadership().and_then(|it| if_current(shared, it)) {
+        if let Some(mut txn) = known
+            .leadership()
+            .and_then(|leader| if_current(shared, leader))
+        {
             // A late request must not replace a later topology.
             txn.compare.push(written_at(&keys.addresses, revision));
             (txn.success, txn.failure) = (operations, vec![RequestOp::get(&keys.addresses)]);
@@ -44,7 +47,10 @@ pub(super) async fn run(shared: &Shared) {
                     pause = pause.max(Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND));
                 }
                 Ok(response) => {
-                    let current = response.kvs(0).first().map_or(0, |it| it.mod_revision);
+                    let current = response
+                        .kvs(0)
+                        .first()
+                        .map_or(0, |published_key| published_key.mod_revision);
                     if std::mem::replace(&mut revision, current) != current {
                         continue;
                     }

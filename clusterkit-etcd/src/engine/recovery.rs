@@ -53,18 +53,24 @@ pub(super) async fn load_checkpoint(shared: &Shared) -> Result<Position, EngineE
     let storage = Arc::clone(&context.storage);
     let load = move || {
         let bytes = storage.meta(CHECKPOINT_KEY)?;
-        let decoded = bytes.map(|it| codec::decode_own::<Checkpoint>(CHECKPOINT_KEY, &it));
+        let decoded =
+            bytes.map(|encoded| codec::decode_own::<Checkpoint>(CHECKPOINT_KEY, &encoded));
         let damaged = |error| StorageError::damaged(&*storage, error);
-        let home = storage.meta(HOME_KEY)?.and_then(|it| EtcdId::parse(&it));
-        decoded.transpose().map_err(damaged).map(|it| (it, home))
+        let home = storage
+            .meta(HOME_KEY)?
+            .and_then(|text| EtcdId::parse(&text));
+        decoded
+            .transpose()
+            .map_err(damaged)
+            .map(|checkpoint| (checkpoint, home))
     };
     let loaded = context.execution.run(load).await;
     let loaded = loaded.map_err(|panic| EngineError::Fatal(panic.into()))?;
     let (checkpoint, home) = loaded.map_err(|error| EngineError::Fatal(error.into()))?;
-    let checkpoint = checkpoint.filter(|it| it.state.cluster() == context.cluster);
+    let checkpoint = checkpoint.filter(|checkpoint| checkpoint.state.cluster() == context.cluster);
     shared.link.set_home(home.filter(|_| checkpoint.is_some()));
     let (position, state) = checkpoint
-        .map(|it| (it.position, it.state))
+        .map(|checkpoint| (checkpoint.position, checkpoint.state))
         .unwrap_or_default();
     context.state.restore(Arc::unwrap_or_clone(state));
     Ok(position)
@@ -75,8 +81,8 @@ pub(super) async fn save_checkpoints(shared: &Shared) {
     let (mut saved, mut has_failed) = (0, false);
     loop {
         // A state without this member would make its directory useless for a recovery.
-        let is_member = |it: &Known| it.me.is_some_and(|me| it.state.node(me).is_some());
-        let is_due = |it: &Known| is_member(it) && it.log.position.index > saved;
+        let is_member = |known: &Known| known.me.is_some_and(|me| known.state.node(me).is_some());
+        let is_due = |known: &Known| is_member(known) && known.log.position.index > saved;
         shared.stop.run_until_cancelled(shared.until(is_due)).await;
         let (is_last, known) = (shared.stop.is_cancelled(), shared.known());
         let mut pause = CHECKPOINT_PAUSE;
@@ -112,12 +118,12 @@ async fn save_checkpoint(shared: &Shared, known: &Known) -> Result<usize, String
         value: id.to_string().into(),
     });
     let save = move || {
-        let value = codec::encode(CHECKPOINT_KEY, &checkpoint).map_err(|it| describe(&it))?;
+        let value = codec::encode(CHECKPOINT_KEY, &checkpoint).map_err(|error| describe(&error))?;
         let (key, bytes, value) = (CHECKPOINT_KEY, value.len(), value.into());
         let written = storage.write(&Vec::from_iter(
             home.into_iter().chain([WriteOp::SetMeta { key, value }]),
         ));
-        written.map(|()| bytes).map_err(|it| describe(&it))
+        written.map(|()| bytes).map_err(|error| describe(&error))
     };
     shared.context.execution.run(save).await?
 }
@@ -130,7 +136,7 @@ pub(super) async fn halt(shared: &Shared) -> Result<bool, EtcdError> {
     let me = known
         .state
         .nodes()
-        .find(|it| it.disk == shared.context.disk);
+        .find(|node| node.disk == shared.context.disk);
     let (Some(me), Some(cluster)) = (me, known.state.cluster()) else {
         return Ok(false);
     };
@@ -138,7 +144,9 @@ pub(super) async fn halt(shared: &Shared) -> Result<bool, EtcdError> {
     if !matches!(
         divergence,
         Some(Divergence::Reverted | Divergence::Copied(_))
-    ) || known.witness().is_some_and(|it| it.index >= index)
+    ) || known
+        .witness()
+        .is_some_and(|witness| witness.index >= index)
     {
         return Ok(false);
     }
@@ -164,9 +172,9 @@ pub(super) async fn recover(shared: &Shared, lost: &[RaftId]) -> Result<(), Prop
     let (keys, context) = (&shared.keys, &shared.context);
     let refused = |reason| ProposeError::Stopped { reason };
     // This member may be about to record itself as the witness.
-    let is_recorded = |it: &Known| {
-        let is_current = |witness: &Witness| witness.index >= it.log.position.index;
-        it.log.divergence.is_none() || it.witness().is_some_and(is_current)
+    let is_recorded = |known: &Known| {
+        let is_current = |witness: &Witness| witness.index >= known.log.position.index;
+        known.log.divergence.is_none() || known.witness().is_some_and(is_current)
     };
     let known = shared.catch_up(is_recorded).await;
     let known = known.ok_or_else(|| shared.behind())?;
@@ -197,7 +205,9 @@ pub(super) async fn recover(shared: &Shared, lost: &[RaftId]) -> Result<(), Prop
             "another node has changed the halted log: try again",
         ))
     };
-    let blob = blob.map_err(|it| unavailable(&it))?.ok_or_else(changed)?;
+    let blob = blob
+        .map_err(|error| unavailable(&error))?
+        .ok_or_else(changed)?;
 
     let position = Position {
         index,
@@ -232,11 +242,16 @@ pub(super) async fn recover(shared: &Shared, lost: &[RaftId]) -> Result<(), Prop
     };
     let sent = shared.link.send_to(etcd, &txn).await;
     let response = sent.result.as_ref().map_err(|error| failed(&sent, error))?;
-    if !response.succeeded && !response.kvs(0).iter().any(|it| it.value == next.bytes) {
+    if !response.succeeded
+        && !response
+            .kvs(0)
+            .iter()
+            .any(|stored| stored.value == next.bytes)
+    {
         return Err(changed());
     }
     shared.hurry.notify_one();
-    let loaded = shared.catch_up(|it| it.state.generation() >= generation);
+    let loaded = shared.catch_up(|current| current.state.generation() >= generation);
     loaded.await.map(drop).ok_or_else(|| ProposeError::Unknown {
         reason: String::from("etcd has the new generation, but this node has not loaded it"),
     })

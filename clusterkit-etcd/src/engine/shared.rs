@@ -164,7 +164,8 @@ impl Shared {
 
     /// Stops the tasks, because this process cannot follow the log.
     pub(super) fn fail(&self, reason: String) {
-        self.failure.send_modify(|it| _ = it.get_or_insert(reason));
+        self.failure
+            .send_modify(|failure| _ = failure.get_or_insert(reason));
         self.stop.cancel();
     }
 

@@ -56,8 +56,12 @@ fn is_due(known: &Known) -> bool {
         return false;
     };
     let last = root.value.snapshot.as_ref();
-    let (index, bytes, length) = last.map_or((0, 0, 0), |it| {
-        (it.position.index, it.position.bytes, it.blob.length as u64)
+    let (index, bytes, length) = last.map_or((0, 0, 0), |snapshot| {
+        (
+            snapshot.position.index,
+            snapshot.position.bytes,
+            snapshot.blob.length as u64,
+        )
     });
     // The last entry of a snapshot must be in a segment that is kept, because it is part of the guard.
     known.leadership().is_some()

@@ -40,7 +40,11 @@ pub(super) async fn form(shared: &Shared, bootstrap: &Command) -> Result<bool, P
         let sent = shared.link.send(&txn).await;
         sent.result.as_ref().map_err(|error| failed(&sent, error))?;
     }
-    if shared.catch_up(|it| it.log.root.is_some()).await.is_none() {
+    if shared
+        .catch_up(|known| known.log.root.is_some())
+        .await
+        .is_none()
+    {
         let reason = String::from("etcd has a cluster, but this node has not read it");
         return Err(ProposeError::Unknown { reason });
     }
@@ -77,8 +81,8 @@ pub(super) async fn adopt(shared: &Shared, spec: NodeSpec) -> Result<Option<Raft
     };
     let holder = state.node_by_id(spec.id.as_str());
     let replaces = holder
-        .filter(|it| it.disk != spec.disk)
-        .map(|it| it.raft_id);
+        .filter(|node| node.disk != spec.disk)
+        .map(|node| node.raft_id);
     let join = Command::Join {
         node: spec,
         replaces,
@@ -130,11 +134,17 @@ async fn vacate(shared: &Shared) -> Result<Option<Stored<Leader>>, ProposeError>
     txn.failure = vec![RequestOp::get(&shared.keys.leader)];
     let response = shared.link.send(&txn).await.result;
     let response = response.map_err(|error| unavailable(&error))?;
-    let is_repeated = || response.kvs(0).iter().any(|it| it.value == vacancy.bytes);
+    let is_repeated = || {
+        response
+            .kvs(0)
+            .iter()
+            .any(|stored| stored.value == vacancy.bytes)
+    };
     if !response.succeeded && !is_repeated() {
         return Ok(None);
     }
-    let seen = shared.catch_up(|it| it.log.leader != known.log.leader || *record == vacancy);
+    let seen =
+        shared.catch_up(|current| current.log.leader != known.log.leader || *record == vacancy);
     seen.await.ok_or_else(|| shared.behind())?;
     Ok(Some(vacancy))
 }

@@ -64,7 +64,7 @@ pub(crate) fn publish_addresses(server: &EtcdServer, topology: &Topology) {
 }
 
 fn put_addresses(server: &EtcdServer, topology: &Topology) {
-    let addresses: Vec<_> = topology.nodes().iter().map(|it| &*it.address).collect();
+    let addresses: Vec<_> = topology.nodes().iter().map(|node| &*node.address).collect();
     let value = json!({"epoch": topology.epoch().value(), "addresses": addresses});
     let key = format!("{PREFIX}public/addresses");
     server.put(&key, value.to_string().as_bytes()).unwrap();

@@ -88,7 +88,7 @@ fn ignore_unset_variable(arg: Arg) -> Arg {
 fn parse_bytes(text: &str) -> Result<usize, &'static str> {
     let number = input::clean(text).parse().ok();
     number
-        .filter(|it| *it <= 1 << 28)
+        .filter(|bytes| *bytes <= 1 << 28)
         .ok_or("must be 0 to 268435456")
 }
 

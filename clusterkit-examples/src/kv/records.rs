@@ -55,8 +55,8 @@ fn apply(table: &mut impl Table, write: Write<Op>) -> Option<i64> {
                 Some(expiry) if expiry <= write.time => (None, None),
                 expiry => (table.value(&key), expiry),
             };
-            let number = value.map_or(Some(0_i64), |it| {
-                str::from_utf8(&it).ok()?.trim().parse().ok()
+            let number = value.map_or(Some(0_i64), |bytes| {
+                str::from_utf8(&bytes).ok()?.trim().parse().ok()
             });
             let sum = number?.checked_add(1)?;
             (key, Some(sum.to_string().into()), expiry, Some(sum))
@@ -137,14 +137,21 @@ impl Serialize for Records {
             .map(|_| serde_json::to_vec(&self.expiries));
         let expiries = expiries.transpose().map_err(ser::Error::custom)?;
         let (empty, expiries) = (String::new(), expiries.map(Bytes::from));
-        serializer.collect_map(expiries.iter().map(|it| (&empty, it)).chain(&self.values))
+        serializer.collect_map(
+            expiries
+                .iter()
+                .map(|encoded| (&empty, encoded))
+                .chain(&self.values),
+        )
     }
 }
 
 impl<'de> Deserialize<'de> for Records {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let mut values = BTreeMap::<String, Bytes>::deserialize(deserializer)?;
-        let expiries = values.remove("").map(|it| serde_json::from_slice(&it));
+        let expiries = values
+            .remove("")
+            .map(|encoded| serde_json::from_slice(&encoded));
         let expiries = expiries.transpose().map_err(de::Error::custom)?;
         let expiries = expiries.unwrap_or_default();
         Ok(Self { values, expiries })
@@ -274,7 +281,7 @@ impl KvStore for InMemory<Records> {
 
 impl KvStore for OnDisk<Records> {
     fn get(data: &DiskView, key: &str, now: UnixMillis) -> Result<Option<Bytes>, Error> {
-        let expiry = data.get(by_key(key))?.and_then(|it| time_of(&it));
+        let expiry = data.get(by_key(key))?.and_then(|bytes| time_of(&bytes));
         let is_valid = expiry.is_none_or(|expiry| now < expiry);
         Ok(data.get(key)?.filter(|_| is_valid).map(Bytes::from))
     }

@@ -77,7 +77,7 @@ pub(super) async fn watch<S: KvStore>(
     });
     // One system call for the events that are ready together.
     let batches = stream::iter([first]).chain(events).ready_chunks(BATCH_MAX);
-    let body = Body::from_stream(batches.map(|it| Ok::<_, !>(it.concat())));
+    let body = Body::from_stream(batches.map(|batch| Ok::<_, !>(batch.concat())));
     (HEAD, body).into_response()
 }
 
@@ -249,7 +249,7 @@ fn describe(change: &Change) -> Option<serde_json::Value> {
     let (name, key, value) = parts(&change.op);
     let value = match change.op {
         Op::Increment(_) => Some(change.answer??.to_string().into()),
-        _ => value.map(|it| String::from_utf8_lossy(it)),
+        _ => value.map(|bytes| String::from_utf8_lossy(bytes)),
     };
     Some(json!({
         "key": key,

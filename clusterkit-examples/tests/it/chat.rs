@@ -88,7 +88,7 @@ async fn a_room_stays_one_room_through_a_handover_and_a_kill() {
     }
     let owner = async || {
         let found = ask(&fleet.ports[0], HttpRequest::get("/v1/locate?key=lobby")).await?;
-        let holder = Some(&found["holders"][0]).filter(|it| it["role"] == "primary")?;
+        let holder = Some(&found["holders"][0]).filter(|holder| holder["role"] == "primary")?;
         holder["node"].as_str()?.parse::<usize>().ok()
     };
 
@@ -107,7 +107,7 @@ async fn a_room_stays_one_room_through_a_handover_and_a_kill() {
         assert_eq!(socket.frame().await, None);
     }
     let second = eventually(2 * LIMIT, "a new owner", async || {
-        owner().await.filter(|it| *it != first)
+        owner().await.filter(|node| *node != first)
     })
     .await;
     let third = 3 - first - second;

@@ -25,8 +25,9 @@ async fn start(dir: &Path, store: Medium, change: impl FnOnce(Options) -> Option
 async fn requests_latency_bytes_and_the_hottest_key_are_measured() {
     for store in [Medium::Disk, Medium::Database] {
         let dir = tempfile::tempdir().unwrap();
-        let quick = |it: Options| {
-            it.partitions(4)
+        let quick = |options: Options| {
+            options
+                .partitions(4)
                 .load_interval(Duration::from_millis(50))
                 .hot_key_names(true)
         };
@@ -67,7 +68,7 @@ async fn requests_latency_bytes_and_the_hottest_key_are_measured() {
         let total = |name: &str| {
             let line = metrics
                 .lines()
-                .find(|it| it.starts_with(&format!("clusterkit_load_{name}_total")));
+                .find(|line| line.starts_with(&format!("clusterkit_load_{name}_total")));
             line.unwrap()
                 .rsplit(' ')
                 .next()
@@ -89,8 +90,8 @@ async fn a_backup_is_restored_into_three_times_its_partitions_with_its_timers_an
     ] {
         let dir = tempfile::tempdir().unwrap();
         let start = async |name: &str, count| {
-            start(&dir.path().join(name), store, |it| {
-                it.hash(hash).partitions(count)
+            start(&dir.path().join(name), store, |options| {
+                options.hash(hash).partitions(count)
             })
             .await
         };

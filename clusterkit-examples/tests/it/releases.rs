@@ -361,7 +361,7 @@ fn samples(on_etcd: bool) -> Vec<(Sample, Manifest)> {
         if folder.is_dir() && release != FORMAT_1 {
             let manifests = manifests(release).into_iter();
             let chosen = manifests.filter(|(_, manifest)| manifest.is_on_etcd() == on_etcd);
-            found.extend(chosen.map(|(name, it)| (Sample::unpack(release, &name), it)));
+            found.extend(chosen.map(|(name, manifest)| (Sample::unpack(release, &name), manifest)));
         }
     }
     assert!(!found.is_empty());
@@ -443,7 +443,10 @@ async fn check_backup(folder: &Path, manifest: &Manifest, etcd: Option<&str>) {
     backups.restore(folder.join("backup")).await.unwrap();
     let mut manifest = manifest.clone();
     // Revisions are those of the new cluster.
-    manifest.data.values_mut().for_each(|it| it.revision = None);
+    manifest
+        .data
+        .values_mut()
+        .for_each(|entry| entry.revision = None);
     let apis = cluster.apis();
     check_contents(&apis, &manifest).await;
     for (name, token) in &manifest.lock_tokens {
@@ -551,7 +554,7 @@ async fn check_cluster(api: &Api<'_>, manifest: &Manifest) {
     }
     let pauses = api.get("/v1/pauses").await;
     let pauses = pauses["paused"].as_array().unwrap().iter();
-    let pauses = pauses.map(|it| (it["work"].as_str().unwrap(), &it["reason"]));
+    let pauses = pauses.map(|pause| (pause["work"].as_str().unwrap(), &pause["reason"]));
     assert_eq!(json!(BTreeMap::from_iter(pauses)), json!(manifest.paused));
 }
 
@@ -707,7 +710,7 @@ async fn the_data_of_format_1_opens_whole_after_its_migration() {
 fn contents(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let files = list(directory).into_iter();
     files
-        .map(|it| (it.clone(), fs::read(it).unwrap()))
+        .map(|path| (path.clone(), fs::read(path).unwrap()))
         .collect()
 }
 

@@ -50,7 +50,7 @@ impl TopologyDelta {
         }
         let changed = next
             .unshared(base)
-            .filter(|&it| !is_same_row(base, next, it));
+            .filter(|&partition| !is_same_row(base, next, partition));
         let changed: Vec<PartitionId> = changed.collect();
         if changed.len() > next.partitions().len() / 2 {
             return None;
@@ -64,7 +64,10 @@ impl TopologyDelta {
             epoch: next.epoch(),
             nodes: nodes.map(|node| MemberDocument::from(&**node)).collect(),
             removed: former.filter(|&id| next.member(id).is_none()).collect(),
-            rows: changed.into_iter().map(|it| row(next, it)).collect(),
+            rows: changed
+                .into_iter()
+                .map(|partition| row(next, partition))
+                .collect(),
         })
     }
 

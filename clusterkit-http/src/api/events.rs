@@ -89,9 +89,9 @@ impl EventDocument {
         let event = group.last()?;
         let name = |node| Some(state.name_of(node));
         let lost = group.iter().filter_map(|event| match &event.kind {
-            EventKind::PartitionLost(it) => Some(PartitionLost {
-                partition: it.partition,
-                recovered_from: it.recovered_from.and_then(name),
+            EventKind::PartitionLost(details) => Some(PartitionLost {
+                partition: details.partition,
+                recovered_from: details.recovered_from.and_then(name),
             }),
             _ => None,
         });
@@ -154,8 +154,10 @@ fn sentence(event: &Event, state: &ClusterState) -> String {
     match &event.kind {
         EventKind::PartitionsChanged(changed) => {
             let mut taken: Vec<_> = (changed.changes.iter())
-                .filter(|it| it.reason == ChangeReason::Failover && it.role == Role::Primary)
-                .map(|it| it.partition)
+                .filter(|change| {
+                    change.reason == ChangeReason::Failover && change.role == Role::Primary
+                })
+                .map(|change| change.partition)
                 .collect();
             taken.dedup();
             match taken.len() {
@@ -166,71 +168,71 @@ fn sentence(event: &Event, state: &ClusterState) -> String {
                 }
             }
         }
-        EventKind::NodeJoined(it) if it.is_bootstrap => {
-            format!("{} formed the cluster", name(it.node))
+        EventKind::NodeJoined(details) if details.is_bootstrap => {
+            format!("{} formed the cluster", name(details.node))
         }
-        EventKind::NodeJoined(it) => {
-            let nodes = counted(it.cluster_size as usize, "node");
-            format!("{} joined: {nodes} now", name(it.node))
+        EventKind::NodeJoined(details) => {
+            let nodes = counted(details.cluster_size as usize, "node");
+            format!("{} joined: {nodes} now", name(details.node))
         }
-        EventKind::NodeRejoined(it) => {
-            let away = in_seconds(event.at.saturating_since(it.last_seen_at));
-            format!("{} is back after {away}", name(it.node))
+        EventKind::NodeRejoined(details) => {
+            let away = in_seconds(event.at.saturating_since(details.last_seen_at));
+            format!("{} is back after {away}", name(details.node))
         }
-        EventKind::NodeLeft(it) => match it.reason {
-            LeaveReason::Failed => format!("{} went down", name(it.node)),
-            LeaveReason::Stopped => format!("{} stopped and is expected back", name(it.node)),
-            _ => format!("{} left the cluster", name(it.node)),
+        EventKind::NodeLeft(details) => match details.reason {
+            LeaveReason::Failed => format!("{} went down", name(details.node)),
+            LeaveReason::Stopped => format!("{} stopped and is expected back", name(details.node)),
+            _ => format!("{} left the cluster", name(details.node)),
         },
-        EventKind::RebalanceStarted(it) => {
-            let because = because(it.trigger, it.trigger_node);
-            let moving = partitions(it.partitions_to_move);
+        EventKind::RebalanceStarted(details) => {
+            let because = because(details.trigger, details.trigger_node);
+            let moving = partitions(details.partitions_to_move);
             format!("{moving} began to move, because {because}")
         }
-        EventKind::RebalanceCompleted(it) => {
-            let took = in_seconds(event.at.saturating_since(it.started_at));
-            format!("{} moved in {took}", partitions(it.partitions_moved))
+        EventKind::RebalanceCompleted(details) => {
+            let took = in_seconds(event.at.saturating_since(details.started_at));
+            format!("{} moved in {took}", partitions(details.partitions_moved))
         }
-        EventKind::ClusterHealthChanged(it) => {
-            format!("{} of {} nodes are healthy", it.healthy, it.total)
+        EventKind::ClusterHealthChanged(details) => {
+            format!("{} of {} nodes are healthy", details.healthy, details.total)
         }
-        EventKind::LeaderChanged(it) => format!("{} is the leader", name(it.node)),
-        EventKind::PartitionLost(it) => {
+        EventKind::LeaderChanged(details) => format!("{} is the leader", name(details.node)),
+        EventKind::PartitionLost(details) => {
             format!(
                 "the last in-sync replica of partition {} is lost",
-                it.partition
+                details.partition
             )
         }
-        EventKind::NodeChanged(it) => {
-            let weight = it.weight.map(|weight| format!("weight {weight}"));
-            let zone = it.zone.as_deref().map(|zone| match zone {
+        EventKind::NodeChanged(details) => {
+            let weight = details.weight.map(|weight| format!("weight {weight}"));
+            let zone = details.zone.as_deref().map(|zone| match zone {
                 "" => String::from("no zone"),
                 zone => format!("zone {zone}"),
             });
             let changed: Vec<_> = weight.into_iter().chain(zone).collect();
-            format!("{} has {} now", name(it.node), changed.join(" and "))
+            format!("{} has {} now", name(details.node), changed.join(" and "))
         }
-        EventKind::DrainStarted(it) => {
-            let leaves = if it.leave {
+        EventKind::DrainStarted(details) => {
+            let leaves = if details.leave {
                 " and will leave the cluster"
             } else {
                 ""
             };
-            format!("{} is draining{leaves}", name(it.node))
+            format!("{} is draining{leaves}", name(details.node))
         }
-        EventKind::DrainCancelled(it) => format!("{} accepts data again", name(it.node)),
+        EventKind::DrainCancelled(details) => format!("{} accepts data again", name(details.node)),
         EventKind::ConfigChanged(change) if *change == ConfigChange::default() => String::from(
             "settings changed: ack, primary_zones, bypass_slow_nodes or move_bytes_per_second",
         ),
-        EventKind::ConfigChanged(it) => format!("settings changed: {it}"),
-        EventKind::WorkPaused(it) => match &*it.reason {
-            "" => format!("{} was paused", it.work),
-            reason => format!("{} was paused: {reason}", it.work),
+        EventKind::ConfigChanged(details) => format!("settings changed: {details}"),
+        EventKind::WorkPaused(details) => match &*details.reason {
+            "" => format!("{} was paused", details.work),
+            reason => format!("{} was paused: {reason}", details.work),
         },
-        EventKind::WorkResumed(it) => format!("{} was resumed", it.work),
-        EventKind::NodeUnhealthy(it) => match &*it.reason {
-            "" => format!("{} is unhealthy", name(it.node)),
-            reason => format!("{} is unhealthy: {reason}", name(it.node)),
+        EventKind::WorkResumed(details) => format!("{} was resumed", details.work),
+        EventKind::NodeUnhealthy(details) => match &*details.reason {
+            "" => format!("{} is unhealthy", name(details.node)),
+            reason => format!("{} is unhealthy: {reason}", name(details.node)),
         },
         other => other.name().replace('_', " "),
     }

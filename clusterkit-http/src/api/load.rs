@@ -289,43 +289,45 @@ impl LoadDocument {
         now: UnixMillis,
     ) -> Self {
         let summary = Summary::new(state, book, Some(round), now);
-        let nodes = summary.nodes.iter().map(|it| NodeLoadDocument {
-            node: state.name_of(it.node),
-            load: thousandths(it.load),
-            primaries: it.primaries,
-            traffic: it
+        let nodes = summary.nodes.iter().map(|node| NodeLoadDocument {
+            node: state.name_of(node.node),
+            load: thousandths(node.load),
+            primaries: node.primaries,
+            traffic: node
                 .rates
-                .map(|rates| TrafficDocument::new(&rates, &it.latencies)),
-            stored_bytes: it.bytes,
-            capacity_bytes: it.capacity,
-            nearly_full: state.is_nearly_full(it.node),
-            cause: it.obstacle.map(Into::into),
+                .map(|rates| TrafficDocument::new(&rates, &node.latencies)),
+            stored_bytes: node.bytes,
+            capacity_bytes: node.capacity,
+            nearly_full: state.is_nearly_full(node.node),
+            cause: node.obstacle.map(Into::into),
         });
-        let partitions = summary.partitions.iter().take(limit).map(|it| {
-            let primary = state.partition(it.partition).and_then(|it| it.primary);
+        let partitions = summary.partitions.iter().take(limit).map(|load| {
+            let primary = state
+                .partition(load.partition)
+                .and_then(|partition| partition.primary);
             PartitionLoadDocument {
-                partition: it.partition,
-                primary: primary.map(|it| state.name_of(it)),
-                share: it.share as f64 / 1e6,
-                traffic: TrafficDocument::new(&it.rates, &Latencies::default()),
-                stored_bytes: book.size(it.partition),
+                partition: load.partition,
+                primary: primary.map(|node| state.name_of(node)),
+                share: load.share as f64 / 1e6,
+                traffic: TrafficDocument::new(&load.rates, &Latencies::default()),
+                stored_bytes: book.size(load.partition),
             }
         });
         let keys = summary
             .keys
             .iter()
             .take(KEYS_SHOWN)
-            .map(|it| KeyLoadDocument {
-                id: format!("{:016x}", it.key.id),
+            .map(|hot_key| KeyLoadDocument {
+                id: format!("{:016x}", hot_key.key.id),
                 name: None,
-                partition: it.key.partition,
-                node: state.name_of(it.node),
-                share: thousandths(it.share),
+                partition: hot_key.key.partition,
+                node: state.name_of(hot_key.node),
+                share: thousandths(hot_key.share),
             });
-        let history = book.history().iter().map(|it| SampleDocument {
-            at: rfc3339(it.at),
-            traffic: TrafficDocument::new(&it.rates, &it.latencies),
-            imbalance: thousandths(it.imbalance),
+        let history = book.history().iter().map(|sample| SampleDocument {
+            at: rfc3339(sample.at),
+            traffic: TrafficDocument::new(&sample.rates, &sample.latencies),
+            imbalance: thousandths(sample.imbalance),
         });
         let steps = state.load_steps().take(STEPS_SHOWN);
         let newest = book.history().back();
@@ -336,7 +338,7 @@ impl LoadDocument {
             },
             balancing: state.balancing(),
             interval_ms: u64::try_from(book.interval().as_millis()).unwrap_or(u64::MAX),
-            age_ms: newest.map(|it| now.0.saturating_sub(it.at.0)),
+            age_ms: newest.map(|sample| now.0.saturating_sub(sample.at.0)),
             imbalance: thousandths(summary.imbalance),
             bound: thousandths(summary.bound),
             total: TrafficDocument::new(&summary.rates, &summary.latencies),
@@ -344,7 +346,9 @@ impl LoadDocument {
             partitions: partitions.collect(),
             keys: keys.collect(),
             history: history.collect(),
-            steps: steps.map(|it| StepDocument::of_taken(state, it)).collect(),
+            steps: steps
+                .map(|step| StepDocument::of_taken(state, step))
+                .collect(),
         }
     }
 }
@@ -353,8 +357,8 @@ fn headline(state: &ClusterState, summary: &Summary) -> String {
     let hot = summary
         .nodes
         .iter()
-        .filter_map(|it| Some((it, it.obstacle?)));
-    match hot.max_by_key(|it| it.0.load) {
+        .filter_map(|node| Some((node, node.obstacle?)));
+    match hot.max_by_key(|hot_node| hot_node.0.load) {
         Some((node, cause)) => {
             let (name, load) = (state.name_of(node.node), thousandths(node.load));
             format!("{name} is hot, with {load:.2} times its share of the load; {cause}")
@@ -385,12 +389,14 @@ impl LoadPlanDocument {
                     .map(Into::into),
             })
         });
-        let copies = round.steps.iter().filter(|it| it.is_copy);
+        let copies = round.steps.iter().filter(|step| step.is_copy);
         let steps = round.steps.iter();
         Self {
             plan: None,
-            steps: steps.map(|it| StepDocument::new(state, it, None)).collect(),
-            bytes: copies.map(|it| book.size(it.partition)).sum(),
+            steps: steps
+                .map(|step| StepDocument::new(state, step, None))
+                .collect(),
+            bytes: copies.map(|step| book.size(step.partition)).sum(),
             waits: round.waits.map(Into::into),
             nodes: nodes.collect(),
         }

@@ -67,9 +67,16 @@ impl Comparison {
     /// all are equal.
     #[must_use]
     pub fn differing(&self) -> Vec<&ReplicaDigest> {
-        let intact = || self.replicas.iter().filter(|it| it.digest.is_some());
+        let intact = || {
+            self.replicas
+                .iter()
+                .filter(|replica| replica.digest.is_some())
+        };
         let differs = |replica: &&ReplicaDigest| {
-            2 * intact().filter(|it| it.digest == replica.digest).count() <= intact().count()
+            2 * intact()
+                .filter(|other| other.digest == replica.digest)
+                .count()
+                <= intact().count()
         };
         self.replicas.iter().filter(differs).collect()
     }
@@ -89,7 +96,7 @@ mod tests {
             };
             let replicas = digests.char_indices().map(replica).collect();
             let all = Comparison::new(PartitionId(0), String::new(), replicas, Vec::new());
-            String::from_iter(all.differing().iter().map(|it| it.node.as_str()))
+            String::from_iter(all.differing().iter().map(|replica| replica.node.as_str()))
         };
         let found = ["a", "aaa", "baa", "ab", "abc", "a!", "!", "!!a"].map(differing);
         assert_eq!(found, ["", "", "0", "01", "012", "1", "0", "01"]);

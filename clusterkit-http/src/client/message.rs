@@ -72,7 +72,7 @@ impl HttpRequest {
         match self
             .headers
             .iter()
-            .any(|it| it.0.eq_ignore_ascii_case(name))
+            .any(|header| header.0.eq_ignore_ascii_case(name))
         {
             true => self,
             false => self.header(name, value),
@@ -131,8 +131,9 @@ impl HttpRequest {
         heads: &mut Vec<Self>,
     ) -> Option<u32> {
         use crate::link::{HEAD_BYTES, Kind, RPC_BODY_BYTES, RPC_IDS};
-        let is_same = |it: &Self| {
-            (it.method, &it.target, &it.headers) == (self.method, &self.target, &self.headers)
+        let is_same = |other: &Self| {
+            (other.method, &other.target, &other.headers)
+                == (self.method, &self.target, &self.headers)
         };
         if let Some((id, _)) = RPC_IDS.zip(&*heads).find(|(_, head)| is_same(head)) {
             frames.raw(Kind::Repeat, id, &self.body);
@@ -303,7 +304,7 @@ impl HttpResponse {
             .filter(|problem| !is_denied && matches!(problem.code.status(), 429 | 503));
         let is_marked = [NO_EFFECT, UNSEEN]
             .iter()
-            .any(|it| self.header(it) == Some("1"));
+            .any(|name| self.header(name) == Some("1"));
         document.or_else(|| {
             let text =
                 String::from_utf8_lossy(&self.body[..self.body.len().min(MESSAGE_MAX_BYTES)]);

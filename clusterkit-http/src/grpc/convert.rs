@@ -16,7 +16,9 @@ impl From<&Topology> for proto::Topology {
         let partition_count = topology.partition_count();
         let hash = HashConfigDocument::describe(topology.partitioner().config(), partition_count);
         let nodes = topology.nodes().iter();
-        let rows = topology.partitions().map(|it| delta::row(topology, it));
+        let rows = topology
+            .partitions()
+            .map(|partition| delta::row(topology, partition));
         Self {
             cluster: topology.cluster().to_string(),
             name: topology.name().to_owned(),
@@ -32,7 +34,9 @@ impl From<&Topology> for proto::Topology {
                 seed: hash.seed.unwrap_or_default(),
                 partition_count,
             }),
-            nodes: nodes.map(|it| node(MemberDocument::from(&**it))).collect(),
+            nodes: nodes
+                .map(|member| node(MemberDocument::from(&**member)))
+                .collect(),
             rows: rows.map(row).collect(),
         }
     }

@@ -153,9 +153,9 @@ impl ClusterApi {
                 let token = view.state.security().token(&token);
                 // The token that a node writes for its own machine is not in the replicated state.
                 let on_machine = || Arc::from(format!("operator on {}", self.backend.info().id));
-                Ok(Some(
-                    token.map_or_else(on_machine, |it| Arc::clone(&it.name)),
-                ))
+                Ok(Some(token.map_or_else(on_machine, |record| {
+                    Arc::clone(&record.name)
+                })))
             }
             Access::Open => Ok(operator_header(request)?.map(Arc::from)),
             _ => Ok(None),

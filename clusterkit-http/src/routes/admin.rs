@@ -103,7 +103,7 @@ impl ClusterApi {
         let mut ttl_ms = 0;
         if request.method() == Method::Post {
             let [least, most] = [RESTART_TTL_MIN, RESTART_TTL_MAX]
-                .map(|it| u64::try_from(it.as_millis()).unwrap_or(u64::MAX));
+                .map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
             if request.query().text("ttl_ms").is_none() {
                 let limit = format!("given: {least} to {most}");
                 return Err(Problem::invalid("ttl_ms", "", limit));
@@ -222,8 +222,14 @@ fn details(formed: &Formed, known: &Context) -> Vec<NodeDetailDocument> {
         replicas: 0,
         behind: 0,
         joining: 0,
-        share_floor: known.shares.get(&node.raft_id).map_or(0, |it| it.floor),
-        share_ceil: known.shares.get(&node.raft_id).map_or(0, |it| it.ceil),
+        share_floor: known
+            .shares
+            .get(&node.raft_id)
+            .map_or(0, |share| share.floor),
+        share_ceil: known
+            .shares
+            .get(&node.raft_id)
+            .map_or(0, |share| share.ceil),
         version: (known.this == Some(node.raft_id)).then(|| env!("CARGO_PKG_VERSION").into()),
         applied: (known.this == Some(node.raft_id)).then_some(view.applied),
         epoch: topology.epoch(),
@@ -241,18 +247,18 @@ fn details(formed: &Formed, known: &Context) -> Vec<NodeDetailDocument> {
     };
     for partition in topology.partitions() {
         if let Some(primary) = topology.primary(partition) {
-            count(primary, |it| it.primaries += 1);
+            count(primary, |details| details.primaries += 1);
         }
         for replica in topology.replicas(partition) {
-            count(replica, |it| it.replicas += 1);
+            count(replica, |details| details.replicas += 1);
         }
         for joining in topology.joining(partition) {
-            count(joining, |it| it.joining += 1);
+            count(joining, |details| details.joining += 1);
         }
         for member in topology.members(partition) {
             let mut in_sync = topology.in_sync(partition);
             if !in_sync.any(|node| node.raft_id == member.raft_id) {
-                count(member, |it| it.behind += 1);
+                count(member, |details| details.behind += 1);
             }
         }
     }

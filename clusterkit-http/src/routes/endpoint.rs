@@ -208,7 +208,7 @@ impl Endpoint {
         }
         if let Some(work) = path
             .strip_prefix("/v1/pauses/")
-            .map(|it| it.trim_end_matches('/'))
+            .map(|rest| rest.trim_end_matches('/'))
             && !work.is_empty()
         {
             return Ok(Some(Self::Pause(

@@ -331,7 +331,9 @@ fn cluster_metrics(registry: &mut Registry, view: &View, leadership: Leadership)
         partitions.len(),
     );
     let wanted = state.config().replication_factor as usize;
-    let in_sync = partitions.iter().map(|it| it.in_sync().count());
+    let in_sync = partitions
+        .iter()
+        .map(|partition| partition.in_sync().count());
     gauge(
         registry,
         "partitions_under_replicated",

@@ -607,7 +607,8 @@ impl Handler for ClusterApi {
             return response;
         }
         let found = self.endpoint(request.path());
-        let only_reads = matches!(&found, Ok(Some(it)) if it.only_reads(request.method()));
+        let only_reads =
+            matches!(&found, Ok(Some(endpoint)) if endpoint.only_reads(request.method()));
         // Peers know each other already, and unauthenticated callers need not learn node ids.
         let is_named = matches!(&found, Ok(Some(endpoint))
             if matches!(Requirement::of(endpoint, request.method()), Requirement::Client(_)));

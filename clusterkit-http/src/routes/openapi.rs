@@ -86,12 +86,12 @@ pub fn openapi() -> Value {
 
 fn generator(contract: Contract) -> SchemaGenerator {
     let is_body = matches!(contract, Contract::Deserialize);
-    let settings = SchemaSettings::draft2020_12().with(|it| {
+    let settings = SchemaSettings::draft2020_12().with(|settings| {
         // The definitions of the document are those of responses.
-        it.inline_subschemas = is_body;
-        it.definitions_path = "/components/schemas".into();
-        it.meta_schema = None;
-        it.contract = contract;
+        settings.inline_subschemas = is_body;
+        settings.definitions_path = "/components/schemas".into();
+        settings.meta_schema = None;
+        settings.contract = contract;
     });
     settings.into_generator()
 }

@@ -54,7 +54,7 @@ impl ClusterApi {
         if self
             .origins
             .iter()
-            .any(|it| it.eq_ignore_ascii_case(origin))
+            .any(|allowed| allowed.eq_ignore_ascii_case(origin))
         {
             return Ok(());
         }

@@ -141,7 +141,7 @@ pub(super) fn quality(request: &Request, kind: &str) -> Option<f32> {
 /// Returns whether the header `Prefer` (RFC 7240) lists `preference`.
 pub(super) fn prefers(request: &Request, preference: &str) -> bool {
     let mut listed = request.header("prefer").unwrap_or_default().split(',');
-    listed.any(|it| it.trim().eq_ignore_ascii_case(preference))
+    listed.any(|entry| entry.trim().eq_ignore_ascii_case(preference))
 }
 
 /// Returns the `ETag` of `epoch`.

@@ -57,13 +57,13 @@ impl ClusterApi {
             }
         };
         let mut document = self.backend.explain(partition, node.as_ref()).await?;
-        let member = node.and_then(|it| Some(view.state.node_by_id(it.as_str())?.raft_id));
-        let taken = view.state.load_steps().find(|it| {
-            let step = it.step;
-            partition.is_none_or(|it| it == step.partition)
-                && member.is_none_or(|it| it == step.from || it == step.to)
+        let member = node.and_then(|id| Some(view.state.node_by_id(id.as_str())?.raft_id));
+        let taken = view.state.load_steps().find(|taken| {
+            let step = taken.step;
+            partition.is_none_or(|wanted| wanted == step.partition)
+                && member.is_none_or(|wanted| wanted == step.from || wanted == step.to)
         });
-        document.last_step = taken.map(|it| StepDocument::of_taken(&view.state, it));
+        document.last_step = taken.map(|step| StepDocument::of_taken(&view.state, step));
         if let Some(StepDocument {
             at: Some(at), text, ..
         }) = &document.last_step

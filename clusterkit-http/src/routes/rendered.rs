@@ -95,7 +95,11 @@ impl Rendered {
         sources: &[&Topology],
         render: impl FnOnce() -> Option<Bytes>,
     ) -> Option<Bytes> {
-        let sources = Vec::from_iter(sources.iter().map(|it| (it.cluster(), it.epoch())));
+        let sources = Vec::from_iter(
+            sources
+                .iter()
+                .map(|topology| (topology.cluster(), topology.epoch())),
+        );
         let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let entry = entries.entry(document).or_default();
         if entry.sources != sources {

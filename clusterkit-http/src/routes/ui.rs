@@ -51,7 +51,7 @@ impl File {
 
     pub(super) fn response(self, request: &Request) -> Response {
         if request.path() == "/ui" {
-            let query = request.target.query().map(|it| format!("?{it}"));
+            let query = request.target.query().map(|query| format!("?{query}"));
             return Response::empty(307)
                 .header("location", format!("ui/{}", query.unwrap_or_default()));
         }

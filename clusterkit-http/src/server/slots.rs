@@ -122,7 +122,7 @@ impl Pool {
         for usage in self
             .usages
             .iter()
-            .filter(|it| it.is_open() && it.is_idle() && !it.is_peer())
+            .filter(|usage| usage.is_open() && usage.is_idle() && !usage.is_peer())
         {
             usage.end();
             has_evicted = true;

@@ -97,7 +97,7 @@ fn remove_fields(headers: &mut HeaderMap, always: &[HeaderName], keeps_upgrade: 
 
 /// Returns whether the sender of a request reads trailers.
 pub(super) fn accepts_trailers(headers: &HeaderMap) -> bool {
-    tokens(headers, &TE).any(|it| it.eq_ignore_ascii_case(b"trailers"))
+    tokens(headers, &TE).any(|token| token.eq_ignore_ascii_case(b"trailers"))
 }
 
 fn tokens<'a>(
@@ -105,8 +105,8 @@ fn tokens<'a>(
     name: &HeaderName,
 ) -> impl Iterator<Item = &'a [u8]> + use<'a> {
     let values = headers.get_all(name).into_iter();
-    values.flat_map(|it| {
-        it.as_bytes()
+    values.flat_map(|line| {
+        line.as_bytes()
             .split(|byte| *byte == b',')
             .map(<[u8]>::trim_ascii)
     })
@@ -120,7 +120,7 @@ pub(super) fn forwarded(
 ) -> String {
     // Every request gets one, and `format!` would take several times as long.
     let mut element = String::with_capacity(64);
-    match client.map(|it| it.to_canonical()) {
+    match client.map(|address| address.to_canonical()) {
         Some(IpAddr::V4(address)) => {
             for (before, octet) in ["for=", ".", ".", "."].into_iter().zip(address.octets()) {
                 element.extend([before, octet.format_into(&mut NumBuffer::new())]);
@@ -185,16 +185,19 @@ pub(super) fn pack_trailers(body: StreamedBody, headers: &mut HeaderMap) -> Stre
 
 /// Reverses [`pack_trailers`].
 pub(super) fn unpack_trailers(body: StreamedBody, headers: &mut HeaderMap) -> StreamedBody {
-    if headers.get(TRAILER).is_none_or(|it| it != PACKED) {
+    if headers
+        .get(TRAILER)
+        .is_none_or(|announced| announced != PACKED)
+    {
         return body;
     }
     headers.remove(TRAILER);
     map_trailers(body, |trailers| {
-        let packed = trailers.get(PACKED).and_then(|it| it.to_str().ok());
+        let packed = trailers.get(PACKED).and_then(|packed| packed.to_str().ok());
         let fields = packed.unwrap_or_default().split('&').filter_map(|field| {
             let (name, value) = field.split_once('=')?;
             let [name, value] =
-                [name, value].map(|it| Vec::from_iter(percent_decode(it.as_bytes())));
+                [name, value].map(|escaped| Vec::from_iter(percent_decode(escaped.as_bytes())));
             HeaderName::try_from(name)
                 .ok()
                 .zip(HeaderValue::try_from(value).ok())

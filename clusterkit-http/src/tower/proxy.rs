@@ -75,7 +75,9 @@ impl StreamSlots {
     /// Returns the slots for a process on `network`.
     #[must_use]
     pub fn new(network: &dyn Network) -> Self {
-        let share = network.open_file_limit().map_or(usize::MAX, |it| it / 8);
+        let share = network
+            .open_file_limit()
+            .map_or(usize::MAX, |files| files / 8);
         Self(Arc::new(Semaphore::new(share.min(STREAMS_MAX))))
     }
 
@@ -471,7 +473,11 @@ impl Proxy {
             };
             let server = body.upgraded(server).await.map_err(broken)?;
             Reply::Upgrade(Tunnel::new(client, server), request.slot.take())
-        } else if body.size_hint().exact().is_some_and(|it| it <= SMALL_BYTES) {
+        } else if body
+            .size_hint()
+            .exact()
+            .is_some_and(|length| length <= SMALL_BYTES)
+        {
             let data = (&mut body).collect().await.map_err(broken)?.to_bytes();
             let is_sized = head.headers.contains_key(CONTENT_LENGTH);
             Reply::Whole(whole(data, is_sized))
@@ -530,7 +536,7 @@ pub fn can_upgrade(head: &Parts) -> bool {
 
 /// Returns the protocol of an extended `CONNECT`, the upgrade of HTTP/2 (RFC 8441).
 fn connect_protocol(head: &Parts) -> Option<HeaderValue> {
-    let head = Some(head).filter(|it| it.method == Method::CONNECT)?;
+    let head = Some(head).filter(|head| head.method == Method::CONNECT)?;
     HeaderValue::from_str(head.extensions.get::<Protocol>()?.as_str()).ok()
 }
 
@@ -551,11 +557,11 @@ fn connect_to_upgrade(head: &mut Parts) -> bool {
 /// extensions have a [`Caller`].
 pub fn append_forwarded(head: &mut Parts, client: Option<IpAddr>) {
     let caller = head.extensions.get::<Caller>();
-    let scheme = caller.map(|it| match it.proof {
+    let scheme = caller.map(|caller| match caller.proof {
         Proof::Plain => "http",
         _ => "https",
     });
-    let client = caller.map(|it| it.address.ip()).or(client);
+    let client = caller.map(|caller| caller.address.ip()).or(client);
     let host = head
         .headers
         .get(HOST)
@@ -612,7 +618,7 @@ impl<B: Body<Error: Into<BodyError>>> Body for Erased<B> {
             .0
             .as_mut()
             .poll_frame(cx)
-            .map_ok(|it| it.map_data(bytes));
+            .map_ok(|frame| frame.map_data(bytes));
         frame.map_err(|error| io::Error::other(error.into()))
     }
 

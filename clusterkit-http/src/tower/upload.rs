@@ -58,7 +58,7 @@ impl Upload {
             return Ok(Self::Whole(Bytes::new()));
         }
         if length.is_some_and(|length| length <= SMALL_BYTES) {
-            let collected = body.collect().await.map_err(|it| problem(&it))?;
+            let collected = body.collect().await.map_err(|error| problem(&error))?;
             return Ok(Self::Whole(collected.to_bytes()));
         }
         let mut recorder = Recorder {
@@ -109,7 +109,7 @@ impl Upload {
             Self::Streamed { recorder, .. } => {
                 let recorded = Bytes::copy_from_slice(lock(recorder).data.as_ref()?);
                 let replay = Replay {
-                    recorded: Some(recorded).filter(|it| !it.is_empty()),
+                    recorded: Some(recorded).filter(|data| !data.is_empty()),
                     recorder: Arc::clone(recorder),
                     has_ended: false,
                 };
@@ -120,7 +120,7 @@ impl Upload {
 
     pub(super) fn can_replay(&self) -> bool {
         self.recorder()
-            .is_none_or(|it| it.data.is_some() && it.failure.is_none())
+            .is_none_or(|recorder| recorder.data.is_some() && recorder.failure.is_none())
     }
 
     /// Returns why the body could not be read.
@@ -147,7 +147,7 @@ impl Drop for Upload {
 
 impl Recorder {
     async fn read_small(&mut self) {
-        while (self.data.as_ref()).is_some_and(|it| it.len() as u64 <= SMALL_BYTES) {
+        while (self.data.as_ref()).is_some_and(|data| data.len() as u64 <= SMALL_BYTES) {
             if !matches!(poll_fn(|cx| self.poll_data(cx)).await, Some(Ok(_))) {
                 return;
             }
@@ -212,17 +212,17 @@ impl Body for Replay {
         }
         self.has_ended = true;
         let trailers = lock(&self.recorder).trailers.clone();
-        Poll::Ready(trailers.map(|it| Ok(Frame::trailers(it))))
+        Poll::Ready(trailers.map(|trailers| Ok(Frame::trailers(trailers))))
     }
 }
 
 /// Returns the response to a request whose body failed with `error`, perhaps at a limit of the application.
 fn problem(error: &io::Error) -> Problem {
-    let first = error.get_ref().map(|it| it as &(dyn Error + 'static));
-    let mut causes = std::iter::successors(first, |&it| it.source());
-    let is_limit = |it: &(dyn Error + 'static)| {
-        let kind = it.downcast_ref().map(io::Error::kind);
-        it.is::<LengthLimitError>() || kind == Some(io::ErrorKind::FileTooLarge)
+    let first = error.get_ref().map(|inner| inner as &(dyn Error + 'static));
+    let mut causes = std::iter::successors(first, |&cause| cause.source());
+    let is_limit = |cause: &(dyn Error + 'static)| {
+        let kind = cause.downcast_ref().map(io::Error::kind);
+        cause.is::<LengthLimitError>() || kind == Some(io::ErrorKind::FileTooLarge)
     };
     match causes.any(is_limit) {
         true => Problem::new(ProblemCode::BodyTooLarge, error),

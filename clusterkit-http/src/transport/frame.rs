@@ -33,7 +33,12 @@ pub(super) fn decode_request(frame: &Bytes) -> Option<(RpcKind, Headers, Bytes)>
         .position(|&byte| byte == b'\n')?;
     let mut fields = std::str::from_utf8(&frame[..end]).ok()?.split(' ');
     let kind = RpcKind::parse(fields.next()?)?;
-    let value = |_| fields.next().filter(|it| !it.is_empty()).map(String::from);
+    let value = |_| {
+        fields
+            .next()
+            .filter(|field| !field.is_empty())
+            .map(String::from)
+    };
     let headers = Headers(std::array::from_fn(value));
     Some((kind, headers, frame.slice(end + 1..)))
 }

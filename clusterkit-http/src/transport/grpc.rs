@@ -214,7 +214,9 @@ impl GrpcTransport {
         let request = request.body(Full::new(codec::encode(&PeerMessage { body })));
         let request = request.expect("invariant: our paths and ids are valid in a request");
         let response = connection.call(request).await;
-        let (mut head, body) = response.map_err(|it| from_http2(address, it))?.into_parts();
+        let (mut head, body) = response
+            .map_err(|error| from_http2(address, error))?
+            .into_parts();
 
         let limit_bytes = match kind {
             RpcKind::FollowSnapshot => SNAPSHOT_MAX_BYTES,

@@ -105,12 +105,13 @@ fn a_changed_setting_or_most_rows_need_the_whole_topology() {
         change(&mut next);
         TopologyDelta::between(&built(&first()), &built(&next)).is_some()
     };
-    assert!(!has_delta(&|it| it.replication_factor = 2));
-    assert!(!has_delta(&|it| it.generation = 1));
-    assert!(!has_delta(&|it| it.name = "other".into()));
-    assert!(!has_delta(&|it| it.rows.truncate(8)));
-    let orphan =
-        |count: usize| move |it: &mut TopologyParts| it.rows[..count].fill(TopologyRow::default());
+    assert!(!has_delta(&|document| document.replication_factor = 2));
+    assert!(!has_delta(&|document| document.generation = 1));
+    assert!(!has_delta(&|document| document.name = "other".into()));
+    assert!(!has_delta(&|document| document.rows.truncate(8)));
+    let orphan = |count: usize| {
+        move |parts: &mut TopologyParts| parts.rows[..count].fill(TopologyRow::default())
+    };
     assert!(has_delta(&orphan(PARTITIONS / 2)));
     assert!(!has_delta(&orphan(PARTITIONS / 2 + 1)));
 }
@@ -124,7 +125,9 @@ fn a_delta_that_does_not_fit_its_base_is_refused() {
         });
         delta[field] = value;
         let delta: TopologyDelta = serde_json::from_value(delta).unwrap();
-        delta.apply(&built(&first())).map_err(|it| it.to_string())
+        delta
+            .apply(&built(&first()))
+            .map_err(|error| error.to_string())
     };
     let row = TopologyRow {
         primary: Some(RaftId(2)),

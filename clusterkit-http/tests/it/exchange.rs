@@ -426,7 +426,7 @@ async fn slow_requests_leave_slots_for_short_ones_and_one_address_gets_half_of_a
     let is_free = async {
         while !ask_from(9, address, "/").await.contains("404") {}
         // 8 requests got no slot, and 2 had the last slots.
-        while waiting.iter().filter(|it| it.is_finished()).count() < 10 {
+        while waiting.iter().filter(|task| task.is_finished()).count() < 10 {
             tokio::task::yield_now().await;
         }
     };

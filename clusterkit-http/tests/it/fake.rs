@@ -423,7 +423,7 @@ impl Backend for FakeNode {
         let present = record(&view.state).explain(partition, node);
         let mut kept = view.plans.newest_first();
         let recorded = kept.find(|record| record.concerns(partition, node));
-        let recorded = recorded.map(|it| it.explain(partition, node).unwrap());
+        let recorded = recorded.map(|record| record.explain(partition, node).unwrap());
         let (node, after) = (node.cloned(), view.plans.after());
         let present = present.unwrap();
         Ok(ExplainDocument::new(

@@ -112,7 +112,9 @@ async fn each_method_and_caller_gets_the_same_verdict_as_over_http() {
                 request = request.header(name, value);
             }
             let response = http.send(&served.address, request).await.unwrap();
-            let expected = response.problem().map_or("", |it| it.code.as_str());
+            let expected = response
+                .problem()
+                .map_or("", |problem| problem.code.as_str());
 
             let mut message = proto::GetDataRequest::default();
             if rpc.ends_with("Data") {
@@ -181,9 +183,12 @@ async fn topology_locate_and_status_agree_with_their_documents() {
         let expected: LocateDocument = http.json(&served.address, request).await.unwrap();
         let located = locate(target).await.unwrap();
         assert_eq!(located.partition, expected.partition.0);
-        let holders = located.holders.iter().map(|it| (&*it.node, &it.role));
+        let holders = located
+            .holders
+            .iter()
+            .map(|holder| (&*holder.node, &holder.role));
         let expected = expected.holders.iter();
-        assert!(holders.eq(expected.map(|it| (it.node.as_str(), &it.role))));
+        assert!(holders.eq(expected.map(|holder| (holder.node.as_str(), &holder.role))));
     }
     let refused = locate(Target::Partition(4)).await.unwrap_err();
     let message = "partition is `4`, must be a whole number from 0 to 3";
@@ -217,7 +222,10 @@ async fn custom_data_is_written_conditionally_and_within_its_limits() {
             expected_version,
         };
         let written = grpc.call::<proto::PutDataResponse>("PutData", request);
-        written.await.map(|it| it.version).map_err(|it| it.code())
+        written
+            .await
+            .map(|response| response.version)
+            .map_err(|status| status.code())
     };
     let get = |key: &str| {
         let (key, consistent) = (key.into(), true);
@@ -229,7 +237,7 @@ async fn custom_data_is_written_conditionally_and_within_its_limits() {
             expected_version,
         };
         let deleted = grpc.call::<()>("DeleteData", request).await;
-        deleted.map_err(|it| it.code())
+        deleted.map_err(|status| status.code())
     };
     let first = put("a/1", 1, Some(0)).await.unwrap();
     assert_eq!(put("a/1", 1, Some(0)).await, Err(Code::FailedPrecondition));
@@ -251,8 +259,8 @@ async fn custom_data_is_written_conditionally_and_within_its_limits() {
             limit,
         };
         let page = grpc.call::<proto::ListDataResponse>("ListData", request);
-        let page = page.await.map_err(|it| it.code())?;
-        let keys = Vec::from_iter(page.entries.into_iter().map(|it| it.key));
+        let page = page.await.map_err(|status| status.code())?;
+        let keys = Vec::from_iter(page.entries.into_iter().map(|entry| entry.key));
         Ok((keys.join(" "), page.has_more))
     };
     assert_eq!(list("", 0).await, Ok(("a/1 a/2".into(), false)));
@@ -285,7 +293,7 @@ async fn compression_and_other_content_types_are_refused_as_the_protocol_require
             .unwrap()
     };
     let refused = send("application/grpc").await;
-    let fields = ["grpc-status", "grpc-accept-encoding"].map(|it| refused.header(it));
+    let fields = ["grpc-status", "grpc-accept-encoding"].map(|name| refused.header(name));
     assert_eq!(fields, [Some("12"), Some("identity")]);
     for kind in ["application/json", "application/grpc-web"] {
         assert_eq!(send(kind).await.status(), 415, "{kind}");
@@ -303,7 +311,9 @@ async fn health_follows_the_readiness_of_the_node() {
         let checked = grpc
             .call::<HealthCheckResponse>(CHECK, about(service))
             .await;
-        checked.map(|it| it.status()).map_err(|it| it.code())
+        checked
+            .map(|response| response.status())
+            .map_err(|status| status.code())
     };
     assert_eq!(check("other").await, Err(Code::NotFound));
     let watch = grpc.open::<HealthCheckResponse>(HEALTH_WATCH, about(""));
@@ -345,7 +355,12 @@ async fn reflection_responds_while_its_request_is_open() {
         assert_eq!(listed.service[0].name, "clusterkit.v1.Cluster");
         let peer = RpcKind::ALL.iter();
         let peer = peer.map(|kind| format!("clusterkit.v1.Peer.{kind:?}"));
-        for symbol in listed.service.into_iter().map(|it| it.name).chain(peer) {
+        for symbol in listed
+            .service
+            .into_iter()
+            .map(|service| service.name)
+            .chain(peer)
+        {
             let file = send(MessageRequest::FileContainingSymbol(symbol)).await;
             assert_matches!(file, MessageResponse::FileDescriptorResponse(_));
         }

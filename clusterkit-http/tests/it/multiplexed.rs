@@ -116,8 +116,11 @@ impl Pair {
 
     /// Sends concurrent requests. Returns the port if they have shared a connection.
     async fn burst(&self) -> Option<u16> {
-        let ports = join_all((0..16).map(async |it| self.echo("/", &[it]).await)).await;
-        ports.iter().all(|it| *it == ports[0]).then_some(ports[0])
+        let ports = join_all((0..16).map(async |number| self.echo("/", &[number]).await)).await;
+        ports
+            .iter()
+            .all(|port| *port == ports[0])
+            .then_some(ports[0])
     }
 
     /// Returns the port of the multiplexed connection, once it is open.

@@ -71,7 +71,7 @@ async fn work_is_paused_resumed_and_listed_with_its_reason() {
     let shown: Vec<(Work, &str)> = both
         .paused
         .iter()
-        .map(|it| (it.work, &*it.reason))
+        .map(|pause| (pause.work, &*pause.reason))
         .collect();
     assert_eq!(shown, [(Work::Drain, "disk is full"), (Work::Balance, "")]);
     let health = send(&served, HttpRequest::get("/health/detailed")).await;
@@ -98,7 +98,9 @@ async fn a_pause_says_how_many_copies_it_holds_back() {
     assert_eq!(send(&served, put("/v1/pauses/balance")).await.status(), 200);
     let topology = served.node.control.topology();
     let partitions = topology.partitions();
-    let of_first = partitions.filter(|&it| topology.is_primary(it)).count();
+    let of_first = partitions
+        .filter(|&partition| topology.is_primary(partition))
+        .count();
     for (weight, expected) in [(1, 0), (0, of_first)] {
         let body = format!(r#"{{"weight":{weight}}}"#);
         let change = HttpRequest::post("/v1/nodes/node-1").body(body);
@@ -234,7 +236,7 @@ async fn a_restart_is_announced_shown_and_withdrawn() {
     let listed = send(&served, HttpRequest::get("/v1/operations")).await;
     let listed: OperationsDocument = listed.json("").unwrap();
     let found = listed.operations.iter();
-    let found: Vec<&str> = found.map(|it| it.id.as_str()).collect();
+    let found: Vec<&str> = found.map(|operation| operation.id.as_str()).collect();
     assert!(found.contains(&"restart-node-2"), "{found:?}");
     let over = delete("/v1/operations/restart-node-2");
     assert_eq!(send(&served, over).await.status(), 200);
@@ -287,7 +289,9 @@ async fn the_dashboard_has_every_file_that_it_names_and_runs_nothing_of_other_si
         assert!(policy.starts_with("default-src 'self';"), "{path}");
         let text = String::from_utf8(answer.body().to_vec()).unwrap();
         let names = text.split('"').filter_map(|word| {
-            let name = ["./", "/ui/"].iter().find_map(|it| word.strip_prefix(it))?;
+            let name = ["./", "/ui/"]
+                .iter()
+                .find_map(|prefix| word.strip_prefix(prefix))?;
             Some(format!("/ui/{name}"))
         });
         open.extend(names);
@@ -305,21 +309,28 @@ async fn members_and_the_holders_of_a_key_are_listed() {
     let topology = served.node.control.topology();
     assert_eq!(found.nodes.len(), topology.nodes().len());
     let held: Vec<_> = (found.nodes.iter())
-        .map(|it| u32::try_from(it.primaries + it.replicas).unwrap())
+        .map(|node| u32::try_from(node.primaries + node.replicas).unwrap())
         .collect();
-    let shares = found.nodes.iter().map(|it| it.share_floor..=it.share_ceil);
+    let shares = found
+        .nodes
+        .iter()
+        .map(|node| node.share_floor..=node.share_ceil);
     assert!(shares.zip(held).all(|(share, held)| share.contains(&held)));
     let told = found
         .nodes
         .iter()
-        .map(|it| (it.version.is_some(), it.applied));
+        .map(|node| (node.version.is_some(), node.applied));
     let applied = served.node.control.view().applied;
     let expected = [(true, Some(applied)), (false, None), (false, None)];
     assert!(told.eq(expected), "{found:?}");
-    let primaries: usize = found.nodes.iter().map(|it| it.primaries).sum();
+    let primaries: usize = found.nodes.iter().map(|node| node.primaries).sum();
     assert_eq!(primaries, topology.partition_count() as usize);
     assert_eq!(
-        found.nodes.iter().filter(|it| it.log == "leader").count(),
+        found
+            .nodes
+            .iter()
+            .filter(|node| node.log == "leader")
+            .count(),
         1
     );
 

@@ -27,7 +27,10 @@ async fn explanations_of_a_partition_a_node_or_both_have_types_and_text() {
         panic!("one node was asked about: {both:?}")
     };
     let kept = |reason: &Reason| matches!(reason, Reason::KeptForFree { .. });
-    assert!(placed.reasons.iter().any(|it| kept(&it.reason)), "{both:?}");
+    assert!(
+        placed.reasons.iter().any(|entry| kept(&entry.reason)),
+        "{both:?}"
+    );
     assert!(
         both.text
             .contains("node-1 held partition 2 already, and keeping a replica costs nothing"),
@@ -55,7 +58,7 @@ async fn explanations_of_a_partition_a_node_or_both_have_types_and_text() {
     let all: ExplainDocument = send(&served, get("")).await.json("").unwrap();
     let shares = all.present.reasons.iter();
     let share = |reason: &Reason| matches!(reason, Reason::Share { .. });
-    assert_eq!(shares.filter(|it| share(&it.reason)).count(), 3);
+    assert_eq!(shares.filter(|entry| share(&entry.reason)).count(), 3);
     let keyed: ExplainDocument = send(&served, get("?key=user:1")).await.json("").unwrap();
     assert!(keyed.partition.is_some());
 }
@@ -179,7 +182,10 @@ async fn changes_are_previewed_and_then_applied() {
             }
         )
     };
-    assert!(dry.limits.iter().any(|it| zone_cap(&it.limit)), "{dry:?}");
+    assert!(
+        dry.limits.iter().any(|entry| zone_cap(&entry.limit)),
+        "{dry:?}"
+    );
     let id = dry.id.unwrap();
     let apply = format!("/v1/rebalance?apply={id}");
     let done: RebalanceDocument = send(&served, post(&apply, "")).await.json("").unwrap();

@@ -138,11 +138,11 @@ async fn a_client_filters_events_by_kind() {
         let kinds = page
             .events
             .iter()
-            .map(|it| it.kind.as_ref().unwrap().name());
+            .map(|event| event.kind.as_ref().unwrap().name());
         (kinds.collect::<Vec<_>>(), page)
     };
     let (all, whole) = ask("").await;
-    let joined = all.iter().filter(|&&it| it == "node_joined").count();
+    let joined = all.iter().filter(|&&kind| kind == "node_joined").count();
     assert!(joined > 1 && joined < all.len(), "{all:?}");
     let (kinds, page) = ask("type=node_joined").await;
     assert_eq!(kinds, vec!["node_joined"; joined]);

@@ -148,7 +148,9 @@ impl LogStore {
         let log = self.lock();
         let has = |id: LogId| {
             let cached = log.cache.get(&id.index());
-            let is_committed = log.committed.is_some_and(|it| id.index() <= it.index());
+            let is_committed = log
+                .committed
+                .is_some_and(|committed| id.index() <= committed.index());
             id.index() < log.durable_until
                 && cached.map_or(is_committed, |cached| cached.entry.log_id() == id)
         };

@@ -223,8 +223,8 @@ impl Follower {
             .chain(seeds)
             // Compares ids where they are known: a node that has moved may still be recorded with the
             // address of this one.
-            .filter(|it| match it.source.id {
-                ANY_NODE => *it.source.address != **own,
+            .filter(|candidate| match candidate.source.id {
+                ANY_NODE => *candidate.source.address != **own,
                 id => id != this,
             })
             .collect()

@@ -73,8 +73,11 @@ impl Sources {
     /// same zone come first. A hash of the ids decides the rest, so that observers do not all poll the same
     /// node. A source that failed is avoided for a while, unless there is no other.
     pub(crate) fn choose(&mut self, candidates: &[Candidate], now: Instant) -> Option<Source> {
-        self.failed
-            .retain(|source, _| candidates.iter().any(|it| it.source == *source));
+        self.failed.retain(|source, _| {
+            candidates
+                .iter()
+                .any(|candidate| candidate.source == *source)
+        });
         let best = candidates.iter().min_by_key(|candidate| {
             let until = self
                 .failed
@@ -98,7 +101,9 @@ impl Sources {
         let of = |member: bool| {
             let mut some: Vec<&Candidate> = candidates
                 .iter()
-                .filter(|it| it.member == member && Some(&it.source) != self.current.as_ref())
+                .filter(|candidate| {
+                    candidate.member == member && Some(&candidate.source) != self.current.as_ref()
+                })
                 .collect();
             some.order_by_key(|candidate| self.rank(candidate));
             some

@@ -157,10 +157,16 @@ impl Local {
             return Some(applied);
         };
         let encoded = |entry: &Entry| frames::encode("log record", entry).ok();
-        for entry in theirs.iter().take_while(|it| it.log_id().index() <= end) {
+        for entry in theirs
+            .iter()
+            .take_while(|entry| entry.log_id().index() <= end)
+        {
             let index = entry.log_id().index();
             let ours = self.log.read_run(index, index, 0).ok()?.unwrap_or_default();
-            if ours.first().is_some_and(|it| encoded(it) != encoded(entry)) {
+            if ours
+                .first()
+                .is_some_and(|own_entry| encoded(own_entry) != encoded(entry))
+            {
                 self.diverged(&format!("the committed entry {index} differs"));
             }
         }

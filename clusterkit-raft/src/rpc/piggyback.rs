@@ -142,7 +142,8 @@ mod tests {
         /// Returns the requests that are sent now.
         fn sent(&mut self) -> Vec<u64> {
             let sent = std::iter::from_fn(|| self.sent.next().now_or_never()?);
-            sent.map(|it| it.leader_commit.unwrap().index()).collect()
+            sent.map(|request| request.leader_commit.unwrap().index())
+                .collect()
         }
     }
 

@@ -188,7 +188,8 @@ impl RedbStorage {
             recent: RwLock::default(),
             may_use_wal: AtomicBool::new(false),
         };
-        let mut recent = Recent::after(storage.with(|it| checkpoint_of(&it.begin_read()?))?);
+        let mut recent =
+            Recent::after(storage.with(|database| checkpoint_of(&database.begin_read()?))?);
         let has_wal = recent.checkpoint > 0
             && storage.meta(FORMAT_KEY)?.as_deref() == Some(&[FORMAT_WITH_WAL]);
         let wal = has_wal.then(|| Wal::read(&storage.directory, &storage.progress, &mut recent));
@@ -254,7 +255,7 @@ impl RedbStorage {
 
     fn is_locked(&self) -> bool {
         let open = self.open.read().unwrap_or_else(PoisonError::into_inner);
-        open.as_ref().is_some_and(|it| it.lock.is_some())
+        open.as_ref().is_some_and(|open| open.lock.is_some())
     }
 
     /// Writes the recent changes and `batch` in one transaction. With a `format` mark, that is a new checkpoint.
@@ -366,7 +367,11 @@ impl Storage for RedbStorage {
             let log = transaction.open_table(LOG)?;
             let first = log.first()?.map(|(index, _)| index.value());
             let last = log.last()?.map(|(index, _)| index.value());
-            let mut later = recent.log.keys().copied().filter(|it| Some(*it) > last);
+            let mut later = recent
+                .log
+                .keys()
+                .copied()
+                .filter(|index| Some(*index) > last);
             let count = log.len()? + later.clone().count() as u64;
             let first = first.or_else(|| later.clone().next());
             Ok((first.zip(later.next_back().or(last)), count))
@@ -482,11 +487,11 @@ fn value_of(
         Err(redb::TableError::TableDoesNotExist(_)) => return Ok(None),
         opened => opened?,
     };
-    let value = opened.get(key)?.map(|it| {
+    let value = opened.get(key)?.map(|sealed| {
         checked(
             format_args!("{} `{key}`", table.name()),
             text_seed(key),
-            it.value(),
+            sealed.value(),
         )
     });
     value.transpose()
@@ -496,7 +501,7 @@ fn value_of(
 fn checkpoint_of(transaction: &ReadTransaction) -> Result<u64, redb::Error> {
     let number = value_of(transaction, META, CHECKPOINT_KEY)?;
     Ok(number
-        .and_then(|it| it.first_chunk().copied())
+        .and_then(|bytes| bytes.first_chunk().copied())
         .map_or(0, u64::from_le_bytes))
 }
 

@@ -33,7 +33,9 @@ async fn replace_leader(lab: &Lab, leader: RaftId, term: u64) {
     lab.network.partition(&[&here], &others);
     until("another leader", || {
         let views = lab.members.values().map(ControlPlane::view);
-        views.map(|view| view.leadership.term).find(|&it| it > term)
+        views
+            .map(|view| view.leadership.term)
+            .find(|&known_term| known_term > term)
     })
     .await;
 }

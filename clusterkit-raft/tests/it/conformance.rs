@@ -29,10 +29,14 @@ impl ControlPlane for Flawed {
         }
         first
     }
-    async fn propose_as_leader(&self, term: u64, it: Command) -> Result<Applied, ProposeError> {
+    async fn propose_as_leader(
+        &self,
+        term: u64,
+        command: Command,
+    ) -> Result<Applied, ProposeError> {
         match self.1 {
-            Flaw::ForwardsDecisions => self.0.propose(it).await,
-            _ => self.0.propose_as_leader(term, it).await,
+            Flaw::ForwardsDecisions => self.0.propose(command).await,
+            _ => self.0.propose_as_leader(term, command).await,
         }
     }
     fn view(&self) -> Arc<View> {
@@ -66,7 +70,8 @@ async fn check(flaw: Flaw) -> Result<(), ControlViolation> {
     });
     let lab = lab.await;
     lab.until_voters(3).await;
-    let wrap = |it: &RaftControlPlane| Arc::new(Flawed(it.clone(), flaw)) as Arc<dyn ControlPlane>;
+    let wrap =
+        |member: &RaftControlPlane| Arc::new(Flawed(member.clone(), flaw)) as Arc<dyn ControlPlane>;
     let members = Vec::from_iter(lab.members.values().map(wrap));
     check_control_plane(members.try_into().unwrap()).await
 }

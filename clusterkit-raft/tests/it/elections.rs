@@ -28,7 +28,7 @@ async fn idle() -> (Lab, u64) {
 async fn elects_within(lab: &Lab, term: u64, limit: Duration) -> bool {
     let is_later = |member: &RaftControlPlane| member.stats().term > term;
     let election = until("an election", || {
-        lab.members.values().find(|it| is_later(it))
+        lab.members.values().find(|member| is_later(member))
     });
     timeout(limit, election).await.is_ok()
 }
@@ -47,7 +47,10 @@ async fn a_hint_starts_an_election_before_the_timeout_but_deposes_no_live_leader
     let (mut lab, term) = idle().await;
     let leader = lab.until_leader().await;
     let elects_after_hint = async |lab: &Lab, limit| {
-        let hints = lab.members.values().map(|it| it.suspect_leader(leader));
+        let hints = lab
+            .members
+            .values()
+            .map(|member| member.suspect_leader(leader));
         join(elects_within(lab, term, limit), join_all(hints))
             .await
             .0
@@ -74,8 +77,13 @@ async fn starved_voters_give_no_grace_after_a_hint_that_the_leader_is_dead() {
     let (mut lab, term) = idle().await;
     let leader = lab.until_leader().await;
     lab.stop(leader).await;
-    lab.members.values().for_each(|it| it.set_grace(|| LIMIT));
-    let hints = lab.members.values().map(|it| it.suspect_leader(leader));
+    lab.members
+        .values()
+        .for_each(|member| member.set_grace(|| LIMIT));
+    let hints = lab
+        .members
+        .values()
+        .map(|member| member.suspect_leader(leader));
     let elected = elects_within(&lab, term, BEFORE_TIMEOUT);
     assert!(join(elected, join_all(hints)).await.0);
     lab.shutdown().await;

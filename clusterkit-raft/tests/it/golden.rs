@@ -704,7 +704,10 @@ fn is_complete<T: Serialize + DeserializeOwned + Debug>(samples: &[T]) {
 #[test]
 fn commands_of_every_level_are_read() {
     // Every command that can name an operator gets the name.
-    for command in commands().into_iter().filter(|it| it.by().is_some()) {
+    for command in commands()
+        .into_iter()
+        .filter(|command| command.by().is_some())
+    {
         let named = command.asked_by(Some("bob"));
         assert_eq!(named.by().map(|by| &**by), Some("bob"), "{named:?}");
     }

@@ -168,8 +168,10 @@ impl Lab {
     /// Removes a member. The others take part before: the last member that does cannot be removed.
     pub(crate) async fn remove(&self, id: RaftId) -> Applied {
         let state = &self.any().view().state;
-        let joining = state.nodes().filter(|it| it.status == NodeStatus::Joining);
-        for node in joining.map(|it| it.raft_id) {
+        let joining = state
+            .nodes()
+            .filter(|node| node.status == NodeStatus::Joining);
+        for node in joining.map(|node| node.raft_id) {
             let at = UnixMillis(3);
             let activate = Command::Activate { node, at };
             self.any().propose(activate).await.unwrap();

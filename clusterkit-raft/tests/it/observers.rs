@@ -327,7 +327,11 @@ async fn rule_08_an_observer_whose_source_has_no_news_asks_others() {
     let asked = lab.any().stats().learners[0];
     let asked = lab.address(asked);
     // Then the first observer also reaches one member of the log, and the second one gets the news from it.
-    let without: Vec<&str> = rest.iter().copied().filter(|it| *it != asked).collect();
+    let without: Vec<&str> = rest
+        .iter()
+        .copied()
+        .filter(|address| *address != asked)
+        .collect();
     lab.network.heal();
     lab.network.partition(&pair[..1], &without);
     lab.network.partition(&pair[1..], &rest);

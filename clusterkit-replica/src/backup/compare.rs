@@ -76,7 +76,7 @@ impl Backups {
         }
         let holding = followers
             .iter()
-            .map(|it| self.request_hold(it.raft_id, partition, transfer));
+            .map(|follower| self.request_hold(follower.raft_id, partition, transfer));
         let held = try_join_all(holding).await?;
         let newest = held.into_iter().fold(applied, Position::max);
         let (position, snapshot) = self.open_canonical(partition, newest).await?;
@@ -286,7 +286,7 @@ impl Backups {
             });
         let taken = taking
             .await
-            .map_err(|it| try_again(partition, describe(&*it)))?;
+            .map_err(|error| try_again(partition, describe(&*error)))?;
         taken.flatten().ok_or_else(|| {
             let message = "the application's data cannot be compared: `Store::canonical_snapshot` or `State::canonical` returns `None`";
             Problem::new(ProblemCode::Rejected, message)
@@ -303,7 +303,7 @@ impl Backups {
         loop {
             let reading = self.machine.call_store(move |_| {
                 let page = snapshot.next_page(PAGE_BYTES)?;
-                page.iter().for_each(|it| hasher.update(it));
+                page.iter().for_each(|bytes| hasher.update(bytes));
                 Ok((hasher, page.map(|_| snapshot)))
             });
             match reading.await {

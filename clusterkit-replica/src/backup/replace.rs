@@ -46,7 +46,7 @@ impl Backups {
         let view = self.host.view();
         let record = view.partition(partition).into_iter();
         let mut causes = record
-            .flat_map(|it| it.members().map(move |node| (it, node)))
+            .flat_map(|record| record.members().map(move |node| (record, node)))
             .filter_map(|(record, node)| {
                 let name = view.name_of(node);
                 match view.unhealthy_reason(node) {
@@ -104,8 +104,8 @@ impl Backups {
         // The restore may have been given up or taken over during the upload, or a move may have begun.
         partitions.update(partition, |_| ());
         let suspended = partitions.wait_for(partition, REPLICA_TIMEOUT, |local| {
-            let has_changed =
-                copied_at.is_some_and(|it: Position| local.replica.has_operation_after(it.seq));
+            let has_changed = copied_at
+                .is_some_and(|copied: Position| local.replica.has_operation_after(copied.seq));
             if has_changed
                 || !self.is_current_run(run)
                 || !local.replica.accepts_replacement(position)
@@ -127,7 +127,9 @@ impl Backups {
         let found = partitions.peek(partition, |local| {
             (local.replica.last(), local.replica.promotable().to_vec())
         });
-        if let Some((last, followers)) = found.filter(|it| it.0 == position || it.0 == fallback) {
+        if let Some((last, followers)) =
+            found.filter(|found| found.0 == position || found.0 == fallback)
+        {
             let replacement = Replacement {
                 position: last,
                 bytes,
@@ -187,7 +189,7 @@ impl Backups {
             let data = backups
                 .fetch_replacement(primary, partition, replacement)
                 .await;
-            let data = data.map_err(|it| try_again(partition, describe(&*it)))?;
+            let data = data.map_err(|error| try_again(partition, describe(&*error)))?;
             let discarded = backups
                 .replication
                 .discard(partition, Reason::Restore)
@@ -230,10 +232,9 @@ impl Backups {
         }
         let _slot = self.replication.fetch_slot().await?;
         let deadline = self.host.now() + REPLICA_TIMEOUT;
-        while self
-            .partitions
-            .update(partition, |it| it.replica.accepts_replacement(position))
-            == Some(true)
+        while self.partitions.update(partition, |local| {
+            local.replica.accepts_replacement(position)
+        }) == Some(true)
         {
             match self
                 .replication
@@ -276,7 +277,9 @@ impl Backups {
         }
         let mut previous = Some(previous);
         while let Some(position) = partitions.peek(partition, next_attempt).flatten() {
-            let next = previous.take().filter(|it| it.position == position);
+            let next = previous
+                .take()
+                .filter(|snapshot| snapshot.position == position);
             let next = next.unwrap_or_else(|| FetchedSnapshot::empty_at(position, time));
             if discarded.replace(next, is_reset).await.is_ok() {
                 break;

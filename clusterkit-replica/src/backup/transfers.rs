@@ -110,7 +110,7 @@ impl<Id: Ord, T> Transfers<Id, T> {
     /// Takes the transfers whose other side has given up.
     pub(super) fn take_idle(&self, now: Instant) -> Vec<T> {
         let mut all = self.all();
-        let taken = all.extract_if(.., |_, it| now.saturating_since(it.0) >= IDLE_TIMEOUT);
+        let taken = all.extract_if(.., |_, entry| now.saturating_since(entry.0) >= IDLE_TIMEOUT);
         taken.map(|(_, (_, transfer))| transfer).collect()
     }
 }

@@ -82,8 +82,9 @@ impl Backups {
     ) -> Result<Upload, Problem> {
         let split = self
             .take_split(chunk)
-            .map_err(|it| malformed(partition, &it))?;
-        let (original, time) = decode_header(chunk).map_err(|it| malformed(partition, &it))?;
+            .map_err(|reason| malformed(partition, &reason))?;
+        let (original, time) =
+            decode_header(chunk).map_err(|reason| malformed(partition, &reason))?;
         self.host
             .node()
             .read_barrier()
@@ -128,8 +129,8 @@ impl Backups {
             _ if offset == 0 => {
                 let split = self
                     .take_split(&mut chunk)
-                    .map_err(|it| malformed(partition, &it))?;
-                decode_header(&mut chunk).map_err(|it| malformed(partition, &it))?;
+                    .map_err(|reason| malformed(partition, &reason))?;
+                decode_header(&mut chunk).map_err(|reason| malformed(partition, &reason))?;
                 (split, PageDecoder::default())
             }
             Some((expected, split, decoder)) if expected == offset => (split, decoder),
@@ -138,7 +139,7 @@ impl Backups {
         decoder.push(&chunk);
         while let Some(page) = decoder
             .next_page()
-            .map_err(|it| malformed(partition, &it))?
+            .map_err(|reason| malformed(partition, &reason))?
         {
             let is_of_store = !is_preamble(&page);
             self.convert_page(partition, split, page).await?;
@@ -196,7 +197,7 @@ impl Backups {
         while let Some(page) = upload
             .decoder
             .next_page()
-            .map_err(|it| malformed(partition, &it))?
+            .map_err(|reason| malformed(partition, &reason))?
         {
             let (pages, is_checked) = self.convert_page(partition, upload.split, page).await?;
             upload.is_checked &= is_checked;

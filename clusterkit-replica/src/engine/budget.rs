@@ -25,7 +25,7 @@ impl WriteBudget {
         bytes: usize,
         offered: Option<OwnedSemaphorePermit>,
     ) -> Option<OwnedSemaphorePermit> {
-        let offered = offered.filter(|it| self.owns(it));
+        let offered = offered.filter(|permit| self.owns(permit));
         offered.or_else(|| self.try_acquire_bytes(bytes.try_into().ok()?))
     }
 

@@ -42,7 +42,11 @@ impl Engine {
                     local.is_stalled = is_stalled;
                     log_bytes += local.replica.log_bytes();
                     if is_stalled {
-                        released.extend(local.permits().filter_map(|it| self.stalled.adopt(it)));
+                        released.extend(
+                            local
+                                .permits()
+                                .filter_map(|permit| self.stalled.adopt(permit)),
+                        );
                     }
                     match retained + local.replica.bypassed_lag_bytes() {
                         sum if sum <= retained_max => retained = sum,

@@ -36,7 +36,11 @@ impl Engine {
         // Before the node starts, which may bootstrap a cluster or replace a member.
         let opened = execution.run(move || {
             machine.rely_on_wal();
-            let check = |op: &[u8]| machine.check_operation(op).map_err(|it| it.to_string());
+            let check = |op: &[u8]| {
+                machine
+                    .check_operation(op)
+                    .map_err(|error| error.to_string())
+            };
             let (disk, indexed) = Disk::open(&directory, execution, &check)?;
             let unclean = disk.unclean_replicas();
             let replicas = match disk.cluster() {
@@ -50,7 +54,7 @@ impl Engine {
             Ok((machine, disk, replicas, unclean))
         });
         let (machine, disk, mut replicas, unclean) =
-            match opened.await.unwrap_or_else(|it| Err(it.into())) {
+            match opened.await.unwrap_or_else(|panic| Err(panic.into())) {
                 Ok(opened) => opened,
                 Err(error) => return Err(storage_error(error).into()),
             };
@@ -254,7 +258,7 @@ impl Engine {
         let flushing = async {
             self.replication.handlers_ended().await;
             self.partitions.write_checkpoints();
-            self.disk.iter().for_each(|it| it.flush_answers());
+            self.disk.iter().for_each(|disk| disk.flush_answers());
             self.partitions.flushed().await
         };
         let flushed = tokio::time::timeout(WAIT_TIMEOUT, flushing).await;

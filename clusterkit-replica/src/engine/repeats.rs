@@ -100,7 +100,8 @@ impl Engine {
             planted!(IgnoreIdsInFlight => return None);
             may_be_in_flight.then_some(())?;
             let mut entries = local.replica.unapplied();
-            let (position, bytes) = entries.find(|it| Operation::decode(it.1).id == Some(id))?;
+            let (position, bytes) =
+                entries.find(|entry| Operation::decode(entry.1).id == Some(id))?;
             let input = Operation::decode(bytes).input;
             Some((
                 position,
@@ -199,7 +200,7 @@ impl Engine {
                 return Some(None);
             }
             let write = self.machine.ids.get(partition, id);
-            let write = write.filter(|it| it.at == position && !it.is_pending)?;
+            let write = write.filter(|write| write.at == position && !write.is_pending)?;
             Some(local.has_min_in_sync().then_some(write))
         });
         if let Some(answer) = applied.await??.answer {
@@ -209,8 +210,9 @@ impl Engine {
         let (view, query) = (self.host.view(), Query::Write(partition, id));
         let me = view.me();
         let others = view.partition(partition)?.members();
-        let others = others.filter(|it| Some(*it) != me);
-        let replies = join_all(others.map(|it| self.peers.query(it, &query, QUERY_TIMEOUT))).await;
+        let others = others.filter(|member| Some(*member) != me);
+        let replies =
+            join_all(others.map(|member| self.peers.query(member, &query, QUERY_TIMEOUT))).await;
         replies.into_iter().find_map(|reply| match reply? {
             QueryReply::Write(write) if write.at == position => write.answer,
             _ => None,

@@ -69,7 +69,9 @@ impl Cursor {
     fn index(&self, partition: PartitionId) -> Result<usize, usize> {
         match self.positions.get(partition.index()) {
             Some(found) if found.0 == partition => Ok(partition.index()),
-            _ => self.positions.binary_search_by_key(&partition, |it| it.0),
+            _ => self
+                .positions
+                .binary_search_by_key(&partition, |entry| entry.0),
         }
     }
 

@@ -52,9 +52,9 @@ fn sources(
     record.flat_map(move |record| {
         let is_enough = wanted.1.is_some();
         let me = me.filter(|me| is_enough && record.is_applied_on(*me));
-        let primary = record.primary().filter(|it| Some(*it) != me);
-        let others = record.in_sync().filter(move |it| {
-            is_enough && ![me, primary].contains(&Some(*it)) && view.is_live(*it)
+        let primary = record.primary().filter(|primary| Some(*primary) != me);
+        let others = record.in_sync().filter(move |node| {
+            is_enough && ![me, primary].contains(&Some(*node)) && view.is_live(*node)
         });
         me.into_iter().chain(primary).chain(others)
     })
@@ -72,7 +72,8 @@ impl Feeds {
         let (me, mut round) = (view.me(), Round::default());
         (round.seen.view, round.seen.local) = (view.version(), self.own_history(state).version());
         // The partitions that are left, each with the number of replicas that have evicted its position.
-        let mut left: Vec<(Wanted, usize)> = wanted.into_iter().map(|it| (it, 0)).collect();
+        let mut left: Vec<(Wanted, usize)> =
+            wanted.into_iter().map(|request| (request, 0)).collect();
         for rank in 0.. {
             let mut by_node: BTreeMap<RaftId, Vec<_>> = BTreeMap::new();
             for (wanted, evicted) in left.drain(..) {
@@ -85,13 +86,17 @@ impl Feeds {
             if by_node.is_empty() {
                 break;
             }
-            for &node in by_node.keys().filter(|it| Some(**it) != me) {
+            for &node in by_node.keys().filter(|node| Some(**node) != me) {
                 let changes = self.watch(node, state).changes.load(Ordering::Acquire);
                 round.seen.remote.entry(node).or_insert(changes);
             }
             let fetches = by_node.iter().map(|(node, asked)| {
-                let wanted = asked.iter().map(|it| it.0).collect();
-                self.fetch(Some(*node).filter(|it| Some(*it) != me), state, wanted)
+                let wanted = asked.iter().map(|request| request.0).collect();
+                self.fetch(
+                    Some(*node).filter(|target| Some(*target) != me),
+                    state,
+                    wanted,
+                )
             });
             let responses = join_all(fetches).await;
             for (asked, response) in by_node.into_values().zip(responses) {
@@ -140,13 +145,16 @@ impl Feeds {
         history: &History,
         wanted: &[Wanted],
     ) -> (BTreeMap<PartitionId, Found>, bool) {
-        let (mut found, has_more) =
-            history.read(wanted.iter().filter_map(|it| Some((it.0, it.1?))));
+        let (mut found, has_more) = history.read(
+            wanted
+                .iter()
+                .filter_map(|request| Some((request.0, request.1?))),
+        );
         // Below `min_in_sync`, no-op entries are committed on one disk. Its loss must not invalidate a cursor.
         let is_replicated = |partition| {
             let mut is_replicated = false;
-            self.partitions.try_peek(partition, |it| {
-                is_replicated = !it.replica.is_below_minimum()
+            self.partitions.try_peek(partition, |local| {
+                is_replicated = !local.replica.is_below_minimum()
             });
             is_replicated
         };
@@ -154,10 +162,10 @@ impl Feeds {
             let Found::Changes(until, records) = found else {
                 return true;
             };
-            let last = records.last().map(|it| it.at);
+            let last = records.last().map(|record| record.at);
             last == Some(*until)
                 || is_replicated(*partition)
-                || last.map(|it| *until = it).is_some()
+                || last.map(|position| *until = position).is_some()
         });
         for &(partition, after) in wanted {
             if after.is_some() && !matches!(found.get(&partition), Some(Found::Behind)) {

@@ -72,14 +72,22 @@ where
     ) -> Self {
         let earlier = self.subscriber.keeps;
         let keeps = move |partition, record: &Record| {
-            earlier.as_ref().is_none_or(|it| it(partition, record))
-                && match record.decoded.get().and_then(|it| it.downcast_ref()) {
+            earlier
+                .as_ref()
+                .is_none_or(|filter| filter(partition, record))
+                && match record
+                    .decoded
+                    .get()
+                    .and_then(|decoded| decoded.downcast_ref())
+                {
                     Some(change) => keeps(change),
                     // `next` reports the error.
-                    None => decode(partition, record).map_or(true, |it| keeps(&it)),
+                    None => decode(partition, record).map_or(true, |change| keeps(&change)),
                 }
         };
-        self.subscriber.ready.retain(|it| keeps(it.0, &it.1));
+        self.subscriber
+            .ready
+            .retain(|entry| keeps(entry.0, &entry.1));
         self.subscriber.keeps = Some(Box::new(keeps));
         self
     }
@@ -97,7 +105,8 @@ where
         let subscriber = &mut self.subscriber;
         loop {
             if let Some((partition, record)) = subscriber.ready.front() {
-                let change = decode(*partition, record).map_err(|it| Error::Store(it.into()))?;
+                let change =
+                    decode(*partition, record).map_err(|error| Error::Store(error.into()))?;
                 subscriber.cursor.set(*partition, record.at);
                 subscriber.ready.pop_front();
                 return Ok(Some(change));
@@ -144,7 +153,11 @@ where
     Op: DeserializeOwned + Send + Sync + 'static,
     Answer: DeserializeOwned + Send + Sync + 'static,
 {
-    if let Some(Ok(change)) = record.decoded.get().map(|it| Arc::clone(it).downcast()) {
+    if let Some(Ok(change)) = record
+        .decoded
+        .get()
+        .map(|decoded| Arc::clone(decoded).downcast())
+    {
         return Ok(change);
     }
     let answer = (!record.answer.is_empty()).then(|| value::decode("answer", &record.answer));
@@ -211,7 +224,7 @@ impl Subscriber {
 
     async fn run_round(&mut self) {
         let positions = self.cursor.positions.iter();
-        let mut wanted: Vec<_> = positions.map(|it| (it.0, Some(it.1))).collect();
+        let mut wanted: Vec<_> = positions.map(|entry| (entry.0, Some(entry.1))).collect();
         wanted.rotate_left(self.turn);
         let round = self.feeds.fetch_round(self.state, wanted).await;
         let Round {
@@ -228,17 +241,18 @@ impl Subscriber {
             let keeps = self.keeps.as_deref();
             let kept = records
                 .iter()
-                .filter(|it| keeps.is_none_or(|keeps| keeps(partition, it)));
+                .filter(|record| keeps.is_none_or(|keeps| keeps(partition, record)));
             self.ready
-                .extend(kept.map(|it| (partition, Arc::clone(it))));
+                .extend(kept.map(|record| (partition, Arc::clone(record))));
         }
         // The sort is stable, and the time of a partition never decreases.
         self.ready
             .make_contiguous()
-            .sort_by_cached_key(|it| it.1.time);
+            .sort_by_cached_key(|entry| entry.1.time);
         self.expired = expired;
         let intervals = (Arc::strong_count(&self.all) - 1).div_ceil(ROUNDS_MAX);
-        let intervals = u32::try_from(intervals).map_or(INTERVALS_MAX, |it| it.min(INTERVALS_MAX));
+        let intervals =
+            u32::try_from(intervals).map_or(INTERVALS_MAX, |count| count.min(INTERVALS_MAX));
         self.next_round = match has_more {
             true => (self.feeds.host.now(), None),
             false => (
@@ -278,10 +292,13 @@ impl Feeds {
         };
         let deadline = self.host.now() + WAIT_TIMEOUT;
         loop {
-            let missing = self.partitions.ids().filter(|it| cursor.get(*it).is_none());
-            let wanted = missing.map(|it| (it, None)).collect();
+            let missing = self
+                .partitions
+                .ids()
+                .filter(|partition| cursor.get(*partition).is_none());
+            let wanted = missing.map(|partition| (partition, None)).collect();
             let round = self.fetch_round(state, wanted).await;
-            let found = round.changes.into_iter().map(|it| (it.0, it.1));
+            let found = round.changes.into_iter().map(|change| (change.0, change.1));
             cursor.positions.extend(found);
             cursor.positions.order();
             match round.unserved {
@@ -315,7 +332,7 @@ impl Feeds {
         mut cursor: Cursor,
     ) -> Result<Feed<Op, Answer>, Error> {
         let (cluster, count) = (self.open_feed(state).await?, self.partitions.count());
-        let last = cursor.positions.last().map(|it| it.0);
+        let last = cursor.positions.last().map(|entry| entry.0);
         let is_foreign = ![0, cluster].contains(&cursor.cluster);
         match last {
             Some(partition) if is_foreign => return Err(Error::CursorExpired { partition }),

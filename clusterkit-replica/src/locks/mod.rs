@@ -316,9 +316,13 @@ fn number(
     default: Option<u64>,
 ) -> Result<u64, Error> {
     let text = Query::new(uri.query().unwrap_or_default()).text(field);
-    let number = text.as_ref().map_or(default, |it| it.trim().parse().ok());
-    number.filter(|it| range.contains(it)).ok_or_else(|| {
-        let limit = format_args!("a whole number from {} to {}", range.start(), range.end());
-        Error::invalid(field, text.unwrap_or_default(), limit)
-    })
+    let number = text
+        .as_ref()
+        .map_or(default, |digits| digits.trim().parse().ok());
+    number
+        .filter(|number| range.contains(number))
+        .ok_or_else(|| {
+            let limit = format_args!("a whole number from {} to {}", range.start(), range.end());
+            Error::invalid(field, text.unwrap_or_default(), limit)
+        })
 }

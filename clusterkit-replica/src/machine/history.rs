@@ -95,7 +95,7 @@ impl Slice {
     fn advance(&mut self, position: Position) {
         if position.epoch != self.head.epoch {
             self.ends.push(self.head);
-            self.ends.retain(|it| *it >= self.base);
+            self.ends.retain(|end| *end >= self.base);
         }
         if self.ends.len() > EPOCHS_MAX {
             self.ends.remove(0);
@@ -148,8 +148,8 @@ impl Slice {
         }
         // Most subscribers are close to the end, and each step of a search is a cache miss.
         let newest = self.records.iter().rev().take(NEAR);
-        let first = match newest.take_while(|it| it.at > after).count() {
-            NEAR => self.records.partition_point(|it| it.at <= after),
+        let first = match newest.take_while(|record| record.at > after).count() {
+            NEAR => self.records.partition_point(|record| record.at <= after),
             count => self.records.len() - count,
         };
         let (mut until, mut records) = (self.head, Vec::<Arc<Record>>::new());
@@ -220,7 +220,7 @@ impl History {
             .arrivals
             .resize(slice.records.len(), (inner.latest, inner.version));
         if before != first(slice, partition) {
-            before.map(|it| inner.oldest.remove(&it));
+            before.map(|entry| inner.oldest.remove(&entry));
             inner.oldest.extend(first(slice, partition));
         }
         inner.bytes = inner.bytes + added - removed;
@@ -266,7 +266,7 @@ impl History {
         self.change(partition, |slice| {
             let old = std::mem::take(slice);
             (slice.base, slice.head) = (position, position);
-            (0, old.records.iter().map(|it| it.size()).sum())
+            (0, old.records.iter().map(|record| record.size()).sum())
         });
     }
 
@@ -287,11 +287,13 @@ impl History {
         loop {
             let mut records = VecDeque::new();
             let may_exceed = |records: &VecDeque<_>| records.is_empty() && !slices.is_empty();
-            while let Some(record) = older.next_if(|it| it.size() <= room || may_exceed(&records)) {
+            while let Some(record) =
+                older.next_if(|record| record.size() <= room || may_exceed(&records))
+            {
                 room = room.saturating_sub(record.size());
                 records.push_front(Arc::clone(record));
             }
-            let base = older.peek().map_or(all.base, |it| it.at);
+            let base = older.peek().map_or(all.base, |record| record.at);
             slices.push(Slice {
                 base,
                 head,
@@ -337,7 +339,7 @@ impl History {
             if older.head != slice.base {
                 return (0, 0);
             }
-            let size = older.records.iter().map(|it| it.size()).sum();
+            let size = older.records.iter().map(|record| record.size()).sum();
             slice.base = older.base;
             slice.ends.extend(older.ends);
             slice.ends.order();
@@ -352,7 +354,7 @@ impl History {
 
     /// Returns the position of the last operation of `partition`, or the start of its history.
     pub(crate) fn last_operation(&self, partition: PartitionId) -> Position {
-        let last = |slice: &Slice| slice.records.back().map_or(slice.base, |it| it.at);
+        let last = |slice: &Slice| slice.records.back().map_or(slice.base, |record| record.at);
         self.inner()
             .slices
             .get(&partition)
@@ -415,7 +417,7 @@ mod tests {
             let Found::Changes(until, records) = found else {
                 return format!("{found:?}");
             };
-            text.extend(records.iter().map(|it| format!("{} ", it.at)));
+            text.extend(records.iter().map(|record| format!("{} ", record.at)));
             after = until;
         }
         text

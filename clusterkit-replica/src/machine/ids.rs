@@ -113,7 +113,7 @@ impl Table {
             inherited.newest >= time
         });
         let mut bytes = 0;
-        while let Some(write) = self.writes.pop_front_if(|it| it.time < time) {
+        while let Some(write) = self.writes.pop_front_if(|write| write.time < time) {
             // Another primary may have forgotten the id sooner, and accepted it again.
             if self.numbers.get(&write.id) == Some(&self.forgotten) {
                 self.numbers.remove(&write.id);
@@ -208,7 +208,7 @@ impl Ids {
             if self.bytes.fetch_add(added, Ordering::Relaxed) == 0 {
                 self.filled.notify_one();
             }
-            let freed = match table.get_mut(write.id).filter(|it| it.at == write.at) {
+            let freed = match table.get_mut(write.id).filter(|known| known.at == write.at) {
                 Some(pending) => std::mem::replace(pending, write).size(),
                 None => {
                     // After a reset of the time, the earlier writes would keep all later ones from expiring.
@@ -397,7 +397,7 @@ mod tests {
     #[test]
     fn an_id_stays_for_its_window_and_then_frees_its_memory() {
         let ids = Ids::default();
-        let seq = |id| ids.get(P, [id, 0]).map(|it| it.at.seq);
+        let seq = |id| ids.get(P, [id, 0]).map(|remembered| remembered.at.seq);
         ids.insert(P, write(1, 1, 10));
         ids.insert(P, write(2, 2, 10 + WINDOW));
         assert_eq!((seq(1), seq(2)), (Some(1), Some(2)));
@@ -412,15 +412,15 @@ mod tests {
     #[test]
     fn the_counted_bytes_cover_the_memory_and_pages_have_every_id() {
         let (ids, count) = (Ids::default(), 20_000);
-        let fill = || (0..count).for_each(|it| ids.insert(P, write(it, it, 1)));
+        let fill = || (0..count).for_each(|number| ids.insert(P, write(number, number, 1)));
         let memory = allocation_counter::measure(fill);
         assert!(usize::try_from(memory.bytes_current).unwrap() < ids.bytes());
         let copy = Ids::default();
         let pages = ids
             .pages(P)
-            .map(|it| copy.restore(P, &it.unwrap()).unwrap());
+            .map(|page| copy.restore(P, &page.unwrap()).unwrap());
         assert!(pages.count() > 1);
-        assert!((0..count).all(|it| copy.get(P, [it, 0]).unwrap().at.seq == it));
+        assert!((0..count).all(|number| copy.get(P, [number, 0]).unwrap().at.seq == number));
         assert_eq!(copy.bytes(), ids.bytes());
     }
 

@@ -134,7 +134,7 @@ impl NamedState {
 
 /// Checks the name of a state, which is also part of a file name.
 pub(crate) fn check_name(name: &str) -> Result<(), StartError> {
-    let is_allowed = |it| matches!(it, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_');
+    let is_allowed = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_');
     if (1..=NAME_MAX_BYTES).contains(&name.len()) && name.bytes().all(is_allowed) {
         return Ok(());
     }
@@ -199,7 +199,7 @@ impl Machine {
     }
 
     pub(crate) fn stores(&self) -> impl Iterator<Item = &dyn AnyStore> {
-        self.states.iter().map(|it| &*it.store)
+        self.states.iter().map(|state| &*state.store)
     }
 
     pub(crate) fn write_buffers(&self) -> impl Iterator<Item = &dyn WriteBuffer> {
@@ -208,7 +208,10 @@ impl Machine {
 
     /// Returns the states that may have data, each with its index.
     pub(crate) fn used(&self) -> impl Iterator<Item = (usize, &NamedState)> {
-        self.states.iter().enumerate().filter(|it| it.1.is_used())
+        self.states
+            .iter()
+            .enumerate()
+            .filter(|entry| entry.1.is_used())
     }
 
     /// Returns those that may have data in `partition`.
@@ -221,7 +224,7 @@ impl Machine {
     }
 
     pub(crate) fn index_of(&self, name: &str) -> Result<usize, MissingState> {
-        let index = self.states.iter().position(|it| it.name == name);
+        let index = self.states.iter().position(|state| state.name == name);
         index.ok_or_else(|| MissingState(name.to_owned()))
     }
 
@@ -240,7 +243,7 @@ impl Machine {
 
     fn histories(&self) -> impl Iterator<Item = (usize, &History)> {
         let states = self.states.iter().enumerate();
-        states.filter_map(|(index, it)| Some((index, it.history.as_ref()?)))
+        states.filter_map(|(index, state)| Some((index, state.history.as_ref()?)))
     }
 
     /// Takes the versions that the cluster uses.
@@ -366,7 +369,9 @@ impl Machine {
     /// Finds the state of `entry`. [`Self::read`] comes next.
     pub(crate) fn prepare(&self, position: Position, entry: Entry) -> Result<Due, MissingState> {
         let operation = entry.op().map(Operation::decode);
-        let state = operation.as_ref().map(|it| self.mark_used(it.state));
+        let state = operation
+            .as_ref()
+            .map(|operation| self.mark_used(operation.state));
         let state = state.transpose()?;
         let Operation {
             id,
@@ -396,7 +401,7 @@ impl Machine {
             was_kept: false,
             is_inherited: false,
             needs_encoded: id.is_some()
-                || state.is_some_and(|it| self.states[it].history.is_some()),
+                || state.is_some_and(|index| self.states[index].history.is_some()),
             encoded: None,
             writer: None,
             answer: None,
@@ -534,7 +539,7 @@ impl Machine {
         position: Position,
     ) -> Result<(), StoreError> {
         self.forget(partition, position);
-        self.stores().try_for_each(|it| it.clear(partition))
+        self.stores().try_for_each(|store| store.clear(partition))
     }
 
     pub(crate) fn is_partition_empty(&self, partition: PartitionId) -> Result<bool, StoreError> {

@@ -100,7 +100,7 @@ fn untag(page: &Bytes) -> Result<(u8, &str, Bytes), StoreError> {
     let Some(mut rest) = page.strip_prefix(MAGIC) else {
         return Ok((STORE, DEFAULT, page.clone()));
     };
-    let kind = rest.try_get_u8().ok().filter(|it| *it <= CANONICAL);
+    let kind = rest.try_get_u8().ok().filter(|kind| *kind <= CANONICAL);
     let tag = kind.zip(take_name(&mut rest));
     let (kind, name) = tag.ok_or("a page of the snapshot is malformed, or from a later build")?;
     Ok((kind, name, page.slice_ref(rest)))
@@ -165,7 +165,7 @@ impl Machine {
         let names: Vec<&str> = self
             .used_in(partition)
             .skip(1)
-            .map(|(_, it)| &*it.name)
+            .map(|(_, state)| &*state.name)
             .collect();
         let is_backup = matches!(purpose, Purpose::Backup | Purpose::Aside);
         if is_backup && !names.is_empty() {
@@ -223,7 +223,7 @@ impl Machine {
             inherited.map(|page| Ok(tag(IDS, INHERITED, &page))),
         ));
         let ids = self.ids.pages(partition);
-        parts.push(Box::new(ids.map(|it| Ok(tag(IDS, "", &it?)))));
+        parts.push(Box::new(ids.map(|page| Ok(tag(IDS, "", &page?)))));
         for state in self.states.iter().filter(|_| !is_backup) {
             let Some(history) = &state.history else {
                 continue;

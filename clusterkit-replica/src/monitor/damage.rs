@@ -20,7 +20,7 @@ const FILE: &str = "replica.repairs";
 impl Monitor {
     /// Reads the partitions that an earlier process has listed, so that the store finds their damage. Returns them.
     pub(super) async fn recheck_listed_damage(&self) -> BTreeSet<PartitionId> {
-        let Some(directory) = self.disk.as_ref().map(|it| Arc::clone(it.directory())) else {
+        let Some(directory) = self.disk.as_ref().map(|disk| Arc::clone(disk.directory())) else {
             return BTreeSet::new();
         };
         let read = self
@@ -32,7 +32,7 @@ impl Monitor {
             None
         });
         let text = String::from_utf8_lossy(content.as_deref().unwrap_or_default());
-        let numbers = text.lines().filter_map(|it| it.parse().ok());
+        let numbers = text.lines().filter_map(|line| line.parse().ok());
         let listed = numbers.map(PartitionId).collect_tree();
         for &partition in &listed {
             if let Err(error) = self.read_all(partition).await {

@@ -28,7 +28,7 @@ impl Monitor {
             for partition in held {
                 let applied = self
                     .partitions
-                    .peek(partition, |it| it.replica.applied())
+                    .peek(partition, |local| local.replica.applied())
                     .unwrap_or_default();
                 let size = match known.get(&partition) {
                     Some(&(at, size)) if at == applied => size,
@@ -41,7 +41,10 @@ impl Monitor {
             let mut total = 0;
             for (&partition, &(_, stored)) in &known {
                 // The WAL has the data of the stores that do not keep theirs.
-                let logged = self.disk.as_ref().map(|it| it.space().size_of(partition));
+                let logged = self
+                    .disk
+                    .as_ref()
+                    .map(|disk| disk.space().size_of(partition));
                 if let Some(size) = stored.max(logged) {
                     load.set_size(partition, size);
                     total += size;
@@ -49,7 +52,7 @@ impl Monitor {
                     self.partitions.peek(partition, |local| local.size = size);
                 }
             }
-            if let Some(room) = self.disk.as_ref().and_then(|it| it.space().room()) {
+            if let Some(room) = self.disk.as_ref().and_then(|disk| disk.space().room()) {
                 load.set_capacity(total + room);
             }
             tokio::time::sleep(load.interval()).await;

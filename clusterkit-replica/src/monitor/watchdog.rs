@@ -61,7 +61,7 @@ impl Monitor {
                 monitor.host.metrics.set_damaged(damaged.len());
                 monitor.damaged.add(damaged);
                 monitor.host.metrics.sample(&monitor.machine);
-                if let Some(error) = monitor.machine.stores().find_map(|it| it.failure()) {
+                if let Some(error) = monitor.machine.stores().find_map(|store| store.failure()) {
                     monitor.machine.fail(error);
                 }
                 let Some(disk) = &monitor.disk else { return };

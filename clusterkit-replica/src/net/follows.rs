@@ -111,7 +111,9 @@ mod tests {
             let Request::FollowAll(follows) = request else {
                 panic!("{request:?}");
             };
-            let epochs = follows.iter().map(|it| Ok(Epoch(it.0.value().into())));
+            let epochs = follows
+                .iter()
+                .map(|follow| Ok(Epoch(follow.0.value().into())));
             std::future::ready(match requests.replace(requests.get() + 1) {
                 0 => Err("a timeout".into()),
                 _ => Ok(Response::FollowingAll(epochs.collect())),

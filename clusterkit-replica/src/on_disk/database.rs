@@ -391,7 +391,7 @@ impl Database {
                 .get()?
                 .begin_read()?
                 .list_tables()?
-                .any(|it| is_abandoned(it.name()));
+                .any(|table| is_abandoned(table.name()));
             // A compaction follows the pointers of every table.
             if has_abandoned || !self.damage.partitions().is_empty() {
                 return Err(Fault::Failed(format!("{} has damaged pages", self.name)));
@@ -513,7 +513,7 @@ fn discard<K: Key + 'static, V: Value + 'static>(
         };
         let count = table
             .iter()?
-            .try_fold(0, |count, it| it.map(|_| count + 1))?;
+            .try_fold(0, |count, row| row.map(|_| count + 1))?;
         Ok(table.len()? == count)
     });
     match is_sound {
@@ -521,7 +521,7 @@ fn discard<K: Key + 'static, V: Value + 'static>(
         Ok(false) | Err(Fault::Damaged(_)) => {
             let taken = transaction
                 .list_tables()?
-                .filter(|it| it.name().starts_with(ABANDONED));
+                .filter(|handle| handle.name().starts_with(ABANDONED));
             let name = format!("{ABANDONED}{}", taken.count());
             transaction.rename_table(table, TableDefinition::<K, V>::new(&name))?;
         }

@@ -281,7 +281,7 @@ impl<T: DiskState> Store for OnDisk<T> {
     fn apply(&self, partition: PartitionId, write: Write<T::Op>) -> T::Answer {
         match self
             .apply_batch(partition, vec![write])
-            .map(|mut it| it.pop())
+            .map(|mut answers| answers.pop())
         {
             Ok(Some(Some(answer))) => answer,
             Ok(_) => panic!("the application panicked in apply"),
@@ -294,7 +294,7 @@ impl<T: DiskState> Store for OnDisk<T> {
         partition: PartitionId,
         writes: Vec<Write<T::Op>>,
     ) -> Result<Vec<Option<T::Answer>>, StoreError> {
-        let Some(last) = writes.last().map(|it| it.position) else {
+        let Some(last) = writes.last().map(|write| write.position) else {
             return Ok(Vec::new());
         };
         self.database.apply(partition, last, |data| {

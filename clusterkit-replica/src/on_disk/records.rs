@@ -114,9 +114,12 @@ fn expect_equal<T: Copy + PartialEq>(data: T, checksums: T) -> Result<(), Fault>
 impl<D: ReadableTable<Raw, Raw>, C: ReadableTable<Inverted, u64>> Records<D, C> {
     pub(super) fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Fault> {
         guarded(|| {
-            let value = self.data.get(key)?.map(|it| it.value().to_vec());
-            let expected = self.checksums.get(Cow::from(key))?.map(|it| it.value());
-            expect_equal(value.as_ref().map(|it| checksum(key, it)), expected)?;
+            let value = self.data.get(key)?.map(|stored| stored.value().to_vec());
+            let expected = self
+                .checksums
+                .get(Cow::from(key))?
+                .map(|stored| stored.value());
+            expect_equal(value.as_ref().map(|bytes| checksum(key, bytes)), expected)?;
             Ok(value)
         })
     }
@@ -140,11 +143,14 @@ impl<D: ReadableTable<Raw, Raw>, C: ReadableTable<Inverted, u64>> Records<D, C> 
                 let Some(ranges) = &mut ranges else {
                     return Ok(None);
                 };
-                let (data, checksums) = ranges.as_mut().map_err(|it| it.clone())?;
+                let (data, checksums) = ranges.as_mut().map_err(|fault| fault.clone())?;
                 let record = data.next().transpose()?;
-                let record = record.map(|it| (it.0.value().to_vec(), it.1.value().to_vec()));
-                let expected = checksums.next().transpose()?.map(|it| it.1.value());
-                expect_equal(record.as_ref().map(|it| checksum(&it.0, &it.1)), expected)?;
+                let record = record.map(|row| (row.0.value().to_vec(), row.1.value().to_vec()));
+                let expected = checksums.next().transpose()?.map(|row| row.1.value());
+                expect_equal(
+                    record.as_ref().map(|pair| checksum(&pair.0, &pair.1)),
+                    expected,
+                )?;
                 Ok(record)
             });
             if next.is_err() {
@@ -198,7 +204,7 @@ impl Writable<'_> {
             };
             // The value is not compared: a damaged one is replaced without having been used.
             expect_equal(record.is_some(), expected.is_some())?;
-            Ok(record.map(|it| key.len() + it.value().len()))
+            Ok(record.map(|previous| key.len() + previous.value().len()))
         })
     }
 }

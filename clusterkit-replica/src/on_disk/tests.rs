@@ -39,10 +39,10 @@ impl DiskState for Texts {
 type Data = BTreeMap<Vec<u8>, Vec<u8>>;
 
 fn data(count: usize, suffix: &str) -> Data {
-    let record = |it| {
+    let record = |number| {
         (
-            format!("key-{it:04}").into(),
-            format!("{it:v<60}{suffix}").into(),
+            format!("key-{number:04}").into(),
+            format!("{number:v<60}{suffix}").into(),
         )
     };
     (0..count).map(record).collect()
@@ -63,7 +63,7 @@ fn write_all(
 }
 
 fn fill(store: &OnDisk<Texts>, partition: PartitionId, seq: u64, data: &Data) {
-    let text = |it: &Vec<u8>| String::from_utf8(it.clone()).unwrap();
+    let text = |bytes: &Vec<u8>| String::from_utf8(bytes.clone()).unwrap();
     let ops = data
         .iter()
         .map(|(key, value)| (text(key), text(value), false));
@@ -77,7 +77,7 @@ fn scan(store: &OnDisk<Texts>, partition: PartitionId) -> Result<Data, Error> {
 
 fn new_disk(content: Option<&[u8]>) -> SimDisk {
     let disk = SimDisk::new("disk", Rng::new(1));
-    content.inspect(|it| disk.directory().publish(FILE, it).unwrap());
+    content.inspect(|bytes| disk.directory().publish(FILE, bytes).unwrap());
     disk
 }
 
@@ -120,7 +120,7 @@ fn use_and_repair(file: &[u8]) -> Option<usize> {
         let keys = expected
             .keys()
             .step_by(7)
-            .map(|it| String::from_utf8(it.clone()).unwrap());
+            .map(|key| String::from_utf8(key.clone()).unwrap());
         match write_all(
             &store,
             partition,
@@ -270,7 +270,7 @@ fn a_compaction_that_must_wait_for_a_snapshot_is_no_failure() {
 }
 
 fn replace_all(file: &mut [u8], old: &[u8], new: &[u8]) {
-    while let Some(at) = file.windows(old.len()).position(|it| it == old) {
+    while let Some(at) = file.windows(old.len()).position(|window| window == old) {
         file[at..at + old.len()].copy_from_slice(new);
     }
 }

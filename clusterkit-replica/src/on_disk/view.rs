@@ -143,8 +143,9 @@ impl DiskView {
         prefix: impl AsRef<[u8]>,
     ) -> impl Iterator<Item = Result<(Vec<u8>, Vec<u8>), Error>> {
         let prefix = prefix.as_ref().to_vec();
-        self.scan_from(prefix.clone()).take_while(move |it| {
-            it.as_ref()
+        self.scan_from(prefix.clone()).take_while(move |record| {
+            record
+                .as_ref()
                 .map_or(true, |(key, _)| key.starts_with(&prefix))
         })
     }

@@ -73,9 +73,9 @@ impl Alarms {
             return;
         }
         let mut times = self.times();
-        let first = times.first().map(|it| it.0);
-        before.map(|it| times.remove(&(it, partition)));
-        times.extend(time.map(|it| (it, partition)));
+        let first = times.first().map(|alarm| alarm.0);
+        before.map(|previous| times.remove(&(previous, partition)));
+        times.extend(time.map(|time| (time, partition)));
         if time.is_some_and(|time| first.is_none_or(|first| time < first)) {
             self.has_earlier.notify_one();
         }

@@ -75,7 +75,7 @@ impl Partitions {
         local.replica.next_to_apply()?;
         // The ISR may have shrunk since the write was accepted. If it is too small now, the outcome is unknown.
         let waiting = local.in_flight.get_mut(&position.seq);
-        let waiting = waiting.and_then(|it| Some((it.writer.take()?, it.ack)));
+        let waiting = waiting.and_then(|write| Some((write.writer.take()?, write.ack)));
         let waiting = waiting.filter(|(_, ack)| local.replica.isr_size() >= local.needs(*ack));
         due.writer = waiting.map(|(writer, _)| writer);
         Some(due)
@@ -128,7 +128,10 @@ impl Partitions {
         }
         let has_failed = || {
             !local.condition().is_complete()
-                || self.disk.as_ref().is_some_and(|it| it.failure().is_some())
+                || self
+                    .disk
+                    .as_ref()
+                    .is_some_and(|disk| disk.failure().is_some())
         };
         if !local.in_flight.is_empty() && (!local.replica.is_primary() || has_failed()) {
             local.in_flight.clear();

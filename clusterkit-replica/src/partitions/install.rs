@@ -40,7 +40,7 @@ impl Partitions {
                 self.machine.fail(error.to_string());
             }
         });
-        let keeper = state?.filter(|it| self.machine.states[*it].store.keeps_snapshots());
+        let keeper = state?.filter(|index| self.machine.states[*index].store.keeps_snapshots());
         let Some((disk, keeper)) = self.disk.as_ref().zip(keeper) else {
             match is_unlogged(&page) {
                 true => data.unlogged.push(page),
@@ -157,7 +157,7 @@ impl Partitions {
             kept: data
                 .spooled
                 .iter()
-                .map(|it| (name(it), data.position))
+                .map(|state| (name(state), data.position))
                 .collect(),
         };
         let start = (partition, data.position, data.time);
@@ -172,7 +172,7 @@ impl Partitions {
         mut data: FetchedSnapshot,
     ) -> Result<(), StoreError> {
         self.flushed().await?;
-        let spool = data.spool.take().map(|it| Arc::new(Mutex::new(it)));
+        let spool = data.spool.take().map(|spool| Arc::new(Mutex::new(spool)));
         let restored = self.fill(partition, data, spool.as_ref()).await;
         self.update(partition, |local| match restored {
             Ok(()) => local.set_restoring(false),
@@ -215,7 +215,8 @@ impl Partitions {
             let spool = Arc::clone(spool);
             let restored = self.machine.call_store(move |machine| {
                 let page = spool.lock().map_err(|_| "a read panicked")?.next_page()?;
-                page.map(|it| machine.restore(partition, &it)).transpose()
+                page.map(|page| machine.restore(partition, &page))
+                    .transpose()
             });
             if restored.await?.is_none() {
                 break;
@@ -260,6 +261,6 @@ impl Partitions {
     pub(crate) fn has_space_for_snapshot(&self, partition: PartitionId, bytes: usize) -> bool {
         let is_needed = self.is_needed(partition);
         let disk = self.disk.as_ref();
-        disk.is_none_or(|it| it.space().accepts_snapshot(partition, bytes, is_needed))
+        disk.is_none_or(|disk| disk.space().accepts_snapshot(partition, bytes, is_needed))
     }
 }

@@ -205,13 +205,16 @@ impl LocalPartition {
 
     /// Returns the shares of the write budget that the operations in flight hold.
     pub(crate) fn permits(&mut self) -> impl Iterator<Item = &mut OwnedSemaphorePermit> {
-        self.in_flight.values_mut().map(|it| &mut it.permit)
+        self.in_flight.values_mut().map(|write| &mut write.permit)
     }
 
     /// Returns whether another operation may be in flight.
     pub(crate) fn has_room(&self) -> bool {
         self.replica.has_in_flight_at_most(IN_FLIGHT_MAX_BYTES)
-            && self.timing.as_ref().is_none_or(|it| !it.holds_writes)
+            && self
+                .timing
+                .as_ref()
+                .is_none_or(|timing| !timing.holds_writes)
     }
 
     /// Returns the last operation in flight whose writer has stopped waiting: after a timeout, after [`Ack::Primary`],
@@ -219,13 +222,14 @@ impl LocalPartition {
     /// `min_in_sync`, reads do not wait for the operations that are held back.
     pub(super) fn last_abandoned(&self) -> u64 {
         let will_complete =
-            |it: &InFlight| it.ack == Ack::Primary || !self.replica.is_below_minimum();
+            |write: &InFlight| write.ack == Ack::Primary || !self.replica.is_below_minimum();
         let mut waiting = self
             .in_flight
             .iter()
             .rev()
-            .filter(|(_, it)| will_complete(it));
-        let last_abandoned = waiting.find(|(_, it)| it.writer.iter().all(|it| it.is_closed()));
+            .filter(|(_, write)| will_complete(write));
+        let last_abandoned =
+            waiting.find(|(_, write)| write.writer.iter().all(|writer| writer.is_closed()));
         last_abandoned.map_or(0, |(seq, _)| *seq)
     }
 

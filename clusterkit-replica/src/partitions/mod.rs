@@ -117,10 +117,10 @@ impl Partitions {
         mut replicas: BTreeMap<PartitionId, ReplicaState>,
     ) -> Result<(), StoreError> {
         let mut others: Vec<PartitionId> = self.host.node().topology().partitions().collect();
-        others.retain(|it| !replicas.contains_key(it));
+        others.retain(|partition| !replicas.contains_key(partition));
         let clear = |machine: &Machine| {
             let mut others = others.into_iter();
-            others.try_for_each(|it| machine.clear(it, Position::START))
+            others.try_for_each(|partition| machine.clear(partition, Position::START))
         };
         self.machine.call_store(clear).await?;
         let mut recover = |number| match self.disk {

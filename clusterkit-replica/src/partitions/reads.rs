@@ -157,7 +157,7 @@ impl Partitions {
                 Ok((local.replica.applied(), local.replica.time()))
             };
             let taken = partitions.between_operations(partition, prepare, |prepared| {
-                prepared.map(|it| (it, partitions.snapshot(partition, purpose, &[])))
+                prepared.map(|applied| (applied, partitions.snapshot(partition, purpose, &[])))
             });
             drop(data);
             let ((position, time), snapshot) = taken.ok_or(NotFollowed::NotPrimary)??;

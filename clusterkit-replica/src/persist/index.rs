@@ -186,7 +186,11 @@ impl Indexed {
     }
 
     fn push(&mut self, entry: &Entry, check: CheckOperation<'_>) {
-        if self.epochs.last().is_none_or(|it| it.1 != entry.epoch()) {
+        if self
+            .epochs
+            .last()
+            .is_none_or(|last| last.1 != entry.epoch())
+        {
             self.epochs.push((self.count, entry.epoch()));
         }
         if self.unreadable.is_none()
@@ -226,13 +230,19 @@ impl Indexed {
 
     /// Returns how many entries of the log survive all changes after the change `number`.
     pub(super) fn surviving(&self, number: u64) -> u64 {
-        let mut later = self.truncations.iter().filter(|(it, _)| *it > number);
+        let mut later = self
+            .truncations
+            .iter()
+            .filter(|(change, _)| *change > number);
         later.next().map_or(self.count, |(_, left)| *left)
     }
 
     pub(super) fn last(&self) -> Position {
         Position {
-            epoch: self.epochs.last().map_or(self.position.epoch, |it| it.1),
+            epoch: self
+                .epochs
+                .last()
+                .map_or(self.position.epoch, |last| last.1),
             seq: self.position.seq + self.count,
         }
     }
@@ -241,7 +251,7 @@ impl Indexed {
     pub(super) fn has_entry(&self, position: Position) -> bool {
         let count = position.seq.saturating_sub(self.position.seq);
         let epoch = self.epochs.iter().rfind(|(before, _)| *before < count);
-        count <= self.count && epoch.is_some_and(|it| it.1 == position.epoch)
+        count <= self.count && epoch.is_some_and(|found| found.1 == position.epoch)
     }
 }
 

@@ -127,7 +127,7 @@ pub(crate) struct Owner {
 
 /// Encodes `changes` as the pieces of a record. Pages are not copied: each is a piece of its own.
 pub(super) fn encode(changes: &[Change]) -> io::Result<Vec<Bytes>> {
-    if changes.iter().all(|it| it.pages().is_empty()) {
+    if changes.iter().all(|change| change.pages().is_empty()) {
         return Ok(vec![encode_whole(changes)?]);
     }
     let header = |marker: u8, length: usize| {

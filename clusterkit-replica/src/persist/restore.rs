@@ -61,7 +61,9 @@ pub(crate) fn restore(
     };
     let mut replicas = BTreeMap::new();
     for (partition, index) in indexed {
-        let is_spooled = spools.iter().any(|it| it.has(partition, index.position));
+        let is_spooled = spools
+            .iter()
+            .any(|spool| spool.has(partition, index.position));
         replicas.insert(
             partition,
             Replay::new(machine, partition, index, is_spooled)?,
@@ -69,7 +71,9 @@ pub(crate) fn restore(
     }
     for (&partition, replica) in &replicas {
         let position = replica.index.position;
-        let spool = spools.iter_mut().find(|it| it.has(partition, position));
+        let spool = spools
+            .iter_mut()
+            .find(|spool| spool.has(partition, position));
         let reset = replica.reset(machine, spool);
         reset.map_err(|error| unreadable(partition, &describe_error(&*error)))?;
     }
@@ -90,7 +94,7 @@ pub(crate) fn restore(
                 continue;
             };
             let replica = replicas.get_mut(&partition);
-            let Some(replica) = replica.filter(|it| it.index.since <= number) else {
+            let Some(replica) = replica.filter(|replica| replica.index.since <= number) else {
                 continue;
             };
             match change {
@@ -155,7 +159,7 @@ impl Replay {
             machine.mark_used(name)?;
         }
         let states = machine.states.iter();
-        let sources = states.map(|it| find_source(it, partition, &index, is_spooled));
+        let sources = states.map(|state| find_source(state, partition, &index, is_spooled));
         let sources = sources.collect::<Result<_, _>>()?;
         let mut log = Log::after(index.position);
         log.advance_time(index.time);
@@ -199,15 +203,15 @@ impl Replay {
         for page in pages {
             let page = page?;
             let state = machine.state_of(&page)?;
-            if state.is_none_or(|it| self.sources[it] == source) {
+            if state.is_none_or(|state| self.sources[state] == source) {
                 machine.restore(self.partition, &page)?;
                 filled.extend(state);
             }
         }
-        let stores = filled.into_iter().map(|it| &machine.states[it].store);
+        let stores = filled.into_iter().map(|state| &machine.states[state].store);
         stores
-            .filter(|it| it.keeps_snapshots())
-            .try_for_each(|it| it.keep_snapshot(self.partition, self.index.layout.pages_at))
+            .filter(|store| store.keeps_snapshots())
+            .try_for_each(|store| store.keep_snapshot(self.partition, self.index.layout.pages_at))
     }
 
     /// Returns the last entry that the store of `state` has before the log is replayed.
@@ -220,9 +224,9 @@ impl Replay {
 
     /// Returns the last entry that is known to be committed.
     fn committed(&self) -> u64 {
-        let committed = self.index.checkpoint.map(|it| it.committed);
-        let committed = committed.filter(|it| self.index.has_entry(*it));
-        committed.map_or(0, |it| it.seq)
+        let committed = self.index.checkpoint.map(|checkpoint| checkpoint.committed);
+        let committed = committed.filter(|position| self.index.has_entry(*position));
+        committed.map_or(0, |position| position.seq)
     }
 
     /// Appends those `entries` of the change `number` that no later change replaces, and applies the committed ones.
@@ -239,7 +243,7 @@ impl Replay {
         let last_valid = self.index.position.seq + self.index.surviving(number);
         let (partition, pages_at) = (self.partition, self.index.layout.pages_at.seq);
         // What one store has applied is committed, or a quorum has it.
-        let starts = (0..self.sources.len()).map(|it| self.start_of(it));
+        let starts = (0..self.sources.len()).map(|state| self.start_of(state));
         let newest = starts.fold(pages_at, u64::max);
         let (target, mut batch) = (self.committed().max(newest), Vec::new());
         let before = self.applied;
@@ -253,7 +257,7 @@ impl Replay {
             let has_halted = machine.halts.lasting(partition).is_some();
             if seq <= target && seq == self.applied.seq + 1 && !(has_halted && may_halt) {
                 let mut due = machine.prepare(Position { epoch, seq }, entry.clone())?;
-                due.was_kept = due.state.is_some_and(|it| seq <= self.start_of(it));
+                due.was_kept = due.state.is_some_and(|state| seq <= self.start_of(state));
                 due.is_inherited = true;
                 // Its page would stand in for data that has changed since.
                 if let Some(state) = due.state.filter(|_| has_halted && !due.was_kept)
@@ -286,7 +290,7 @@ impl Replay {
             return Err(rejected(machine, partition));
         }
         self.applied = applied;
-        for due in batch.iter_mut().filter(|it| it.position.seq > pages_at) {
+        for due in batch.iter_mut().filter(|due| due.position.seq > pages_at) {
             match self.index.answers.remove(&due.position) {
                 Some(answer) if due.was_kept => due.encoded = Some(answer),
                 None if due.id.is_some() && machine.must_log_answer(due) => {
@@ -327,8 +331,8 @@ fn find_source(
     index: &Indexed,
     is_spooled: bool,
 ) -> Result<Source, StoreError> {
-    let expected = index.layout.kept.iter().find(|it| it.0 == state.name);
-    let (kept, expected) = (state.store.kept(partition)?, expected.map(|it| it.1));
+    let expected = index.layout.kept.iter().find(|entry| entry.0 == state.name);
+    let (kept, expected) = (state.store.kept(partition)?, expected.map(|entry| entry.1));
     // Pages may bring the position with them, before the last page has arrived.
     let is_usable = |kept: &Position| match expected {
         Some(expected) => (!is_spooled && *kept == expected) || index.has_entry(*kept),
@@ -346,7 +350,10 @@ fn find_source(
             Ok(Source::Itself(index.layout.pages_at.seq))
         }
         (None, _) => {
-            let has = kept.map_or_else(|| String::from("nothing"), |it| format!("operation {it}"));
+            let has = kept.map_or_else(
+                || String::from("nothing"),
+                |position| format!("operation {position}"),
+            );
             let (store, after, count) = (describe(state), index.position, index.count);
             Err(format!(
                 "{store} has kept {has} of partition {partition}, but {FILE} has only the {count} entries after \
@@ -381,8 +388,8 @@ pub(crate) fn expect_empty(
     partitions: impl Iterator<Item = PartitionId>,
 ) -> Result<(), StoreError> {
     let mut replicas =
-        partitions.flat_map(|it| machine.states.iter().map(move |state| (state, it)));
-    match replicas.find_map(|(state, it)| Some((state, it, state.store.kept(it).transpose()?))) {
+        partitions.flat_map(|partition| machine.states.iter().map(move |state| (state, partition)));
+    match replicas.find_map(|(state, partition)| Some((state, partition, state.store.kept(partition).transpose()?))) {
         Some((.., Err(error))) => Err(error),
         Some((state, partition, Ok(kept))) => Err(format!(
             "{} has kept operation {kept} of partition {partition}, but {FILE} is missing, damaged or from \

@@ -134,7 +134,9 @@ impl Space {
     }
 
     fn copied(&self) -> i64 {
-        self.compaction.as_ref().map_or(0, |it| it.copied)
+        self.compaction
+            .as_ref()
+            .map_or(0, |compaction| compaction.copied)
     }
 
     fn reserve(&self) -> i64 {
@@ -433,7 +435,10 @@ impl Space {
     /// Returns whether the compaction has room for a snapshot of `partition`.
     pub(crate) fn can_compact(&mut self, partition: PartitionId, bytes: usize) -> bool {
         self.resize(partition, signed(bytes));
-        let floor = self.compaction.as_ref().map_or(0, |it| it.floor);
+        let floor = self
+            .compaction
+            .as_ref()
+            .map_or(0, |compaction| compaction.floor);
         signed(bytes) + floor <= self.free()
     }
 

@@ -98,7 +98,9 @@ impl Spools {
             };
             let length = file.len()?;
             let mut tail = Tail::at_start(file.into(), length);
-            let snapshot = tail.read()?.and_then(|it| codec::decode("spool", &it).ok());
+            let snapshot = tail
+                .read()?
+                .and_then(|record| codec::decode("spool", &record).ok());
             let mut is_complete = false;
             while let Some(record) = tail.read()? {
                 is_complete = record == [END];
@@ -107,7 +109,7 @@ impl Spools {
                 self.directory.remove(&file_name(number))?;
                 continue;
             };
-            self.free().retain(|it| *it != number);
+            self.free().retain(|free_number| *free_number != number);
             let (spools, is_needed) = (Arc::clone(self), true);
             let name = Name {
                 spools,

@@ -69,7 +69,9 @@ impl Fixture {
     fn content(&self) -> Vec<(PartitionId, String)> {
         let (_, replicas, store) = open(&self.1, InMemory::<Letters>::default());
         let letters = |(partition, replica): (_, ReplicaState)| {
-            let mut letters = store.view(partition, |it| format!("{}+", it.0)).unwrap();
+            let mut letters = store
+                .view(partition, |state| format!("{}+", state.0))
+                .unwrap();
             for entry in replica
                 .entries_after(replica.applied(), usize::MAX)
                 .unwrap()
@@ -83,7 +85,10 @@ impl Fixture {
 
     fn assert_content(&self, expected: &[(PartitionId, &str)]) {
         let found = self.content();
-        let found: Vec<_> = found.iter().map(|(id, it)| (*id, it.as_str())).collect();
+        let found: Vec<_> = found
+            .iter()
+            .map(|(id, letters)| (*id, letters.as_str()))
+            .collect();
         assert_eq!(found, expected);
     }
 }
@@ -109,7 +114,7 @@ fn entry(epoch: u64, op: &str) -> Entry {
 }
 
 fn log(partition: PartitionId, after: u64, letters: &str) -> Change {
-    let entries = letters.chars().map(|it| entry(1, &it.to_string()));
+    let entries = letters.chars().map(|letter| entry(1, &letter.to_string()));
     Change::Log(partition, after, entries.collect())
 }
 
@@ -226,7 +231,9 @@ fn exactly_the_committed_entries_that_survive_all_truncations_are_applied() {
             let new: Vec<_> = (0..rng.usize(1..5))
                 .map(|_| (epoch, rng.lowercase()))
                 .collect();
-            let entries = new.iter().map(|(_, it)| entry(epoch, &it.to_string()));
+            let entries = new
+                .iter()
+                .map(|(_, letter)| entry(epoch, &letter.to_string()));
             changes.push(Change::Log(P, reference.len() as u64, entries.collect()));
             reference.extend(new);
         }
@@ -234,7 +241,7 @@ fn exactly_the_committed_entries_that_survive_all_truncations_are_applied() {
         let (epoch, seq) = (Epoch(reference[count - 1].0), count as u64);
         changes.push(checkpoint(P, Position { epoch, seq }));
         fixture.open().write(&changes).unwrap();
-        let mut expected: String = reference.iter().map(|(_, it)| it).collect();
+        let mut expected: String = reference.iter().map(|(_, letter)| letter).collect();
         expected.insert(count, '+');
         fixture.assert_content(&[(P, &expected)]);
     }
@@ -256,7 +263,10 @@ fn a_restart_holds_neither_the_log_nor_all_snapshots_in_memory() {
     drop(disk);
     let memory = allocation_counter::measure(|| {
         let (.., store) = open(&fixture.1, InMemory::<Letters>::default());
-        assert_eq!(store.view(P, |it| it.0.len()).unwrap(), value.len() + 32);
+        assert_eq!(
+            store.view(P, |state| state.0.len()).unwrap(),
+            value.len() + 32
+        );
     });
     // The store has 4.5 MiB, and the WAL 12 MiB.
     assert!(memory.bytes_max < 6 * MIB, "{memory:?}");
@@ -331,7 +341,9 @@ fn install(
     has_switched: &mut bool,
 ) -> Result<(), StoreError> {
     let mut spool = disk.spools().create(P, at(5))?;
-    pages.iter().try_for_each(|it| spool.add_page(it.clone()))?;
+    pages
+        .iter()
+        .try_for_each(|page| spool.add_page(page.clone()))?;
     spool.finish()?;
     spool.retain();
     *has_switched = disk.write(&[Change::Kept(P, at(5), TIME)])?;
@@ -378,7 +390,9 @@ fn a_crash_during_the_installation_of_a_snapshot_leaves_the_old_replica_or_the_n
         let (_, replicas, store) = open(&directory, store);
         let applied = replicas[&P].applied();
         let keys: Vec<u8> = store
-            .view(P, |it| it.scan("").flat_map(|it| it.unwrap().0).collect())
+            .view(P, |data| {
+                data.scan("").flat_map(|record| record.unwrap().0).collect()
+            })
             .unwrap();
         let found = (applied, store.kept(P).unwrap(), &*keys);
         let is_new = found == (at(5), Some(at(5)), &b"vwxyz"[..]);

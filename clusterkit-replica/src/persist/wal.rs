@@ -88,7 +88,7 @@ impl Wal {
         let is_scarce = matches!(directory.available_space(), Ok(Some(..SCARCE_BYTES)));
         let ballast = directory.open(BALLAST).ok().flatten();
         let has_ballast =
-            !is_scarce && ballast.is_some_and(|it| it.len().ok() == Some(BALLAST_BYTES.into()));
+            !is_scarce && ballast.is_some_and(|file| file.len().ok() == Some(BALLAST_BYTES.into()));
         if !has_ballast {
             directory.remove(BALLAST).map_err(failed)?;
         }
@@ -285,7 +285,7 @@ impl Wal {
 
     /// Fsyncs the compacted file while appends continue. After an error, the caller must cancel the compaction.
     pub(crate) fn sync_compacted(&self) -> Result<(), StorageError> {
-        let file = self.with(|files| Ok(files.next.as_ref().map(|it| Arc::clone(&it.file))))?;
+        let file = self.with(|files| Ok(files.next.as_ref().map(|next| Arc::clone(&next.file))))?;
         let synced = file.map_or(Ok(()), |file| file.sync());
         synced.map_err(|source| StorageError::of_file(&self.path(), source))
     }
@@ -532,7 +532,7 @@ mod tests {
         wal.begin_compaction(&[vec![1; 600].into()])?;
         let reserved = wal.reserve(&[vec![2; 400].into(), vec![2; 500].into()])?;
         append(&wal, 3)?;
-        if let Some(Err(error)) = reserved.map(|mut it| it.write_chunk()) {
+        if let Some(Err(error)) = reserved.map(|mut writer| writer.write_chunk()) {
             wal.cancel_compaction(&error)?;
         }
         wal.finish_compaction()?;

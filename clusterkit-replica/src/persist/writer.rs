@@ -161,7 +161,8 @@ impl Disk {
         let released = ballast.release();
         released.map_err(|source| StorageError::of_file(&directory.path(), source))?;
         let sizes = replicas.iter();
-        let mut space = Space::new(sizes.map(|(id, it)| (*id, it.snapshot_bytes, it.log_bytes)));
+        let mut space =
+            Space::new(sizes.map(|(id, replica)| (*id, replica.snapshot_bytes, replica.log_bytes)));
         space.measured(file.wal.available_space()?, file.wal.size(), 0);
         let disk = Self {
             space: Mutex::new(space),
@@ -344,7 +345,8 @@ impl Disk {
             self.wake();
         }
         let mut written = self.written.subscribe();
-        let written = written.wait_for(|written| written.as_ref().map_or(true, |it| *it >= count));
+        let written =
+            written.wait_for(|written| written.as_ref().map_or(true, |durable| *durable >= count));
         match written.await {
             Ok(written) => written.clone().map(drop),
             Err(_) => Err("the WAL is closed".into()),
@@ -354,7 +356,7 @@ impl Disk {
     /// Waits for [`Self::wake`], and takes the changes.
     async fn take(&self) -> Batch {
         self.changed.notified().await;
-        let has_only_answers = |it: &Batch| it.has_id && it.changes.is_empty();
+        let has_only_answers = |batch: &Batch| batch.has_id && batch.changes.is_empty();
         if has_only_answers(&self.batch()) {
             let _ = tokio::time::timeout(ANSWER_DELAY, self.changed.notified()).await;
         }
@@ -483,7 +485,7 @@ impl Disk {
             host.metrics.record_fsync(begun, host.now());
             drop(self.written.send_replace(Ok(count)));
         }
-        let written: usize = changes.into_iter().map(|it| it.size()).sum();
+        let written: usize = changes.into_iter().map(|change| change.size()).sum();
         for (partition, mark) in marks {
             on_durable(partition, mark);
         }

@@ -67,7 +67,7 @@ impl ReplicaState {
             if self
                 .log
                 .entry(seq)
-                .is_some_and(|it| it.epoch() == entry.epoch())
+                .is_some_and(|existing| existing.epoch() == entry.epoch())
             {
                 continue;
             }

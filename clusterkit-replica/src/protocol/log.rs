@@ -244,7 +244,9 @@ impl Log {
         } else {
             limits.tail
         };
-        let seq = self.retained_after.map_or(seq, |it| it.min(seq));
+        let seq = self
+            .retained_after
+            .map_or(seq, |retained| retained.min(seq));
         while self.bytes > tail && self.base.seq < seq {
             let Some(entry) = self.entries.pop_front() else {
                 return;

@@ -55,7 +55,10 @@ impl Assignment {
         let behind = partition.behind.iter();
         let behind = behind.filter_map(|behind| Some((behind.node, behind.stage?)));
         let catching_up: BTreeMap<RaftId, StageId> = joining.chain(behind).collect_tree();
-        let mut distrusted = partition.behind.iter().filter(|it| it.since == Epoch(0));
+        let mut distrusted = partition
+            .behind
+            .iter()
+            .filter(|member| member.since == Epoch(0));
         Self {
             epoch: partition.epoch,
             is_primary: partition.primary == Some(me),
@@ -71,7 +74,7 @@ impl Assignment {
             slow: None,
             is_slow: false,
             bypassed: None,
-            is_trusted: partition.is_member(me) && distrusted.all(|it| it.node != me),
+            is_trusted: partition.is_member(me) && distrusted.all(|member| member.node != me),
         }
     }
 }

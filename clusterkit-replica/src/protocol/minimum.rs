@@ -42,7 +42,10 @@ impl ReplicaState {
             return replicated;
         };
         let is_held_back = |seq: &u64| {
-            let has_operation = self.log.entry(*seq).is_some_and(|it| it.op().is_some());
+            let has_operation = self
+                .log
+                .entry(*seq)
+                .is_some_and(|entry| entry.op().is_some());
             has_operation && !primary.may_be_lost.contains(seq)
         };
         let first = (self.commit.max(self.applied.seq) + 1..=replicated).find(is_held_back);
@@ -52,7 +55,10 @@ impl ReplicaState {
     /// Returns the entry that a new primary with this log must have applied before it serves reads below the minimum.
     pub(super) fn acknowledged_until(&self) -> u64 {
         let last = self.log.last();
-        match self.checkpoint.filter(|it| it.held_back == Some(last)) {
+        match self
+            .checkpoint
+            .filter(|checkpoint| checkpoint.held_back == Some(last))
+        {
             Some(checkpoint) => checkpoint.committed.seq,
             None => last.seq + 1,
         }
@@ -72,7 +78,10 @@ impl ReplicaState {
 
     fn next_checkpoint(&self) -> Option<Checkpoint> {
         let committed = self.log.position(self.completed_seq())?;
-        let is_acknowledged = self.primary.iter().any(|it| !it.may_be_lost.is_empty());
+        let is_acknowledged = self
+            .primary
+            .iter()
+            .any(|primary| !primary.may_be_lost.is_empty());
         // Reads will see a committed entry that still waits for the store, and have seen a quorum write before its commit.
         let is_settled = self.is_established() && self.applied.seq == self.commit;
         let holds_back = is_settled && self.is_held_back() && !is_acknowledged;
@@ -89,7 +98,7 @@ impl ReplicaState {
 
     /// Sets the checkpoint that the WAL had at startup.
     pub(crate) fn restore_checkpoint(&mut self, checkpoint: Option<Checkpoint>) {
-        self.checkpoint = checkpoint.filter(|it| self.log_contains(it.committed));
+        self.checkpoint = checkpoint.filter(|checkpoint| self.log_contains(checkpoint.committed));
         if let Some(checkpoint) = self.checkpoint {
             self.commit = self.commit.max(checkpoint.committed.seq);
         }

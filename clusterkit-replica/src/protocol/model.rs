@@ -211,11 +211,11 @@ impl World {
         record.is_below_minimum = record.in_sync < self.min_in_sync;
         record.bypassed = self.slow.filter(|_| record.in_sync > 1);
         self.trace(|| format!("node {node} sees version {version}"));
-        let it = &mut self.nodes[node];
-        it.seen = Some(version);
-        it.replica.set_assignment(record);
-        if !it.replica.is_assigned() {
-            it.reset_to(Position::default(), Vec::new());
+        let member = &mut self.nodes[node];
+        member.seen = Some(version);
+        member.replica.set_assignment(record);
+        if !member.replica.is_assigned() {
+            member.reset_to(Position::default(), Vec::new());
         }
     }
 
@@ -232,13 +232,13 @@ impl World {
     /// Applies what is committed, and gives new entries to the disk.
     fn settle(&mut self, node: usize) -> Verdict {
         self.check_condition(node)?;
-        let it = &mut self.nodes[node];
-        while it.replica.can_apply()
-            && it.condition(self.flaws).may_apply()
-            && let Some((position, entry)) = it.replica.next_to_apply()
+        let member = &mut self.nodes[node];
+        while member.replica.can_apply()
+            && member.condition(self.flaws).may_apply()
+            && let Some((position, entry)) = member.replica.next_to_apply()
         {
-            it.check_apply()?;
-            let at = it.data.len();
+            member.check_apply()?;
+            let at = member.data.len();
             if position.seq != at as u64 + 1 {
                 return Err(format!("node {node} applies {position} after {at} entries"));
             }
@@ -252,25 +252,25 @@ impl World {
                 Some(_) => {}
                 None => self.order.push(entry.clone()),
             }
-            it.data.push(entry);
+            member.data.push(entry);
         }
-        if let Some((after, entries, mark)) = it.replica.take_unpersisted() {
-            it.unsaved.push(Change::Log(after, entries));
-            it.mark = Some(mark);
+        if let Some((after, entries, mark)) = member.replica.take_unpersisted() {
+            member.unsaved.push(Change::Log(after, entries));
+            member.mark = Some(mark);
         }
-        it.save_quorum();
+        member.save_quorum();
         if self.min_in_sync > 1 && self.rng.u32(0..4) == 0 {
-            let checkpoint = it.replica.take_checkpoint();
-            it.unsaved.extend(checkpoint.map(Change::Checkpoint));
+            let checkpoint = member.replica.take_checkpoint();
+            member.unsaved.extend(checkpoint.map(Change::Checkpoint));
         }
-        let is_current = it.seen == Some(self.versions.len() - 1) && !self.is_restored;
+        let is_current = member.seen == Some(self.versions.len() - 1) && !self.is_restored;
         if is_current
-            && it.replica.is_established()
-            && it.data.len() < self.order.len()
-            && it.condition(self.flaws).may_lead()
-            && it.condition(self.flaws).may_serve_reads()
+            && member.replica.is_established()
+            && member.data.len() < self.order.len()
+            && member.condition(self.flaws).may_lead()
+            && member.condition(self.flaws).may_serve_reads()
         {
-            let mut missing = self.order[it.data.len()..].iter();
+            let mut missing = self.order[member.data.len()..].iter();
             if missing.any(|entry| entry.2.is_some()) {
                 return Err(format!("node {node} serves reads that lack an operation"));
             }
@@ -292,14 +292,14 @@ impl World {
     }
 
     fn flush(&mut self, node: usize) {
-        let it = &mut self.nodes[node];
-        for change in it.unsaved.drain(..) {
-            it.disk.change(change);
+        let member = &mut self.nodes[node];
+        for change in member.unsaved.drain(..) {
+            member.disk.change(change);
         }
-        if let Some(mark) = it.mark.take() {
-            it.replica.handle_persisted(mark);
+        if let Some(mark) = member.mark.take() {
+            member.replica.handle_persisted(mark);
         }
-        self.messages.append(&mut it.replies);
+        self.messages.append(&mut member.replies);
     }
 
     fn send(&mut self, node: usize) {
@@ -309,19 +309,19 @@ impl World {
             .chain(replica.followers_to_notify())
             .collect();
         for to in due {
-            let it = &mut self.nodes[node];
+            let member = &mut self.nodes[node];
             let max_bytes = self.rng.usize(1..4 * self.op_bytes + 100);
-            if it
+            if member
                 .requests
                 .values()
                 .filter(|(receiver, _)| *receiver == to)
                 .count()
                 < self.window
-                && let Some(append) = it.replica.next_append(P, to, max_bytes)
+                && let Some(append) = member.replica.next_append(P, to, max_bytes)
             {
                 self.requests += 1;
-                it.requests.insert(self.requests, (to, append.sent()));
-                it.unresponsive_since.entry(to).or_insert(self.now);
+                member.requests.insert(self.requests, (to, append.sent()));
+                member.unresponsive_since.entry(to).or_insert(self.now);
                 let process = self.nodes[number(to)].process;
                 self.messages.push(Message {
                     from: (node, self.nodes[node].process),
@@ -340,16 +340,16 @@ impl World {
             request,
             body,
         } = message;
-        let it = &mut self.nodes[to.0];
-        if !it.runs || it.process != to.1 {
+        let member = &mut self.nodes[to.0];
+        if !member.runs || member.process != to.1 {
             return Ok(());
         }
         match body {
             Body::Append(append) => {
                 let sent = append.sent();
-                let reply = match it.snapshot.is_some() {
+                let reply = match member.snapshot.is_some() {
                     true => Reply::Later,
-                    false => it.replica.handle_append(append),
+                    false => member.replica.handle_append(append),
                 };
                 let message = Message {
                     from: to,
@@ -359,16 +359,19 @@ impl World {
                 };
                 match is_on(Bug::HeldBeforeFsync) {
                     true => self.messages.push(message),
-                    false => it.replies.push(message),
+                    false => member.replies.push(message),
                 }
                 self.trace(|| format!("node {} answers node {}: {sent:?} {reply:?}", to.0, from.0));
                 self.settle(to.0)
             }
             Body::Appended(sent, reply) => {
-                it.requests.remove(&request);
-                it.unresponsive_since.remove(&id(from.0));
-                let epoch = it.replica.epoch();
-                if !it.replica.handle_reply(id(from.0), sent, reply, self.now) {
+                member.requests.remove(&request);
+                member.unresponsive_since.remove(&id(from.0));
+                let epoch = member.replica.epoch();
+                if !member
+                    .replica
+                    .handle_reply(id(from.0), sent, reply, self.now)
+                {
                     self.reports
                         .push(Report::Unreached(to.0, epoch, id(from.0)));
                 }
@@ -378,8 +381,11 @@ impl World {
     }
 
     fn report(&mut self, node: usize) {
-        let it = &mut self.nodes[node];
-        for (epoch, other) in it.replica.take_lagging(&it.unresponsive_since, self.now) {
+        let member = &mut self.nodes[node];
+        for (epoch, other) in member
+            .replica
+            .take_lagging(&member.unresponsive_since, self.now)
+        {
             self.reports.push(Report::Unreached(node, epoch, other));
         }
     }
@@ -387,28 +393,33 @@ impl World {
     /// Takes one catch-up step on a node outside the ISR.
     fn catch_up(&mut self, node: usize) -> Verdict {
         let is_lost = self.chance(10);
-        let it = &mut self.nodes[node];
-        if let Some((position, data, log)) = it.snapshot.take() {
-            it.reset_to(position, data);
-            it.replica.merge_entries(position, log);
+        let member = &mut self.nodes[node];
+        if let Some((position, data, log)) = member.snapshot.take() {
+            member.reset_to(position, data);
+            member.replica.merge_entries(position, log);
             return Ok(());
         }
-        let stage = it.replica.assignment.catching_up.get(&id(node)).copied();
-        let (Some(stage), Some(seen)) = (stage, it.seen) else {
+        let stage = member
+            .replica
+            .assignment
+            .catching_up
+            .get(&id(node))
+            .copied();
+        let (Some(stage), Some(seen)) = (stage, member.seen) else {
             return Ok(());
         };
-        let needs_snapshot = it.condition(self.flaws).needs_snapshot();
-        if let Some((followed, epoch)) = it.follows
+        let needs_snapshot = member.condition(self.flaws).needs_snapshot();
+        if let Some((followed, epoch)) = member.follows
             && !needs_snapshot
-            && (followed, epoch) == (stage, it.replica.epoch())
+            && (followed, epoch) == (stage, member.replica.epoch())
         {
-            if it.replica.is_admitted(stage, epoch) {
+            if member.replica.is_admitted(stage, epoch) {
                 self.reports.push(Report::Admitted(node, stage, epoch));
             }
             return Ok(());
         }
         let primary = self.versions[seen].primary.map(number);
-        let primary = primary.filter(|it| self.nodes[*it].runs && *it != node);
+        let primary = primary.filter(|candidate| self.nodes[*candidate].runs && *candidate != node);
         let Some(primary) = primary else {
             return Ok(());
         };
@@ -445,14 +456,17 @@ impl World {
 
     /// Reconciles the log of a new primary with those of the other members.
     fn reconcile(&mut self, node: usize) -> Verdict {
-        let it = &self.nodes[node];
-        let (true, Some(seen)) = (it.replica.needs_reconciliation(), it.seen) else {
+        let member = &self.nodes[node];
+        let (true, Some(seen)) = (member.replica.needs_reconciliation(), member.seen) else {
             return Ok(());
         };
-        let epoch = it.replica.epoch();
+        let epoch = member.replica.epoch();
         let members: Vec<usize> = self.versions[seen].members().map(number).collect();
-        let others: Vec<usize> = members.into_iter().filter(|it| *it != node).collect();
-        if self.is_restored && others.iter().any(|it| !self.nodes[*it].runs) {
+        let others: Vec<usize> = members
+            .into_iter()
+            .filter(|member| *member != node)
+            .collect();
+        if self.is_restored && others.iter().any(|other| !self.nodes[*other].runs) {
             return Ok(());
         }
         let mut newest = (self.nodes[node].replica.last(), node);
@@ -504,10 +518,10 @@ impl World {
 
     fn crash(&mut self, node: usize) {
         self.trace(|| format!("node {node} crashes"));
-        let it = &mut self.nodes[node];
-        *it = Node {
-            process: it.process + 1,
-            disk: it.disk.clone(),
+        let member = &mut self.nodes[node];
+        *member = Node {
+            process: member.process + 1,
+            disk: member.disk.clone(),
             ..Node::default()
         };
     }
@@ -543,15 +557,15 @@ impl World {
                 disk.log.len()
             )
         });
-        let it = &mut self.nodes[node];
-        (it.runs, it.data) = (true, it.disk.data.clone());
-        it.replica = ReplicaState::from_wal(it.disk.position, it.disk.log.clone());
+        let member = &mut self.nodes[node];
+        (member.runs, member.data) = (true, member.disk.data.clone());
+        member.replica = ReplicaState::from_wal(member.disk.position, member.disk.log.clone());
         if !self.is_restored {
-            it.replica.mark_unclean();
+            member.replica.mark_unclean();
         }
-        it.quorum = it.disk.quorum;
-        it.replica.set_quorum(it.quorum);
-        it.replica.restore_checkpoint(it.disk.checkpoint);
+        member.quorum = member.disk.quorum;
+        member.replica.set_quorum(member.quorum);
+        member.replica.restore_checkpoint(member.disk.checkpoint);
     }
 
     /// Shuts all nodes down gracefully, and restores the disk of one of them from a backup.
@@ -676,9 +690,11 @@ impl World {
         let has_converged = |node: RaftId| {
             self.is_sound(node) && self.nodes[number(node)].data.len() == self.order.len()
         };
-        let primary = record.primary.map(|it| &self.nodes[number(it)].replica);
-        primary.is_some_and(|it| {
-            it.is_primary_in(record.epoch) && it.is_established() && it.is_fully_replicated()
+        let primary = record.primary.map(|node| &self.nodes[number(node)].replica);
+        primary.is_some_and(|replica| {
+            replica.is_primary_in(record.epoch)
+                && replica.is_established()
+                && replica.is_fully_replicated()
         }) && record.behind.is_empty()
             && record.members().all(has_converged)
     }

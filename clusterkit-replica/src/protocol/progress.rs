@@ -98,12 +98,16 @@ impl ReplicaState {
             sent,
             matches!(reply, Reply::Held(_) | Reply::Keeps(_)),
         );
-        let Some(primary) = self.primary.as_mut().filter(|it| it.epoch == sent.epoch) else {
+        let Some(primary) = self
+            .primary
+            .as_mut()
+            .filter(|primary| primary.epoch == sent.epoch)
+        else {
             return true;
         };
         // A late reply from an earlier stage says nothing about this one: the follower may have lost its log since.
         let progress = primary.followers.get_mut(&node);
-        let Some(progress) = progress.filter(|it| it.stage == sent.stage) else {
+        let Some(progress) = progress.filter(|progress| progress.stage == sent.stage) else {
             return true;
         };
         match reply {
@@ -213,16 +217,16 @@ impl ReplicaState {
     pub(crate) fn lags(&self) -> impl Iterator<Item = (RaftId, u64)> + '_ {
         let last = self.log.last().seq;
         let followers = self.primary.iter().flat_map(|primary| &primary.followers);
-        followers.map(move |(node, it)| (*node, last.saturating_sub(it.next_seq - 1)))
+        followers.map(move |(node, progress)| (*node, last.saturating_sub(progress.next_seq - 1)))
     }
 
     /// Returns whether this replica needs no timer: it has no follower to notify or report, and no pin to expire.
     pub(crate) fn is_idle(&self) -> bool {
         let last = self.log.last().seq;
         let mut behind = self
-            .followers_where(|it| it.match_seq < last)
+            .followers_where(|progress| progress.match_seq < last)
             .chain(self.followers_to_notify());
-        behind.next().is_none() && self.primary.iter().all(|it| it.pins.is_empty())
+        behind.next().is_none() && self.primary.iter().all(|primary| primary.pins.is_empty())
     }
 
     /// Returns the required followers that lack entries and have accepted none for [`LAG_TIMEOUT`], each with the epoch
@@ -290,7 +294,8 @@ impl ReplicaState {
             match_seq: shared.seq,
             stage: Some(stage),
             // An admission is never withdrawn here: the follower may know of it, and report it at any time.
-            is_admitted: known.is_some_and(|it| it.stage == Some(stage) && it.is_admitted),
+            is_admitted: known
+                .is_some_and(|progress| progress.stage == Some(stage) && progress.is_admitted),
             ..Progress::default()
         });
         // A joining node that has reported that it is in sync is required, whatever it says now.
@@ -322,7 +327,7 @@ impl ReplicaState {
             || primary
                 .followers
                 .values()
-                .any(|it| it.reported_at.is_some());
+                .any(|progress| progress.reported_at.is_some());
         let min_applied = if cannot_commit || is_halted {
             0
         } else {
@@ -361,7 +366,10 @@ impl ReplicaState {
                 .retain(|node, progress| progress.is_required(*node, &self.assignment));
             primary.pins.clear();
         }
-        let replicated = primary.followers.values().map(|it| it.next_seq - 1);
+        let replicated = primary
+            .followers
+            .values()
+            .map(|progress| progress.next_seq - 1);
         let pinned = primary.pins.values().map(|(seq, _)| *seq);
         let unneeded = replicated.chain(pinned).fold(completed, u64::min);
         debug_assert!(

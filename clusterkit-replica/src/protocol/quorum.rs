@@ -105,7 +105,7 @@ impl ReplicaState {
 
     /// Returns how many members may lack an acknowledged operation, if this replica may be one of them.
     pub(crate) fn may_lack(&self) -> usize {
-        self.quorum.map_or(0, |it| it.may_lack)
+        self.quorum.map_or(0, |quorum| quorum.may_lack)
     }
 
     /// Returns whether this replica still has every acknowledged operation that it once had.
@@ -126,8 +126,11 @@ impl ReplicaState {
     fn target_may_lack(&self) -> usize {
         let assignment = &self.assignment;
         // With the setting, the followers learn the value before the first write needs that.
-        let is_used =
-            assignment.acks_quorum || self.primary.iter().any(|it| it.quorum_writes.is_some());
+        let is_used = assignment.acks_quorum
+            || self
+                .primary
+                .iter()
+                .any(|primary| primary.quorum_writes.is_some());
         let quorum_size = assignment.members / 2 + 1;
         match is_used && !assignment.is_shrinking && assignment.promotable.len() >= quorum_size {
             true => assignment.members.saturating_sub(quorum_size),
@@ -152,7 +155,7 @@ impl ReplicaState {
             );
             self.quorum = Some(Quorum {
                 epoch: primary.epoch,
-                version: self.quorum.map_or(0, |it| it.version + 1),
+                version: self.quorum.map_or(0, |quorum| quorum.version + 1),
                 may_lack,
             });
         }
@@ -160,7 +163,8 @@ impl ReplicaState {
 
     /// Returns the value that this primary sends to its followers.
     pub(super) fn own_quorum(&self) -> Option<Quorum> {
-        self.quorum.filter(|it| self.is_primary_in(it.epoch))
+        self.quorum
+            .filter(|quorum| self.is_primary_in(quorum.epoch))
     }
 
     /// Handles a value from a primary. Returns whether this replica now stores it.
@@ -175,7 +179,10 @@ impl ReplicaState {
         let (Some(primary), Some(quorum)) = (&self.primary, self.own_quorum()) else {
             return false;
         };
-        let next = primary.quorum_writes.as_ref().and_then(|it| it.front());
+        let next = primary
+            .quorum_writes
+            .as_ref()
+            .and_then(|writes| writes.front());
         let is_next = next == Some(&seq) && self.commit >= primary.noop_seq;
         // A bypassed follower counts as if it were down.
         let is_bypassed = |node: &RaftId| {
@@ -195,9 +202,11 @@ impl ReplicaState {
             .followers
             .iter()
             .filter_map(|(node, progress)| (!is_bypassed(node)).then_some(progress));
-        let mut lacking = followers.clone().filter(|it| it.match_seq < seq);
+        let mut lacking = followers
+            .clone()
+            .filter(|progress| progress.match_seq < seq);
         let holders = 1 + followers.count() - lacking.clone().count();
-        let all_aware = lacking.all(|it| it.quorum_stored == Some(quorum));
+        let all_aware = lacking.all(|progress| progress.quorum_stored == Some(quorum));
         planted!(QuorumSkipsUnawareCopy => let all_aware = true);
         holders + quorum.may_lack >= self.assignment.members && all_aware
     }

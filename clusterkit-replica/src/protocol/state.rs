@@ -262,7 +262,7 @@ impl ReplicaState {
     /// Keeps the entries after `seq` in memory too, for a compaction. `None` ends that.
     pub(crate) fn retain_log_after(&mut self, seq: Option<u64>) {
         let known = self.log.retained_after;
-        self.log.retained_after = seq.map(|seq| known.map_or(seq, |it| it.min(seq)));
+        self.log.retained_after = seq.map(|seq| known.map_or(seq, |retained| retained.min(seq)));
     }
 
     /// Sets whether a member is behind that could catch up from the log, if its tail is long enough.

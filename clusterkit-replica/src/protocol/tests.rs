@@ -608,7 +608,8 @@ fn three_with_data() -> [ReplicaState; 3] {
         assert!(send(&mut primary, &mut second, 2) && send(&mut primary, &mut third, 3));
     }
     let mut all = [primary, second, third];
-    all.iter_mut().for_each(|it| assert_eq!(apply(it), ["old"]));
+    all.iter_mut()
+        .for_each(|replica| assert_eq!(apply(replica), ["old"]));
     all
 }
 

@@ -106,8 +106,8 @@ impl Replication {
             Request::Stranded(replicas) => {
                 let given_up = replicas
                     .into_iter()
-                    .filter(|it| self.monitor.handle_stranded(*it));
-                Response::GivenUp(given_up.map(|it| it.0).collect())
+                    .filter(|replica| self.monitor.handle_stranded(*replica));
+                Response::GivenUp(given_up.map(|replica| replica.0).collect())
             }
             // The caller has handled these. A request is relayed only once.
             Request::Copy { .. } | Request::Relay { .. } | Request::Relayed { .. } => {
@@ -152,7 +152,8 @@ pub(crate) struct RequestHandler(pub(crate) Weak<Replication>);
 #[async_trait]
 impl Answerer for RequestHandler {
     async fn answer(&self, from: RaftId, message: Bytes) -> Result<Bytes, String> {
-        let decode = |it: &[u8]| codec::decode_own(PROTOCOL, it).map_err(|error| error.to_string());
+        let decode =
+            |bytes: &[u8]| codec::decode_own(PROTOCOL, bytes).map_err(|error| error.to_string());
         let replication = self.0.upgrade().ok_or(STOPPED)?;
         let partitions = &replication.partitions;
         let node = replication.host.started().await;
@@ -163,8 +164,8 @@ impl Answerer for RequestHandler {
             Request::Relayed { from, request } => (from, decode(&request)?),
             request => (from, request),
         };
-        let encode = |it: &Response| {
-            let bytes = codec::encode(PROTOCOL, it);
+        let encode = |response: &Response| {
+            let bytes = codec::encode(PROTOCOL, response);
             bytes.map(Bytes::from).map_err(|error| error.to_string())
         };
         if let Request::Copy {
@@ -188,7 +189,8 @@ impl Answerer for RequestHandler {
         if matches!(request, Request::Append(_)) && !partitions.store_keeps_up().await {
             return encode(&Response::Busy);
         }
-        let lacks_space = |it: &Append| !partitions.has_space_for_entries(it.partition, it.size());
+        let lacks_space =
+            |append: &Append| !partitions.has_space_for_entries(append.partition, append.size());
         if matches!(&request, Request::Append(appends) if appends.iter().any(lacks_space)) {
             tokio::time::sleep(NO_SPACE_DELAY).await;
         }

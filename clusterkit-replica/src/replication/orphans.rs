@@ -33,7 +33,8 @@ impl Replication {
                 }
                 None => self.partitions.ids().collect(),
             };
-            orphans.retain(|it| has_moved_away(&view, *it) && self.has_data(*it));
+            orphans
+                .retain(|partition| has_moved_away(&view, *partition) && self.has_data(*partition));
             has_garbage |= !orphans.is_empty()
                 && self
                     .machine

@@ -169,7 +169,7 @@ impl Replication {
                     })
                     .flatten();
                 let key = (partition, reconciliation.epoch);
-                let newest = found.iter().map(|(it, node)| (it.last, *node)).max();
+                let newest = found.iter().map(|(log, node)| (log.last, *node)).max();
                 // Wait for a member that is down only if no other one is live.
                 let is_alone = reconciliation.live.is_empty() && reconciliation.is_awaited;
                 if let Some(Obstacle::Awaits { members, are_down }) = obstacle {
@@ -287,10 +287,12 @@ impl Replication {
                     Vec::new()
                 }
             };
-            let to_check = due
-                .iter()
-                .filter(|it| it.needs_read_quorum && it.live.contains(&node));
-            let to_check: Vec<PartitionId> = to_check.map(|it| it.partition).collect();
+            let to_check = due.iter().filter(|reconciliation| {
+                reconciliation.needs_read_quorum && reconciliation.live.contains(&node)
+            });
+            let to_check: Vec<PartitionId> = to_check
+                .map(|reconciliation| reconciliation.partition)
+                .collect();
             let mut intact = BTreeSet::new();
             if !to_check.is_empty()
                 && !responses.is_empty()

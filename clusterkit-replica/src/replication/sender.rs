@@ -211,7 +211,10 @@ impl Replication {
         if let Ok(Response::GivenUp(given_up)) = response {
             replicas.retain(|(partition, ..)| !given_up.contains(partition));
         }
-        replicas.into_iter().map(|it| (it.0, it.1, node)).collect()
+        replicas
+            .into_iter()
+            .map(|replica| (replica.0, replica.1, node))
+            .collect()
     }
 }
 

@@ -163,7 +163,9 @@ impl Replication {
         }
         let mut transfers = self.transfers();
         let known = transfers.get_mut(&key);
-        let Some(transfer) = known.filter(|it| (it.stage, it.next) == (stage, part)) else {
+        let Some(transfer) =
+            known.filter(|transfer| (transfer.stage, transfer.next) == (stage, part))
+        else {
             return Ok(Response::Busy);
         };
         transfer.next += 1;
@@ -175,10 +177,10 @@ impl Replication {
             .lock()
             .map_err(|_| "the store panicked")?
             .next_chunk();
-        if chunk.as_ref().map_or(true, |it| it.is_last) {
+        if chunk.as_ref().map_or(true, |chunk| chunk.is_last) {
             // The node may have started over meanwhile.
-            let is_this = |it: &SnapshotTransfer| Arc::ptr_eq(&it.chunks, &chunks);
-            self.transfers().retain(|_, it| !is_this(it));
+            let is_this = |other: &SnapshotTransfer| Arc::ptr_eq(&other.chunks, &chunks);
+            self.transfers().retain(|_, other| !is_this(other));
         }
         let chunk = chunk?;
         Ok(Response::Part {
@@ -193,14 +195,16 @@ impl Replication {
     /// Ends the transfers whose receiver has given up. An open snapshot keeps a database from reusing its space.
     pub(crate) async fn drop_idle_transfers(&self) {
         let now = self.host.now();
-        self.drop_transfers(|_, it| now.saturating_since(it.requested_at) >= IDLE_TIMEOUT)
-            .await;
+        self.drop_transfers(|_, transfer| {
+            now.saturating_since(transfer.requested_at) >= IDLE_TIMEOUT
+        })
+        .await;
     }
 
     async fn drop_transfers(&self, is_over: impl Fn(&Key, &SnapshotTransfer) -> bool) {
         let ended: Vec<_> = self
             .transfers()
-            .extract_if(.., |key, it| is_over(key, it))
+            .extract_if(.., |key, transfer| is_over(key, transfer))
             .collect();
         self.machine.drop_blocking(ended).await;
     }

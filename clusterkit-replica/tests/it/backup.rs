@@ -49,7 +49,7 @@ fn stored(machine: &Machine, partition: PartitionId) -> Vec<u32> {
 /// Returns a backup of `partitions`, with the keys 0 to 15 and the custom data `motd`.
 async fn small_backup(partitions: u32) -> TempDir {
     let directory = tempfile::tempdir().unwrap();
-    let nodes = cluster(&machines(1), |it| it.partitions(partitions)).await;
+    let nodes = cluster(&machines(1), |options| options.partitions(partitions)).await;
     for key in 0..16 {
         assert!(write(&nodes, key, value(10)).await);
     }
@@ -76,8 +76,9 @@ async fn expect_small_backup(nodes: &[Node]) {
 /// Returns `client`, and a future that ends once it has done a partition in `phase`.
 fn watched(client: BackupClient, phase: BackupPhase) -> (BackupClient, impl Future<Output = ()>) {
     let (sender, mut progress) = watch::channel(BackupProgress::default());
-    let client = client.on_progress(move |it| _ = sender.send_replace(it));
-    let has_begun = move |it: &BackupProgress| it.phase == phase && it.partitions_done > 0;
+    let client = client.on_progress(move |update| _ = sender.send_replace(update));
+    let has_begun =
+        move |update: &BackupProgress| update.phase == phase && update.partitions_done > 0;
     (
         client,
         async move { drop(progress.wait_for(has_begun).await) },
@@ -88,7 +89,7 @@ fn watched(client: BackupClient, phase: BackupPhase) -> (BackupClient, impl Futu
 async fn a_backup_under_load_is_restored_onto_another_number_of_nodes() {
     const WRITERS: u32 = 4;
     let directory = tempfile::tempdir().unwrap();
-    let old = cluster(&machines(3), |it| it.partitions(16)).await;
+    let old = cluster(&machines(3), |options| options.partitions(16)).await;
     let change = ConfigChange {
         repair_delay_ms: Some(77_000),
         ..ConfigChange::default()
@@ -107,7 +108,7 @@ async fn a_backup_under_load_is_restored_onto_another_number_of_nodes() {
         until("there is load", async || acknowledged.borrow().len() > 200).await;
         let before = acknowledged.borrow().clone();
         // The node that relays the snapshots stops in the middle, and its primaries move.
-        let addresses = old.iter().rev().map(|it| it.cluster().address());
+        let addresses = old.iter().rev().map(|node| node.cluster().address());
         let (client, has_begun) = watched(BackupClient::new(addresses), BackupPhase::BackingUp);
         let mut backup = pin!(client.backup(&directory));
         tokio::select! {
@@ -145,7 +146,7 @@ async fn a_backup_under_load_is_restored_onto_another_number_of_nodes() {
         let partition = partition_of(&new[0], key);
         let holders = machines
             .iter()
-            .filter(|it| stored(it, partition).contains(&key));
+            .filter(|machine| stored(machine, partition).contains(&key));
         assert_eq!(holders.count(), 3, "{key}");
     }
     let state = Arc::clone(&new[3].cluster().log_view().state);
@@ -166,7 +167,7 @@ async fn a_backup_under_load_is_restored_onto_another_number_of_nodes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_interrupted_backup_is_refused_and_never_overwritten() {
     let directory = tempfile::tempdir().unwrap();
-    let nodes = cluster(&machines(1), |it| it).await;
+    let nodes = cluster(&machines(1), |options| options).await;
     let (client, has_begun) = watched(backups(&nodes[0]), BackupPhase::BackingUp);
     tokio::select! {
         biased;
@@ -184,10 +185,10 @@ async fn an_interrupted_backup_is_refused_and_never_overwritten() {
 async fn a_damaged_backup_is_refused_before_anything_changes() {
     let backup = small_backup(2).await;
     let machines = machines(1);
-    let nodes = cluster(&machines, |it| it.partitions(2)).await;
+    let nodes = cluster(&machines, |options| options.partitions(2)).await;
     let files: Vec<_> = fs::read_dir(&backup)
         .unwrap()
-        .map(|it| it.unwrap().path())
+        .map(|entry| entry.unwrap().path())
         .collect();
     assert_eq!(files.len(), 5);
     for path in files {
@@ -220,7 +221,7 @@ async fn a_damaged_backup_is_refused_before_anything_changes() {
 async fn an_interrupted_restore_stops_the_application_until_it_is_run_again() {
     let (backup, other) = tokio::join!(small_backup(16), small_backup(16));
     let machines = machines(1);
-    let nodes = cluster(&machines, |it| it.partitions(16)).await;
+    let nodes = cluster(&machines, |options| options.partitions(16)).await;
     let (client, has_begun) = watched(backups(&nodes[0]), BackupPhase::Restoring);
     tokio::select! {
         biased;
@@ -229,7 +230,7 @@ async fn an_interrupted_restore_stops_the_application_until_it_is_run_again() {
     }
     shutdown(nodes).await;
 
-    let nodes = cluster(&machines, |it| it.partitions(16)).await;
+    let nodes = cluster(&machines, |options| options.partitions(16)).await;
     let (client, directory) = (backups(&nodes[0]), tempfile::tempdir().unwrap());
     let last = PartitionId(15);
     let (written, found, another_restore, another_backup) = tokio::join!(
@@ -255,7 +256,7 @@ async fn an_interrupted_restore_stops_the_application_until_it_is_run_again() {
         assert_matches!(refused, Err(BackupError::OtherRestore));
     }
     let (sender, progress) = watch::channel(BackupProgress::default());
-    let client = client.on_progress(move |it| _ = sender.send_replace(it));
+    let client = client.on_progress(move |update| _ = sender.send_replace(update));
     let summary = client.restore(&backup).await.unwrap();
     let sent = progress.borrow().bytes;
     assert!(
@@ -270,7 +271,7 @@ async fn an_interrupted_restore_stops_the_application_until_it_is_run_again() {
 async fn a_restore_survives_the_loss_of_a_primary_that_only_some_replicas_have_followed() {
     let backup = small_backup(1).await;
     let machines = machines(3);
-    let nodes = cluster(&machines, |it| it.partitions(1)).await;
+    let nodes = cluster(&machines, |options| options.partitions(1)).await;
     assert_eq!(read(&nodes, 0).await, None);
     let is_primary = |node: &Node| node.cluster().topology().is_primary(P);
     let primary = nodes.iter().position(is_primary).unwrap();
@@ -303,7 +304,7 @@ async fn a_restore_survives_the_loss_of_a_primary_that_only_some_replicas_have_f
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn other_data_is_replaced_only_on_request() {
     let backup = small_backup(8).await;
-    let nodes = cluster(&machines(2), |it| it).await;
+    let nodes = cluster(&machines(2), |options| options).await;
     let (node, client) = (nodes[0].cluster(), backups(&nodes[0]));
     assert!(write(&nodes, 101, value(1)).await);
     node.set_data("other", &b"x"[..]).await.unwrap();
@@ -327,9 +328,9 @@ async fn other_data_is_replaced_only_on_request() {
 async fn other_partitions_or_another_hash_are_refused_with_the_options_to_set() {
     let backup = small_backup(8).await;
     let changes: [fn(Options) -> Options; 3] = [
-        |it| it.partitions(4),
-        |it| it.hash(HashAlgorithm::Md5),
-        |it| it.key_groups(true),
+        |options| options.partitions(4),
+        |options| options.hash(HashAlgorithm::Md5),
+        |options| options.key_groups(true),
     ];
     for change in changes {
         let nodes = cluster(&machines(1), change).await;
@@ -349,13 +350,13 @@ async fn other_partitions_or_another_hash_are_refused_with_the_options_to_set() 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restore_ends_after_all_followers_have_missed_its_snapshot() {
     let (backup, machines) = (small_backup(1).await, machines(3));
-    let nodes = cluster(&machines, |it| it.partitions(1).min_in_sync(2)).await;
+    let nodes = cluster(&machines, |options| options.partitions(1).min_in_sync(2)).await;
     assert_eq!(read(&nodes, 0).await, None);
     let followers = || {
         let all = machines.iter().zip(&nodes);
         all.filter(|(_, node)| !node.cluster().topology().is_primary(P))
     };
-    followers().for_each(|it| it.0.rejects_pages.store(true, Ordering::SeqCst));
+    followers().for_each(|follower| follower.0.rejects_pages.store(true, Ordering::SeqCst));
     let recovering = async {
         // The primary has given up its offers, and could remove only one of them.
         until("both followers have left the ISR", async || {
@@ -366,7 +367,7 @@ async fn a_restore_ends_after_all_followers_have_missed_its_snapshot() {
         assert_eq!(nodes[0].cluster().log_view().state.broken_links(), []);
         machines
             .iter()
-            .for_each(|it| it.rejects_pages.store(false, Ordering::SeqCst));
+            .for_each(|machine| machine.rejects_pages.store(false, Ordering::SeqCst));
     };
     let client = backups(&nodes[0]).retry_timeout(LIMIT);
     tokio::join!(client.restore(&backup), recovering).0.unwrap();
@@ -411,7 +412,7 @@ impl<const IS_CARELESS: bool> State for Numbers<IS_CARELESS> {
     }
 
     fn retain_keys(&mut self, belongs: &dyn Fn(&[u8]) -> bool) -> bool {
-        self.0.retain(|it| belongs(&[*it]) || IS_CARELESS);
+        self.0.retain(|number| belongs(&[*number]) || IS_CARELESS);
         true
     }
 }
@@ -419,9 +420,9 @@ impl<const IS_CARELESS: bool> State for Numbers<IS_CARELESS> {
 #[test]
 fn check_store_finds_a_state_that_keeps_the_keys_of_other_partitions() {
     let careful = |_: &str| Ok(InMemory::<Numbers<false>>::default());
-    check_store(careful, &[1, 2, 3], |it| it.0.clone()).unwrap();
+    check_store(careful, &[1, 2, 3], |numbers| numbers.0.clone()).unwrap();
     let careless = |_: &str| Ok(InMemory::<Numbers<true>>::default());
-    let defect = check_store(careless, &[1, 2, 3], |it| it.0.clone()).unwrap_err();
+    let defect = check_store(careless, &[1, 2, 3], |numbers| numbers.0.clone()).unwrap_err();
     assert_eq!(defect.rule, "retain");
 }
 
@@ -500,7 +501,7 @@ async fn a_store_that_cannot_check_a_backup_keeps_its_data_when_it_rejects_it() 
     other.shutdown().await;
 
     let machines = machines(2);
-    let nodes = cluster(&machines, |it| it.partitions(1)).await;
+    let nodes = cluster(&machines, |options| options.partitions(1)).await;
     assert!(write(&nodes, 7, value(10)).await);
     let client = backups(&nodes[0]).overwrite(true);
     let error = describe(&client.restore(&backup).await.unwrap_err());
@@ -574,7 +575,7 @@ async fn a_secured_cluster_needs_the_role_operate_and_its_backup_has_no_secrets(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_of_format_1_is_restored() {
     let backup = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/backups/format-1");
-    let nodes = cluster(&machines(1), |it| it.partitions(1)).await;
+    let nodes = cluster(&machines(1), |options| options.partitions(1)).await;
     let client = backups(&nodes[0]);
     let summary = client.restore(backup).await.unwrap();
     assert_eq!(summary.created_at, "2026-01-05T10:00:00Z");
@@ -590,11 +591,13 @@ async fn a_backup_of_format_1_is_restored() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_job_that_has_read_the_replaced_data_is_cancelled() {
     let backup = small_backup(1).await;
-    let nodes = cluster(&machines(1), |it| it.partitions(1)).await;
+    let nodes = cluster(&machines(1), |options| options.partitions(1)).await;
     assert_eq!(read(&nodes, 0).await, None);
     let (started, has_started) = tokio::sync::oneshot::channel();
     let job = nodes[0].run_while_owned(P, async |owned| {
-        started.send(owned.read(|it| it.0.len()).await).unwrap();
+        started
+            .send(owned.read(|values| values.0.len()).await)
+            .unwrap();
         std::future::pending::<()>().await;
     });
     let restoring = async {
@@ -603,7 +606,7 @@ async fn a_job_that_has_read_the_replaced_data_is_cancelled() {
     };
     let (ended, ()) = tokio::join!(tokio::time::timeout(LIMIT, job), restoring);
     assert_matches!(ended, Ok(Err(Error::RestoreInProgress)));
-    let next = nodes[0].run_while_owned(P, async |owned| owned.read(|it| it.0.len()).await);
+    let next = nodes[0].run_while_owned(P, async |owned| owned.read(|values| values.0.len()).await);
     assert_eq!(next.await.unwrap().unwrap(), 16);
     shutdown(nodes).await;
 }
@@ -612,7 +615,7 @@ async fn a_job_that_has_read_the_replaced_data_is_cancelled() {
 async fn a_run_that_was_taken_over_changes_nothing_more() {
     let (stale, current) = (small_backup(16).await, tempfile::tempdir().unwrap());
     let machines = machines(1);
-    let nodes = cluster(&machines, |it| it.partitions(16)).await;
+    let nodes = cluster(&machines, |options| options.partitions(16)).await;
     let node = nodes[0].cluster();
     assert!(write(&nodes, 100, value(1)).await);
     backups(&nodes[0]).backup(&current).await.unwrap();
@@ -639,7 +642,7 @@ async fn a_run_that_was_taken_over_changes_nothing_more() {
 
     // The marker remembers that this restore overwrites.
     backups(&nodes[0]).restore(&current).await.unwrap();
-    let keys = (0..16).flat_map(|it| stored(&machines[0], PartitionId(it)));
+    let keys = (0..16).flat_map(|number| stored(&machines[0], PartitionId(number)));
     assert_eq!(keys.collect::<Vec<_>>(), [100]);
     assert_eq!(node.list_data(""), []);
     shutdown(nodes).await;
@@ -707,9 +710,9 @@ async fn a_node_without_replication_prevents_a_restore_before_it_changes_anythin
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn empty_partitions_are_sent_once() {
     let backup = small_backup(64).await;
-    let nodes = cluster(&machines(1), |it| it.partitions(64)).await;
+    let nodes = cluster(&machines(1), |options| options.partitions(64)).await;
     let (sender, progress) = watch::channel(BackupProgress::default());
-    let client = backups(&nodes[0]).on_progress(move |it| _ = sender.send_replace(it));
+    let client = backups(&nodes[0]).on_progress(move |update| _ = sender.send_replace(update));
     let bytes = client.restore(&backup).await.unwrap().bytes;
     // More than half of the bytes are those of empty partitions. The margin is for retries.
     let sent = progress.borrow().bytes;

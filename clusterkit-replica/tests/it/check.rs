@@ -100,7 +100,7 @@ impl Store for Appended {
         if self.1 == Bug::BatchInReverse {
             writes.reverse();
         }
-        let answers = writes.into_iter().map(|it| self.apply(partition, it));
+        let answers = writes.into_iter().map(|write| self.apply(partition, write));
         Ok(answers.map(Some).collect())
     }
 
@@ -178,7 +178,7 @@ fn broken_rule(bug: Bug, operations: &[u8]) -> Option<&'static str> {
     };
     check_store(open, operations, <[u8]>::to_vec)
         .err()
-        .map(|it| it.rule)
+        .map(|defect| defect.rule)
 }
 
 #[test]
@@ -210,5 +210,5 @@ fn each_bug_is_found_under_its_rule() {
 fn the_store_in_memory_conforms() {
     let operations = [(1, value(3)), (2, value(4)), (1, None)];
     let open = |_: &str| Ok(InMemory::<Values>::default());
-    check_store(open, &operations, |it| it.0.clone()).unwrap();
+    check_store(open, &operations, |values| values.0.clone()).unwrap();
 }

@@ -31,7 +31,7 @@ async fn delete_all(nodes: &[Node], count: u32) {
 
 async fn until_full(viewer: &Node, node: &Node) {
     until("the cluster knows of the full disk", async || {
-        unhealthy(viewer, node).is_some_and(|it| it.starts_with("disk full"))
+        unhealthy(viewer, node).is_some_and(|reason| reason.starts_with("disk full"))
     })
     .await;
 }
@@ -52,7 +52,7 @@ async fn until_recovered(nodes: &[Node]) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn overwrites_never_fill_a_disk_and_a_node_starts_on_a_full_one_to_read_and_delete() {
     let machines = [Machine::with_disk(32)];
-    let nodes = cluster(&machines, |it| it).await;
+    let nodes = cluster(&machines, |options| options).await;
     for round in 0..200 {
         assert!(
             write(&nodes, round % 40, value(VALUE_BYTES)).await,
@@ -65,7 +65,7 @@ async fn overwrites_never_fill_a_disk_and_a_node_starts_on_a_full_one_to_read_an
     shutdown(nodes).await;
 
     machines[0].fill_disk();
-    let nodes = cluster(&machines, |it| it).await;
+    let nodes = cluster(&machines, |options| options).await;
     let refused = nodes[0].write(partition_of(&nodes[0], count), (count, value(1)));
     let refused = refused.await.unwrap_err();
     assert_matches!(refused, Error::DiskFull { .. }, "{refused}");
@@ -80,7 +80,7 @@ async fn overwrites_never_fill_a_disk_and_a_node_starts_on_a_full_one_to_read_an
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_whose_disks_are_all_full_takes_deletes_and_recovers() {
     let machines = [24, 24, 24].map(Machine::with_disk);
-    let nodes = cluster(&machines, |it| it).await;
+    let nodes = cluster(&machines, |options| options).await;
     let mut count = fill(&nodes).await;
     let is_reported = async || {
         // The first refusal shows only that one disk is full.
@@ -98,7 +98,7 @@ async fn a_cluster_whose_disks_are_all_full_takes_deletes_and_recovers() {
 async fn writes_continue_without_one_full_replica_which_catches_up_after_deletes() {
     let machines = [Machine::large(), Machine::large(), Machine::with_disk(20)];
     // With few partitions, each must shrink: also one whose primary still has the missed entries in its log.
-    let nodes = cluster(&machines, |it| it.partitions(2)).await;
+    let nodes = cluster(&machines, |options| options.partitions(2)).await;
     for key in 0..100 {
         let is_written = async || write(&nodes, key, value(VALUE_BYTES)).await;
         until("the primary has moved to a node with space", is_written).await;
@@ -112,7 +112,7 @@ async fn writes_continue_without_one_full_replica_which_catches_up_after_deletes
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_do_not_wait_for_a_compaction() {
     let machines = [Machine::large()];
-    let nodes = cluster(&machines, |it| it.partitions(1)).await;
+    let nodes = cluster(&machines, |options| options.partitions(1)).await;
     machines[0].compaction_fsync.set_closed(true);
     // The compaction starts at 8 MiB, and hangs in the middle of its snapshot.
     for key in 0..12 {
@@ -122,7 +122,11 @@ async fn writes_do_not_wait_for_a_compaction() {
             .unwrap();
     }
     let compacted = machines[0].directory.path().join("replica.log.new");
-    let has_begun = async || compacted.metadata().is_ok_and(|it| it.len() > 4 << 20);
+    let has_begun = async || {
+        compacted
+            .metadata()
+            .is_ok_and(|metadata| metadata.len() > 4 << 20)
+    };
     until("the snapshot is being written", has_begun).await;
     for key in 5..10 {
         nodes[0]
@@ -134,7 +138,7 @@ async fn writes_do_not_wait_for_a_compaction() {
     until("the compaction has ended", async || !compacted.exists()).await;
     shutdown(nodes).await;
 
-    let nodes = cluster(&machines, |it| it.partitions(1)).await;
+    let nodes = cluster(&machines, |options| options.partitions(1)).await;
     for key in 0..10 {
         let expected = if key < 5 { 1_000_000 } else { 1 };
         assert_eq!(read(&nodes, key).await, Some(expected), "{key}");
@@ -144,7 +148,7 @@ async fn writes_do_not_wait_for_a_compaction() {
 
 /// Lets the call behind `gate` hang on the third of three nodes, which must name it as `call`.
 async fn hang(gate: impl Fn(&Machine) -> &Gate, call: &str) {
-    let mut nodes = cluster(&[Machine::large(), Machine::large()], |it| it).await;
+    let mut nodes = cluster(&[Machine::large(), Machine::large()], |options| options).await;
     // With one worker, a call that hung on the runtime would stop all tasks of the node.
     let mut runtime = Builder::new_multi_thread();
     let runtime = runtime.worker_threads(1).enable_all().build().unwrap();
@@ -167,7 +171,11 @@ async fn hang(gate: impl Fn(&Machine) -> &Gate, call: &str) {
     until_recovered(&nodes).await;
     until("the node is a ready primary again", async || {
         let node = victim.cluster();
-        node.is_ready() && node.topology().partitions().any(|it| node.is_primary(it))
+        node.is_ready()
+            && node
+                .topology()
+                .partitions()
+                .any(|partition| node.is_primary(partition))
     })
     .await;
     shutdown(nodes).await;
@@ -176,10 +184,10 @@ async fn hang(gate: impl Fn(&Machine) -> &Gate, call: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_whose_wal_fsync_hangs_gives_up_its_primaries_until_it_returns() {
-    hang(|it| &it.wal_fsync, "fsync of the WAL").await;
+    hang(|machine| &machine.wal_fsync, "fsync of the WAL").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_whose_store_hangs_gives_up_its_primaries_until_it_returns() {
-    hang(|it| &it.apply, "Store::apply").await;
+    hang(|machine| &machine.apply, "Store::apply").await;
 }

@@ -52,7 +52,9 @@ impl Gate {
 
     pub(crate) fn pass(&self) {
         let is_closed = self.0.lock().unwrap();
-        let waited = self.1.wait_timeout_while(is_closed, LIMIT, |it| *it);
+        let waited = self
+            .1
+            .wait_timeout_while(is_closed, LIMIT, |is_closed| *is_closed);
         *waited.unwrap().0 = false;
     }
 }

@@ -64,8 +64,8 @@ async fn a_cursor_survives_a_failover_and_a_restart_of_all_nodes() {
     assert_eq!(read(&mut feed, 12).await, written);
     let all = other.feed(cursor.clone()).await.unwrap();
     feed = all
-        .filter(|it| it.partition.0 < 2)
-        .filter(|it| it.partition.0 > 0);
+        .filter(|change| change.partition.0 < 2)
+        .filter(|change| change.partition.0 > 0);
     let only = |log: &Log| Log::from([(PartitionId(1), log[&PartitionId(1)].clone())]);
     assert_eq!(read(&mut feed, 3).await, only(&written));
     let later = write(&cluster, 2).await;
@@ -119,7 +119,7 @@ async fn an_expired_cursor_is_refused_and_a_read_gives_a_position_to_continue_at
     assert!(is_expired(slow.next().await.unwrap_err()));
     assert!(is_expired(node.feed(first).await.unwrap_err()));
 
-    let read_sum = node.read_with_position(P, Fresh::Latest, |it| it.sum);
+    let read_sum = node.read_with_position(P, Fresh::Latest, |tally| tally.sum);
     let (position, sum) = read_sum.await.unwrap();
     let mut cursor = Cursor::default();
     cursor.set(P, position);

@@ -35,7 +35,10 @@ async fn check_repetitions<S: TallyStore, F>(
     };
     let mut old = cluster(3, start).await;
     let together = join_all([(); 8].map(|()| add(&old, "first"))).await;
-    assert!(together.iter().all(|it| *it == together[0]), "{together:?}");
+    assert!(
+        together.iter().all(|written| *written == together[0]),
+        "{together:?}"
+    );
     let mut firsts = vec![("first", together[0].clone())];
     // Each step also adds an id, so that some are in snapshots and some only in the log.
     let mut check = async |cluster: &Cluster<S>, step| {
@@ -63,7 +66,7 @@ async fn check_repetitions<S: TallyStore, F>(
     let backup = tempfile::tempdir().unwrap();
     old.node(1).admin().backups().backup(&backup).await.unwrap();
     old.shutdown().await;
-    let start = move |number, it: Options| start(number, it.replication_factor(1));
+    let start = move |number, options: Options| start(number, options.replication_factor(1));
     let mut new = cluster(1, start).await;
     new.node(1)
         .admin()
@@ -87,14 +90,15 @@ async fn a_repetition_gets_the_first_answer_from_a_store_in_memory() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_repetition_gets_the_first_answer_from_a_store_on_disk() {
-    check_repetitions(async |it| OnDisk::<Tally>::open(&it).await.unwrap()).await;
+    check_repetitions(async |options| OnDisk::<Tally>::open(&options).await.unwrap()).await;
 }
 
 /// It keeps every operation at once, so no start computes an answer again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_repetition_gets_the_first_answer_from_a_durable_store_of_the_application() {
-    let open =
-        async |it: Options| Files::<Tally>::open(it.validate().unwrap().directory(), 4, 1).unwrap();
+    let open = async |options: Options| {
+        Files::<Tally>::open(options.validate().unwrap().directory(), 4, 1).unwrap()
+    };
     check_repetitions(open).await;
 }
 

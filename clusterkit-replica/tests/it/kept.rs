@@ -66,7 +66,9 @@ pub(crate) async fn until_compacted(directory: &Path, bytes: u64) {
 /// Stops `node`, and returns the number of all operations, and of those that its process has applied.
 async fn count(node: Node) -> (u32, u32) {
     let fresh = Fresh::Within(Duration::ZERO);
-    let count = node.read(P, fresh, |it| (it.operations, it.applied)).await;
+    let count = node
+        .read(P, fresh, |count| (count.operations, count.applied))
+        .await;
     node.shutdown().await;
     count.unwrap()
 }

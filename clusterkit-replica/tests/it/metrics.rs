@@ -12,13 +12,13 @@ const PREFIX: &str = "clusterkit_replica_";
 pub(crate) fn sample(text: &str, series: &str) -> f64 {
     let (name, text) = (format!("{PREFIX}{series} "), text.replace("{}", ""));
     let value = text.lines().find_map(|line| line.strip_prefix(&name));
-    value.map_or(0.0, |it| it.parse().unwrap())
+    value.map_or(0.0, |number| number.parse().unwrap())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_documented_metrics_count_writes_refusals_and_lag() {
     let machines = [Machine::large(), Machine::large()];
-    let nodes = cluster(&machines, |it| it).await;
+    let nodes = cluster(&machines, |options| options).await;
     let node = &nodes[0];
     let mut own = PartitionId(0);
     until("a write is acknowledged", async || {

@@ -42,7 +42,7 @@ impl DiskState for Blobs {
     fn apply(data: &mut Transaction<'_>, write: Write<Op>) -> String {
         match write.op {
             Op::Put(key, value) => {
-                let before = data.get(&key).map(|it| it.len());
+                let before = data.get(&key).map(|previous| previous.len());
                 data.put(key, value);
                 format!("{before:?}")
             }
@@ -160,8 +160,8 @@ async fn neither_writes_nor_a_snapshot_leave_a_second_copy_in_the_wal() {
     let written = machines[1].wal_written.load(Ordering::SeqCst);
     assert!(written < 1 << 20, "{written} bytes went through the WAL");
     let files = fs::read_dir(machines[1].directory.path()).unwrap();
-    let mut names = files.map(|it| it.unwrap().file_name().into_string().unwrap());
-    assert_eq!(names.find(|it| it.contains("snapshot")), None);
+    let mut names = files.map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    assert_eq!(names.find(|name| name.contains("snapshot")), None);
     two.shutdown().await;
     drop(two);
 
@@ -241,7 +241,7 @@ async fn a_backup_is_restored_on_all_replicas_without_passing_through_the_wal() 
 fn damage_values(machine: &Machine) {
     let path = machine.directory.path().join("replica.store");
     let mut file = fs::read(&path).unwrap();
-    for part in file.chunks_mut(16).filter(|it| **it == [200; 16]) {
+    for part in file.chunks_mut(16).filter(|chunk| **chunk == [200; 16]) {
         part[0] ^= 1;
     }
     fs::write(path, file).unwrap();

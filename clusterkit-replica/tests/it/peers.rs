@@ -18,7 +18,7 @@ fn holds(node: &Node, partition: PartitionId) -> bool {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_returns_after_its_eviction_deletes_the_partitions_that_moved_away() {
     let machines = [(); 4].map(|()| Machine::large());
-    let adjust = |it: Options| it.repair_delay(Duration::from_secs(1));
+    let adjust = |options: Options| options.repair_delay(Duration::from_secs(1));
     let mut nodes = cluster(&machines, adjust).await;
     let marker = |key| format!("the value of key {key}");
     for key in 0..8 {
@@ -26,11 +26,11 @@ async fn a_node_that_returns_after_its_eviction_deletes_the_partitions_that_move
     }
     let evicted = nodes.pop().unwrap();
     let had: Vec<u32> = (0..8)
-        .filter(|it| holds(&evicted, PartitionId(*it)))
+        .filter(|key| holds(&evicted, PartitionId(*key)))
         .collect();
     evicted.shutdown().await;
     until("the other nodes have all partitions", async || {
-        let has_all = |node| (0..8).all(|it| holds(node, PartitionId(it)));
+        let has_all = |node| (0..8).all(|number| holds(node, PartitionId(number)));
         nodes.iter().all(has_all)
     })
     .await;
@@ -44,7 +44,11 @@ async fn a_node_that_returns_after_its_eviction_deletes_the_partitions_that_move
     let is_kept = |key: &u32| holds(&nodes[4], PartitionId(*key));
     let (kept, moved): (Vec<u32>, Vec<u32>) = had.into_iter().partition(is_kept);
     assert!(!moved.is_empty());
-    let in_store = |key| machine.data.view(PartitionId(key), |it| !it.0.is_empty());
+    let in_store = |key| {
+        machine
+            .data
+            .view(PartitionId(key), |values| !values.0.is_empty())
+    };
     until("store and WAL have nothing of them", async || {
         let wal = std::fs::read(machine.directory.path().join("replica.log")).unwrap();
         let wal = String::from_utf8_lossy(&wal);
@@ -63,16 +67,18 @@ async fn a_node_that_returns_after_its_eviction_deletes_the_partitions_that_move
 async fn an_unresponsive_peer_does_not_take_the_write_budget_of_other_partitions() {
     let machines = [(); 3].map(|()| Machine::large());
     // No partition can commit without one of its replicas. With this strategy, the primaries of a node use both peers.
-    let adjust = |it: Options| {
-        let options = it.partitions(96).replication_factor(2).min_in_sync(2);
+    let adjust = |base: Options| {
+        let options = base.partitions(96).replication_factor(2).min_in_sync(2);
         options.strategy(Arc::new(Rendezvous::new()))
     };
     let nodes = cluster(&machines, adjust).await;
     let (node, silent) = (&nodes[0], &nodes[2]);
     let primaries = |uses_silent: bool| {
         let all = node.cluster().topology().partitions();
-        all.filter(|it| node.cluster().is_primary(*it) && holds(silent, *it) == uses_silent)
-            .collect::<Vec<_>>()
+        all.filter(|partition| {
+            node.cluster().is_primary(*partition) && holds(silent, *partition) == uses_silent
+        })
+        .collect::<Vec<_>>()
     };
     // These lists would change when the unresponsive node gives up its primaries.
     let (stalled, others) = (primaries(true), primaries(false));

@@ -76,7 +76,7 @@ async fn a_planned_stop_loses_nothing_that_only_the_primary_has_acknowledged() {
     nodes.remove(0).shutdown().await;
     for number in 0..NAMES {
         let partition = nodes[0].partition(&number.to_be_bytes());
-        let read = |numbers: &Numbers| numbers.0.iter().filter(|it| **it == number).count();
+        let read = |numbers: &Numbers| numbers.0.iter().filter(|other| **other == number).count();
         let found = any(&nodes, async |node| {
             node.read(partition, Fresh::Latest, read).await
         });

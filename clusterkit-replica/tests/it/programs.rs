@@ -103,7 +103,11 @@ async fn jobs_go_on(fleet: &Fleet, times: usize) {
     let wanted = runs(fleet).map(|before| before + times);
     let going_on = async {
         let mut looks = tokio::time::interval(Duration::from_millis(50));
-        while runs(fleet).iter().zip(wanted).any(|(is, it)| *is < it) {
+        while runs(fleet)
+            .iter()
+            .zip(wanted)
+            .any(|(is, target)| *is < target)
+        {
             looks.tick().await;
         }
     };
@@ -121,8 +125,8 @@ async fn no_job_runs_on_two_nodes_while_nodes_stop_and_fail() {
     }
     let settled = HttpRequest::get("/v1/settled");
     // Each of them moves the primaries of a node to the others, and then back.
-    let handovers =
-        std::env::var("HANDOVERS").map_or_else(|_| repetitions(2, 4), |it| it.parse().unwrap());
+    let handovers = std::env::var("HANDOVERS")
+        .map_or_else(|_| repetitions(2, 4), |count| count.parse().unwrap());
     for round in 0..handovers {
         // Otherwise the partitions move faster than their jobs begin.
         jobs_go_on(&fleet, 1).await;

@@ -31,8 +31,8 @@ async fn start(options: Options, has_all: bool) -> Result<Replica<Disk>, Error> 
 /// Adds `amount` to the state `name`, and returns its sum.
 async fn add<S: TallyStore>(cluster: &Cluster<Disk>, name: &str, amount: u64) -> u64 {
     let id = Some(fastrand::u128(..).to_string().parse().unwrap());
-    let write = async |it: &Replica<Disk>| {
-        it.state::<S>(name)?
+    let write = async |node: &Replica<Disk>| {
+        node.state::<S>(name)?
             .write_once(P, id, Op::Add(amount))
             .await
     };
@@ -63,7 +63,7 @@ async fn states_on_disk_and_in_memory_survive_restarts_moves_and_a_restore() {
     for _ in 0..3 {
         let pad = Op::Pad(vec![0; 100_000].into());
         let pad =
-            async |it: &Replica<Disk>| it.state::<Memory>("third")?.write(P, pad.clone()).await;
+            async |node: &Replica<Disk>| node.state::<Memory>("third")?.write(P, pad.clone()).await;
         ask(&old, pad).await.unwrap();
     }
     compact(&old).await;
@@ -83,7 +83,7 @@ async fn states_on_disk_and_in_memory_survive_restarts_moves_and_a_restore() {
     assert_eq!(ask(&lacking, tally).await.unwrap().sum, 0);
     lacking.shutdown().await;
 
-    let mut new = cluster(1, |_, it| start(it.replication_factor(1), true)).await;
+    let mut new = cluster(1, |_, options| start(options.replication_factor(1), true)).await;
     new.node(1)
         .admin()
         .backups()
@@ -114,7 +114,7 @@ async fn a_state_is_adopted_by_a_rolling_upgrade_and_a_node_without_it_drops_not
         start(options, builds[number].load(Ordering::SeqCst))
     })
     .await;
-    ask(&cluster, async |it| it.write(P, Op::Add(1)).await)
+    ask(&cluster, async |node| node.write(P, Op::Add(1)).await)
         .await
         .unwrap();
     for number in 1..=3 {

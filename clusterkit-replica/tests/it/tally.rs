@@ -24,10 +24,13 @@ where
     F: Future<Output = Result<Replica<S>, Error>> + Send + 'static,
 {
     // A small write buffer keeps the WAL short, for `compact`.
-    let start = move |number, it: Options| {
+    let start = move |number, options: Options| {
         start(
             number,
-            it.partitions(4).store_memory(1 << 20).profile(Profile::Lan),
+            options
+                .partitions(4)
+                .store_memory(1 << 20)
+                .profile(Profile::Lan),
         )
     };
     TestCluster::start_application(count, start).await.unwrap()
@@ -36,7 +39,7 @@ where
 /// Returns the running nodes.
 pub(crate) fn nodes<S: Store>(cluster: &Cluster<S>) -> impl Iterator<Item = &Replica<S>> {
     let running = cluster.running();
-    running.map(|it| cluster.application(it.node_id().as_str()[5..].parse().unwrap()))
+    running.map(|node| cluster.application(node.node_id().as_str()[5..].parse().unwrap()))
 }
 
 /// Sends `request` to all nodes until one gives a result other than "try again".
@@ -68,7 +71,7 @@ pub(crate) async fn primary<S: Store>(cluster: &Cluster<S>) -> usize {
     let node = cluster.running().next().unwrap();
     let mut keys = (0_u32..).map(u32::to_be_bytes);
     cluster
-        .primary(&keys.find(|it| node.partition(it) == P).unwrap())
+        .primary(&keys.find(|key| node.partition(key) == P).unwrap())
         .await
 }
 
@@ -76,7 +79,8 @@ pub(crate) async fn primary<S: Store>(cluster: &Cluster<S>) -> usize {
 pub(crate) async fn compact<S: TallyStore>(cluster: &Cluster<S>) {
     let (padding, mut written) = (Bytes::from(vec![0; 1 << 20]), 0.0);
     until("the WALs are compacted", async || {
-        let pad = async |it: &Replica<S>| it.write(PartitionId(1), Op::Pad(padding.clone())).await;
+        let pad =
+            async |node: &Replica<S>| node.write(PartitionId(1), Op::Pad(padding.clone())).await;
         ask(cluster, pad).await.unwrap();
         written += f64::from(1 << 20);
         let mut largest = 0.0_f64;
@@ -115,7 +119,8 @@ pub(crate) async fn drain<S: Store>(cluster: &Cluster<S>, number: usize) {
     until("the node is drained", async || {
         let topology = node.topology();
         let mut partitions = topology.partitions();
-        partitions.all(|it| !topology.is_primary(it) && !topology.is_replica(it))
+        partitions
+            .all(|partition| !topology.is_primary(partition) && !topology.is_replica(partition))
     })
     .await;
 }

@@ -52,7 +52,10 @@ async fn acknowledged_writes_survive_a_network_partition_a_kill_and_a_restart_of
     };
     let mut cluster = TestCluster::start_application(3, start).await.unwrap();
     let partition = cluster.node(1).partition(b"a");
-    let read = async |node: &Node| node.read(partition, Fresh::Latest, |it| it.0).await;
+    let read = async |node: &Node| {
+        node.read(partition, Fresh::Latest, |register| register.0)
+            .await
+    };
     at_primary(&cluster, async |node| node.write(partition, 1).await).await;
 
     let cut_off = cluster.primary(b"a").await;

@@ -49,7 +49,7 @@ async fn check_timers<S: TallyStore>(mut cluster: Cluster<S>) {
             } else {
                 Op::Add(1)
             };
-            ask(&cluster, async |it| it.write(P, op.clone()).await)
+            ask(&cluster, async |node| node.write(P, op.clone()).await)
                 .await
                 .unwrap();
         }
@@ -100,8 +100,8 @@ async fn a_timer_that_its_operation_does_not_move_is_slowed_down() {
     let start = |_, options| Replica::start_in_memory(options, InMemory::<Stuck>::default());
     let (cluster, mut times) = (cluster(1, start).await, Vec::new());
     until("it has fired often", async || {
-        let read = async |it: &Replica<InMemory<Stuck>>| {
-            it.read(P, Fresh::Latest, |it| it.0.clone()).await
+        let read = async |node: &Replica<InMemory<Stuck>>| {
+            node.read(P, Fresh::Latest, |stuck| stuck.0.clone()).await
         };
         times = ask(&cluster, read).await.unwrap();
         times.len() > 102

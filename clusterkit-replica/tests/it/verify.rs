@@ -15,7 +15,7 @@ use crate::faulty::{Machine, cluster, get, options, shutdown, until, value, writ
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replicas_are_compared_at_one_position_under_load_and_the_odd_one_is_named() {
     let machines = [(); 3].map(|()| Machine::large());
-    let nodes = cluster(&machines, |it| it.partitions(2)).await;
+    let nodes = cluster(&machines, |options| options.partitions(2)).await;
     let written = Cell::new(0);
     let writers = (0..4).map(async |_| {
         loop {
@@ -28,10 +28,17 @@ async fn replicas_are_compared_at_one_position_under_load_and_the_odd_one_is_nam
         let mut positions = Vec::new();
         for node in nodes.iter().cycle().take(9) {
             let all = node.cluster().admin().verify().await.unwrap();
-            assert!(all.iter().all(|it| it.differing().is_empty()), "{all:?}");
-            positions.extend(all.into_iter().map(|it| (it.position, it.replicas.len())));
+            assert!(
+                all.iter()
+                    .all(|comparison| comparison.differing().is_empty()),
+                "{all:?}"
+            );
+            positions.extend(
+                all.into_iter()
+                    .map(|comparison| (comparison.position, comparison.replicas.len())),
+            );
         }
-        assert!(positions.iter().any(|it| it.1 == 3), "{positions:?}");
+        assert!(positions.iter().any(|entry| entry.1 == 3), "{positions:?}");
         assert_ne!(positions[0].0, positions[16].0, "writes have continued");
     };
     tokio::select! {
@@ -43,10 +50,11 @@ async fn replicas_are_compared_at_one_position_under_load_and_the_odd_one_is_nam
     let stray = Write::new(Position::START, UnixMillis(0), (u32::MAX, value(1)));
     machines[2].data.apply(PartitionId(1), stray);
     let all = nodes[0].cluster().admin().verify().await.unwrap();
-    let named = all.iter().flat_map(|it| {
-        it.differing()
+    let named = all.iter().flat_map(|comparison| {
+        comparison
+            .differing()
             .into_iter()
-            .map(|odd| (it.partition, odd.node.as_str()))
+            .map(|odd| (comparison.partition, odd.node.as_str()))
     });
     assert_eq!(Vec::from_iter(named), [(PartitionId(1), "node-3")]);
     shutdown(nodes).await;

@@ -166,7 +166,7 @@ impl Inode {
     }
 
     pub(super) fn has_content(&self) -> bool {
-        self.seen.find(|it| it[0] != 0).next().is_some()
+        self.seen.find(|bytes| bytes[0] != 0).next().is_some()
     }
 
     /// See [`SimDisk::spoil`](super::SimDisk::spoil).

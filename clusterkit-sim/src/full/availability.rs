@@ -23,7 +23,11 @@ impl World {
     pub(super) fn note_first_voters(&mut self) {
         let leader = self.nodes.iter().find(|node| node.led.is_some());
         let leader = leader.and_then(|node| node.probe.cluster());
-        let voters = || leader.map(|it| it.metrics().log.voters).unwrap_or_default();
+        let voters = || {
+            leader
+                .map(|cluster| cluster.metrics().log.voters)
+                .unwrap_or_default()
+        };
         self.first_voters.get_or_insert_with(voters);
     }
 
@@ -84,8 +88,10 @@ impl World {
             });
         }
         let (state, voters) = (self.oracle.newest()?, self.first_voters.as_ref()?);
-        let numbers = voters.iter().filter_map(|&it| number(&state.name_of(it)));
-        let sound = numbers.filter(|it| !impaired.contains(it)).count();
+        let numbers = voters
+            .iter()
+            .filter_map(|&voter| number(&state.name_of(voter)));
+        let sound = numbers.filter(|voter| !impaired.contains(voter)).count();
         let config = state.config();
         let needed = self
             .durability

@@ -23,12 +23,12 @@ impl World {
     /// Returns the index of `node` if it may get the fault `own`. It may not if another fault can destroy the other replicas:
     /// damage is found late, so no checker could tell which loss to excuse.
     fn only_bad_disk(&self, node: u32, own: FaultKind) -> Option<usize> {
-        let destroys = |it: &ScheduledFault| match it.fault.kind() {
+        let destroys = |scheduled: &ScheduledFault| match scheduled.fault.kind() {
             kind if kind == own => false,
             FaultKind::LoseCopy | FaultKind::CopyDirectory => true,
             kind => {
                 DESTROY_DATA.contains(&kind)
-                    || matches!(it.fault, Fault::Remove { force: true, .. })
+                    || matches!(scheduled.fault, Fault::Remove { force: true, .. })
             }
         };
         let is_alone = self.damage.is_none() && !self.faults.faults().iter().any(destroys);
@@ -91,7 +91,7 @@ impl World {
     /// Stops `node`, and damages its files before it starts again at `until`.
     pub(super) fn plan_damage(&mut self, node: u32, pages: bool, until: Duration) {
         let index = self.only_bad_disk(node, FaultKind::Damage);
-        if let Some(index) = index.filter(|&it| self.others_hold(it)) {
+        if let Some(index) = index.filter(|&index| self.others_hold(index)) {
             self.damage = Some(Damage::Due(index, pages));
             self.stop(node, false, until);
         }
@@ -110,7 +110,7 @@ impl World {
         let mut names = disk.names_with_content();
         names.retain(|name| name != CURSOR_FILE);
         let (name, places) =
-            match names.iter().any(|it| it == DATABASE) && rng.chance(DATABASE_PERMILLE) {
+            match names.iter().any(|name| name == DATABASE) && rng.chance(DATABASE_PERMILLE) {
                 true => (DATABASE, rng.within(1..=DATABASE_PLACES_MAX)),
                 false => (rng.pick(&names).map_or("", String::as_str), 1),
             };

@@ -35,12 +35,14 @@ impl World {
             nodes.any(|node| {
                 node.probe.cluster().is_some_and(|cluster| {
                     let known = state.node_by_id(cluster.node_id().as_str());
-                    known.is_some_and(|it| it.incarnation == cluster.incarnation())
+                    known.is_some_and(|known| known.incarnation == cluster.incarnation())
                 })
             })
         };
         self.durability.observe(state, self.now, &is_announced);
-        self.durability.destroyed.retain(|&it| !is_announced(it));
+        self.durability
+            .destroyed
+            .retain(|&number| !is_announced(number));
     }
 
     /// Checks that node `index`, which is the member `me`, has not replaced the member `former` that it was on the same
@@ -55,7 +57,7 @@ impl World {
         // A member's id is the log index of its join.
         let mut of_join = self.committed.iter().filter(|event| event.index.0 == me.0);
         let was_replaced = of_join
-            .any(|event| matches!(&event.kind, EventKind::NodeLeft(it) if it.node == former));
+            .any(|event| matches!(&event.kind, EventKind::NodeLeft(left) if left.node == former));
         // A process on a copy makes the original directory stale.
         let is_damaged = self.damage == Some(Damage::Done(index));
         if !was_replaced {
@@ -158,8 +160,11 @@ impl World {
             .iter()
             .chain([disk])
             .flat_map(SimDisk::names_with_content);
-        for name in Vec::from_iter(names.filter(|it| it.starts_with(STORE_FILES))) {
-            disk.put(&name, copy.as_ref().and_then(|it| it.copy(&name)).as_ref());
+        for name in Vec::from_iter(names.filter(|name| name.starts_with(STORE_FILES))) {
+            disk.put(
+                &name,
+                copy.as_ref().and_then(|source| source.copy(&name)).as_ref(),
+            );
         }
     }
 
@@ -252,8 +257,9 @@ impl World {
     pub(super) fn discard(&mut self, index: usize) {
         let original = self.index(self.nodes[index].number);
         let original = original.map(|original| &self.nodes[original]);
-        let is_back = |it: &Node| it.probe.cluster().is_some();
-        if let Some(original) = original.filter(|it| !is_back(it) && !self.nodes[index].was_refused)
+        let is_back = |machine: &Node| machine.probe.cluster().is_some();
+        if let Some(original) =
+            original.filter(|original| !is_back(original) && !self.nodes[index].was_refused)
         {
             // Other members may have met the copy already. Then it is the member, and the original is not.
             self.nodes[index].member = self.nodes[index].member.or(original.member);
@@ -279,7 +285,10 @@ impl World {
             return false;
         };
         let live = |node: &RaftId| *node != me && state.is_live(*node);
-        let mut held = state.partitions().iter().filter(|it| it.is_in_sync(me));
+        let mut held = state
+            .partitions()
+            .iter()
+            .filter(|partition| partition.is_in_sync(me));
         held.all(|partition| partition.in_sync().any(|node| live(&node)))
     }
 

@@ -143,7 +143,7 @@ impl Durability {
     ) {
         let numbers = state
             .nodes()
-            .filter_map(|it| Some((it.raft_id, number(it.id.as_str())?)));
+            .filter_map(|node| Some((node.raft_id, number(node.id.as_str())?)));
         let numbers: BTreeMap<RaftId, u32> = numbers.collect_tree();
         // An application of which nothing is known may keep its data in memory. It then announces a new store.
         let mut emptied = Vec::new();
@@ -152,7 +152,7 @@ impl Durability {
                 && self
                     .stores
                     .insert(number, store.id)
-                    .is_some_and(|it| it != store.id)
+                    .is_some_and(|previous| previous != store.id)
             {
                 emptied.push(number);
             }
@@ -172,7 +172,9 @@ impl Durability {
             let intact = |member: RaftId| {
                 let node = *numbers.get(&member)?;
                 let mut given_up = self.given_up.iter();
-                let is_given_up = given_up.any(|it| it.0 == node && it.1.is_none_or(|it| it == id));
+                let is_given_up = given_up.any(|entry| {
+                    entry.0 == node && entry.1.is_none_or(|partition| partition == id)
+                });
                 (!is_given_up && !self.destroyed.contains(&node)).then_some(node)
             };
             let counted = || partition.members();
@@ -202,8 +204,8 @@ impl Durability {
                     .saturating_sub(partition.members().count() / 2 + 1);
                 if acks_quorum && may_lack > 0 {
                     // Once the primary has ended, nobody writes, and nobody brings the minority up to date.
-                    let primary = partition.primary.and_then(|it| numbers.get(&it));
-                    if primary.is_some_and(|&it| runs(it)) {
+                    let primary = partition.primary.and_then(|primary| numbers.get(&primary));
+                    if primary.is_some_and(|&node| runs(node)) {
                         holders.outvoted = Some((now, may_lack));
                     }
                 } else if is_unharmed {
@@ -221,8 +223,8 @@ impl Durability {
     /// Returns the excuses so far. `state` says to which partitions the keys belong.
     pub(super) fn excuses(&self, state: Option<&ClusterState>) -> Excuses {
         let all = self.partitions.iter().enumerate();
-        let lost = all.filter(|(_, it)| !it.lost.is_empty());
-        let lost = lost.map(|(at, it)| (PartitionId::from_index(at), it.lost.clone()));
+        let lost = all.filter(|(_, holders)| !holders.lost.is_empty());
+        let lost = lost.map(|(at, holders)| (PartitionId::from_index(at), holders.lost.clone()));
         Excuses {
             topology: state.map(|state| state.topology(RaftId::BOOTSTRAP)),
             is_on_disk: self.is_known,
@@ -296,9 +298,9 @@ impl Excuses {
     /// Tells whether `operation` may have made or seen a write that may be lost.
     pub fn cover(&self, operation: &ClientOperation) -> bool {
         let topology = self.topology.as_ref();
-        let partition = topology.map(|it| it.partition(operation.key.as_bytes()));
+        let partition = topology.map(|topology| topology.partition(operation.key.as_bytes()));
         let mut times = partition
-            .and_then(|it| self.lost.get(&it))
+            .and_then(|partition| self.lost.get(&partition))
             .into_iter()
             .flatten();
         let returned_at = operation.returned_at.unwrap_or(Duration::MAX);

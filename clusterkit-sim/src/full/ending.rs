@@ -197,7 +197,12 @@ impl World {
         if Arc::strong_count(&self.commands) > 1 {
             return Some(String::from("an operator still waits for an answer"));
         }
-        if self.shared.keys.as_ref().is_some_and(|it| it.lacks_token()) {
+        if self
+            .shared
+            .keys
+            .as_ref()
+            .is_some_and(|keys| keys.lacks_token())
+        {
             return Some(String::from("the operator has made no token for clients"));
         }
         for node in &self.nodes {

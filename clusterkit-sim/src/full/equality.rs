@@ -26,7 +26,7 @@ pub async fn check_equal(client: &SimClient) -> Result<(), Violation> {
     let all = compared.map_err(|error| violation("copy-unreadable", describe(&error)))?;
     match all
         .iter()
-        .find(|it| !it.differing().is_empty() || !it.skipped.is_empty())
+        .find(|comparison| !comparison.differing().is_empty() || !comparison.skipped.is_empty())
     {
         Some(comparison) => Err(violation("replicas-differ", format!("{comparison:?}"))),
         None => Ok(()),

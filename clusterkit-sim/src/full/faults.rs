@@ -645,14 +645,14 @@ impl World {
         let is_restoring = self
             .oracle
             .newest()
-            .is_some_and(|it| it.data(RESTORE_KEY).is_some());
+            .is_some_and(|state| state.data(RESTORE_KEY).is_some());
         // Not at every turn, so that it hits different steps of the restore.
         if !is_restoring && self.now < latest {
             let pause = self.rng.duration(TURN..=15 * TURN);
             return self.plan(self.now + pause, Change::Reset(nodes, lasts, latest));
         }
         self.note(format_args!("connections to {nodes:?} are reset"));
-        for host in Vec::from_iter(nodes.iter().flat_map(|it| self.side(Side::Node(*it)))) {
+        for host in Vec::from_iter(nodes.iter().flat_map(|node| self.side(Side::Node(*node)))) {
             self.fabric.set_resetting(host, true);
             self.plan(self.now + lasts, Change::Accept(host));
         }

@@ -44,7 +44,7 @@ impl KeyOracle {
             members: &[],
         };
         let issuer = state.security().authority();
-        let issuer = issuer.map(|it| Issuer::Authority(it.key));
+        let issuer = issuer.map(|authority| Issuer::Authority(authority.key));
         for (&member, &key) in &self.0 {
             let since = LogIndex(member.0);
             let claim = Some(Claim {

@@ -77,7 +77,8 @@ impl Tokens {
     pub(super) fn learned(&mut self, index: usize, state: &ClusterState, now: Duration) {
         let is_over = |partition: PartitionId, claim: &PrimaryClaim| {
             let record = state.partition(partition);
-            record.map(|it| (it.primary, it.epoch)) != Some((Some(claim.node), claim.epoch))
+            record.map(|record| (record.primary, record.epoch))
+                != Some((Some(claim.node), claim.epoch))
         };
         let own = self.open.iter().filter(|((at, _), _)| *at == index);
         let over = own.filter(|((_, partition), claim)| is_over(*partition, claim));

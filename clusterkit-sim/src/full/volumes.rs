@@ -123,7 +123,7 @@ impl World {
     pub(super) fn give_up_lost_disks(&mut self) {
         let running = self.nodes.iter().enumerate();
         let running =
-            Vec::from_iter(running.filter_map(|(at, it)| Some((at, it.probe.cluster()?))));
+            Vec::from_iter(running.filter_map(|(at, node)| Some((at, node.probe.cluster()?))));
         let Some(state) = self.oracle.newest() else {
             return;
         };
@@ -134,23 +134,23 @@ impl World {
         // On etcd, after these faults, the member returns by itself, unless its disk is wiped later.
         let returns = |node: u32| {
             let faults = self.faults.faults().iter().rev();
-            let mut faults = faults.filter(|it| it.at <= self.now);
-            faults.find_map(|it| match it.fault {
+            let mut faults = faults.filter(|scheduled| scheduled.at <= self.now);
+            faults.find_map(|scheduled| match scheduled.fault {
                 Fault::Wipe { node: wiped, .. } if wiped == node => Some(false),
                 Fault::CopyDirectory { .. } | Fault::RestoreDirectory { .. } => Some(true),
                 _ => None,
             })
         };
         let is_wiped = |node: u32| {
-            let mut machines = self.nodes.iter().filter(|it| it.number == node);
+            let mut machines = self.nodes.iter().filter(|machine| machine.number == node);
             self.wiped.contains(&node)
                 && (self.etcd.is_none() || returns(node) != Some(true))
-                && machines.all(|it| it.member.is_none())
+                && machines.all(|machine| machine.member.is_none())
         };
         let lost = state
             .nodes()
-            .filter(|it| number(it.id.as_str()).is_some_and(is_wiped));
-        for member in Vec::from_iter(lost.map(|it| it.raft_id)) {
+            .filter(|node| number(node.id.as_str()).is_some_and(is_wiped));
+        for member in Vec::from_iter(lost.map(|node| node.raft_id)) {
             if is_last_holder(state, member) {
                 self.nodes[index]
                     .machine

@@ -87,7 +87,7 @@ fn is_refusal(error: &TransportError) -> bool {
     let mut cause: Option<&(dyn Error + 'static)> = Some(error);
     while let Some(error) = cause {
         let denied = error.downcast_ref::<io::Error>();
-        if denied.is_some_and(|it| it.kind() == io::ErrorKind::PermissionDenied) {
+        if denied.is_some_and(|io_error| io_error.kind() == io::ErrorKind::PermissionDenied) {
             return true;
         }
         cause = error.source();
@@ -154,7 +154,7 @@ impl Discovery {
     pub(crate) async fn identify(&self, address: &str) -> Result<Greeting, String> {
         let peer = PeerAddress::seed(address);
         let response = self.identify_with(&peer, Bytes::new(), IDENTIFY_LIMIT);
-        response.await.map_err(|it| it.reason)
+        response.await.map_err(|error| error.reason)
     }
 
     /// Records the sender of an `Identify` request.

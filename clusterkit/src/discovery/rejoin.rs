@@ -64,7 +64,10 @@ impl Discovery {
             return;
         }
         let me = (self.local.spec.disk, Some(control.raft_id()));
-        let known = greeting.knows.iter().find(|it| (it.disk, it.raft_id) == me);
+        let known = greeting
+            .knows
+            .iter()
+            .find(|peer| (peer.disk, peer.raft_id) == me);
         if let Some(known) = known {
             self.check_incarnation(known.incarnation);
         }
@@ -92,7 +95,7 @@ impl Discovery {
             return;
         };
         let logged = control.read_view(|view| Some(view.state.node(id)?.incarnation));
-        let named = response.knows.iter_mut().find(|it| *it == requester);
+        let named = response.knows.iter_mut().find(|peer| *peer == requester);
         if let Some((named, logged)) = named.zip(logged) {
             named.incarnation = logged;
         }

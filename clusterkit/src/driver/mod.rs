@@ -167,8 +167,11 @@ impl<'a> Driver<'a> {
                 self.member.handle(Input::Health(report), time);
             }
             if let Some(Ended::Done(Some(input))) = done {
-                if let Input::Replied { reply: Ok(it), .. } = &input {
-                    self.note_reply(it, time.now);
+                if let Input::Replied {
+                    reply: Ok(answer), ..
+                } = &input
+                {
+                    self.note_reply(answer, time.now);
                 }
                 if matches!(&input, Input::Proposed { correlation_id, result: Ok(_) } if self.failover == Some(*correlation_id))
                 {
@@ -401,7 +404,7 @@ impl<'a> Driver<'a> {
             Output::EndWork(lost) => {
                 let (running, ended) = lost
                     .into_iter()
-                    .partition(|it| inner.ownership.guards.runs(it));
+                    .partition(|ownership| inner.ownership.guards.runs(ownership));
                 let running: Vec<Ownership> = running;
                 let time = inner.time();
                 self.member.handle(Input::WorkEnded(ended), time);
@@ -447,7 +450,9 @@ impl<'a> Driver<'a> {
             let result = inner.raft.propose_as_leader(term, command).await;
             match &result {
                 Ok(applied) if applied.refused.is_empty() => {}
-                Ok(it) => tracing::debug!(refused = ?it.refused, "some stages had already ended"),
+                Ok(answer) => {
+                    tracing::debug!(refused = ?answer.refused, "some stages had already ended")
+                }
                 Err(error) => tracing::debug!(%error, "a proposal of the leader failed"),
             }
             if result.is_ok() {
@@ -639,7 +644,7 @@ impl Inner {
             PeerRequest::Identify => {
                 let who = self.discovery.identify_with(to, Bytes::new(), limit).await;
                 who.map(|who| PeerReply::Identify(Box::new(who)))
-                    .map_err(|it| NoReply::Silent(it.reason))
+                    .map_err(|error| NoReply::Silent(error.reason))
             }
         }
     }
@@ -709,7 +714,8 @@ impl Inner {
         };
         for is_stalled in [true, false].into_iter().cycle() {
             raft.wait_stalled(is_stalled).await;
-            self.health.send_modify(|it| it.raft_stalled = is_stalled);
+            self.health
+                .send_modify(|health| health.raft_stalled = is_stalled);
         }
     }
 
@@ -720,7 +726,7 @@ impl Inner {
         let control = self.raft.control();
         let mut health = self.health.subscribe();
         while health
-            .wait_for(|it| it.disk_fault().is_some())
+            .wait_for(|own_health| own_health.disk_fault().is_some())
             .await
             .is_ok()
         {

@@ -193,13 +193,21 @@ async fn invoke(subscriber: &dyn Subscriber, event: &ClusterEvent) -> HookResult
         ClusterEvent::Committed(event) => event,
     };
     match event.kind.clone() {
-        EventKind::NodeJoined(it) => subscriber.on_node_join(event.with(it)).await,
-        EventKind::NodeRejoined(it) => subscriber.on_node_rejoin(event.with(it)).await,
-        EventKind::NodeLeft(it) => subscriber.on_node_leave(event.with(it)).await,
-        EventKind::RebalanceStarted(it) => subscriber.on_rebalance_start(event.with(it)).await,
-        EventKind::RebalanceCompleted(it) => subscriber.on_rebalance_complete(event.with(it)).await,
-        EventKind::ClusterHealthChanged(it) => subscriber.on_health_change(event.with(it)).await,
-        EventKind::PartitionLost(it) => subscriber.on_partition_lost(event.with(it)).await,
+        EventKind::NodeJoined(details) => subscriber.on_node_join(event.with(details)).await,
+        EventKind::NodeRejoined(details) => subscriber.on_node_rejoin(event.with(details)).await,
+        EventKind::NodeLeft(details) => subscriber.on_node_leave(event.with(details)).await,
+        EventKind::RebalanceStarted(details) => {
+            subscriber.on_rebalance_start(event.with(details)).await
+        }
+        EventKind::RebalanceCompleted(details) => {
+            subscriber.on_rebalance_complete(event.with(details)).await
+        }
+        EventKind::ClusterHealthChanged(details) => {
+            subscriber.on_health_change(event.with(details)).await
+        }
+        EventKind::PartitionLost(details) => {
+            subscriber.on_partition_lost(event.with(details)).await
+        }
         _ => Ok(()),
     }
 }

@@ -370,7 +370,7 @@ impl CopyCall {
         let view = self.views.borrow().clone();
         let partition = view
             .as_ref()
-            .and_then(|it| it.state.partition(self.partition));
+            .and_then(|view| view.state.partition(self.partition));
         let now = partition.and_then(|partition| partition.stage_of(self.me));
         CopyError::Ended {
             partition: self.partition,

@@ -42,7 +42,7 @@ pub(super) fn claim_for_control_plane(
     if found == name {
         return Ok(());
     }
-    if identity.is_some_and(|it| it.cluster.is_some()) {
+    if identity.is_some_and(|identity| identity.cluster.is_some()) {
         return Err(StartError::OtherControlPlane {
             path: storage.location(),
             found: found.into_owned(),

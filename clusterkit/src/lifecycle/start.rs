@@ -170,7 +170,9 @@ async fn open(
     let server = bind::add_inbox(server, &settings.peer_transport, spec.peer_address()).await?;
     spec.store = store;
     check_store_is_moved(&settings, store)?;
-    spec.key = credentials.as_ref().map(|it| it.key().id());
+    spec.key = credentials
+        .as_ref()
+        .map(|credentials| credentials.key().id());
     let is_self = |peer: &&Peer| peer.disk == identity.disk;
     let original = identity.members.iter().find(is_self).cloned();
     let has_moved = original
@@ -252,7 +254,7 @@ fn warn_of_untrimmed_zones(inner: &Inner) {
     if let Some(node) = view
         .state
         .nodes()
-        .find(|it| canonical_name(&it.zone) != &*it.zone)
+        .find(|node| canonical_name(&node.zone) != &*node.zone)
     {
         let (id, zone, trimmed) = (&node.id, &node.zone, canonical_name(&node.zone));
         tracing::warn!(
@@ -324,7 +326,10 @@ fn spec(settings: &Settings, identity: &Identity, port: u16) -> Result<NodeSpec,
     spec.incarnation = identity.incarnation;
     spec.name = Arc::from(settings.name());
     let told = |address: &HostPort| address.clone().on(&advertise.host).to_string();
-    spec.peer_address = settings.peer_address.as_ref().map(|it| Arc::from(told(it)));
+    spec.peer_address = settings
+        .peer_address
+        .as_ref()
+        .map(|address| Arc::from(told(address)));
     let services = settings.services.iter();
     let services = services.map(|(name, address)| (name.clone(), told(address)));
     spec.services = Arc::new(services.collect_tree());

@@ -83,7 +83,7 @@ impl RaftHandle {
         {
             let state = &control.view().state;
             // Members of earlier releases do not announce that their store is volatile.
-            let own = state.node(control.raft_id()).and_then(|it| it.store);
+            let own = state.node(control.raft_id()).and_then(|node| node.store);
             if !own.is_some_and(StoreSpec::is_volatile)
                 && let Some(reason) = takeover::forbids_replacement(state, member)
             {

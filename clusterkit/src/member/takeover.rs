@@ -19,8 +19,9 @@ const NAMED_MAX: usize = 5;
 pub(crate) fn forbids_adoption(state: &ClusterState) -> Option<String> {
     planted!(ReplaceLastHolder => return None);
     let holders = state.nodes();
-    let holders = holders.filter(|it| it.has_durable_store() && state.holds_anything(it.raft_id));
-    let names = Vec::from_iter(holders.take(NAMED_MAX).map(|it| it.id.as_str()));
+    let holders =
+        holders.filter(|node| node.has_durable_store() && state.holds_anything(node.raft_id));
+    let names = Vec::from_iter(holders.take(NAMED_MAX).map(|node| node.id.as_str()));
     (!names.is_empty()).then(|| {
         format!(
             "no member has admitted this new node, and it does not take over the cluster `{}`, which has data on \
@@ -35,7 +36,7 @@ pub(crate) fn forbids_adoption(state: &ClusterState) -> Option<String> {
 /// Returns why no new node may replace `member`: it has writes of a partition that the live nodes may lack.
 pub(crate) fn forbids_replacement(state: &ClusterState, member: RaftId) -> Option<String> {
     planted!(ReplaceLastHolder => return None);
-    let node = state.node(member).filter(|it| it.has_durable_store())?;
+    let node = state.node(member).filter(|node| node.has_durable_store())?;
     let id = &node.id;
     let is_live_peer = |other| other != member && state.is_live(other);
     // Any majority may be alone in having a write. The size of a row would shrink with each replacement.
@@ -88,7 +89,7 @@ pub(crate) fn forbids_return(
 
 /// Returns whether the cluster is known to have lost no data since it replaced the former member `member`.
 fn has_lost_nothing_since(state: &ClusterState, member: RaftId) -> bool {
-    let is_removal = |event: &Event| matches!(&event.kind, EventKind::NodeLeft(it) if (it.node, it.reason) == (member, LeaveReason::Removed));
+    let is_removal = |event: &Event| matches!(&event.kind, EventKind::NodeLeft(left) if (left.node, left.reason) == (member, LeaveReason::Removed));
     let mut events = state.events();
-    events.any(is_removal) && !events.any(|it| matches!(it.kind, EventKind::PartitionLost(_)))
+    events.any(is_removal) && !events.any(|event| matches!(event.kind, EventKind::PartitionLost(_)))
 }

@@ -123,8 +123,8 @@ impl<'a> Call<'a> {
         partition: Option<PartitionId>,
         begun_at: Option<Instant>,
     ) -> Self {
-        let counters = partition.and_then(|it| node.balancer.meter.of(it));
-        let weight = counters.map_or(0, |it| begun_at.map_or(1, |_| it.begin()));
+        let counters = partition.and_then(|partition| node.balancer.meter.of(partition));
+        let weight = counters.map_or(0, |counters| begun_at.map_or(1, |_| counters.begin()));
         Self {
             node,
             counters,

@@ -126,7 +126,7 @@ impl Inner {
             let (me, view) = (self.local.raft_id(), self.view());
             let mut nodes = view.state.nodes();
             let first = nodes.next();
-            let is_me = first.is_some_and(|it| Some(it.raft_id) == me && it.takes_data());
+            let is_me = first.is_some_and(|node| Some(node.raft_id) == me && node.takes_data());
             is_me && nodes.next().is_none() && self.settings.expect <= 1
         };
         let ready = self.until_none(|inner| inner.unready().filter(|_| is_alone()));

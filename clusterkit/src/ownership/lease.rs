@@ -88,7 +88,7 @@ impl OwnershipManager {
     /// Waits until no other process can act under this lease: it is valid for them until it would expire.
     async fn outlast_delegations(&self) {
         let member = self.member.published.load_full();
-        let until = member.and_then(|it| it.lease.until());
+        let until = member.and_then(|member| member.lease.until());
         let left = until.unwrap_or_default().saturating_since(self.clock.now());
         self.member.changes.send_replace(());
         let ended = self.guards.delegations_ended();
@@ -133,7 +133,7 @@ impl OwnershipManager {
         let dead = self.dead_predecessor().map(|incarnation| Farewell {
             incarnation,
             // A fence stays true, whichever process has received it.
-            fence: saved.map_or(Epoch(0), |it| it.fence),
+            fence: saved.map_or(Epoch(0), |farewell| farewell.fence),
         });
         let known = saved.into_iter().chain(dead);
         known.max_by_key(|farewell| farewell.incarnation)
@@ -166,7 +166,7 @@ impl OwnershipManager {
     /// Returns whether the lease of this node is live.
     pub(crate) fn has_lease(&self) -> bool {
         let member = self.member.published.load();
-        let lease = member.as_ref().map(|it| &it.lease);
+        let lease = member.as_ref().map(|member| &member.lease);
         lease.is_some_and(|lease| lease.is_live(self.lease_clock(lease)))
     }
 

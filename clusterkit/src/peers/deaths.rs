@@ -76,7 +76,7 @@ impl Deaths {
                 let (directory, record) = (Arc::clone(&self.settings.directory), record.clone());
                 let execution = self.settings.environment.execution;
                 let saved = execution.run(move || save(&*directory, &record)).await;
-                let saved = saved.and_then(|it| it.map_err(|error| error.to_string()));
+                let saved = saved.and_then(|result| result.map_err(|error| error.to_string()));
                 is_saved = saved.is_ok();
                 if let Err(error) = saved
                     && !std::mem::replace(&mut has_warned, true)
@@ -115,8 +115,8 @@ impl Deaths {
                 || stats.voters.contains(&node.raft_id)
                 || stats.learners.contains(&node.raft_id)
         };
-        let others = view.state.nodes().filter(|it| Some(it.raft_id) != me);
-        let mut others: Vec<_> = others.filter(|it| it.status.is_live()).collect();
+        let others = view.state.nodes().filter(|node| Some(node.raft_id) != me);
+        let mut others: Vec<_> = others.filter(|node| node.status.is_live()).collect();
         others.order_by_key(|node| !may_lead(node));
         others.truncate(PEERS_MAX);
         others.order_by_key(|node| node.raft_id);

@@ -105,7 +105,9 @@ impl LoadBalancer {
                 continue;
             }
             let own = self.settings.load.balancing;
-            let own = own.filter(|it| *it != state.balancing() && !state.is_balancing_chosen());
+            let own = own.filter(|balancing| {
+                *balancing != state.balancing() && !state.is_balancing_chosen()
+            });
             drop(state);
             if let Some(balancing) = own {
                 let command = Command::SetBalancing {
@@ -129,9 +131,9 @@ impl LoadBalancer {
     /// Takes a sample, and acts on it. Returns `book` with the sample.
     async fn sample(&self, term: u64, book: &LoadBook) -> Option<LoadBook> {
         let state = self.state_in(term)?;
-        let live = state.nodes().filter(|it| it.status.is_live());
+        let live = state.nodes().filter(|node| node.status.is_live());
         let reports = self
-            .collect_reports(live.map(|it| it.raft_id).collect())
+            .collect_reports(live.map(|node| node.raft_id).collect())
             .await;
         let (state, now) = (self.state_in(term)?, self.clock.wall());
         let (mut book, strategy) = (book.clone(), Arc::clone(&self.settings.strategy));
@@ -180,7 +182,7 @@ impl LoadBalancer {
         }
         match command {
             Command::LoadPlan { steps, .. } => {
-                let copies = steps.iter().filter(|it| it.is_copy).count();
+                let copies = steps.iter().filter(|step| step.is_copy).count();
                 let (handovers, swaps) = (steps.len() - copies, copies / 2);
                 tracing::info!(handovers, swaps, "balancing the load");
                 self.measured.load.count_steps(handovers, swaps);

@@ -152,8 +152,9 @@ impl Recovery {
         };
         let address = self.transport.peer(node).address;
         let answer = self.discovery.identify(&address).await.ok();
-        let is_it =
-            |it: &Greeting| (it.from.raft_id, it.cluster) == (Some(member), state.cluster());
+        let is_it = |greeting: &Greeting| {
+            (greeting.from.raft_id, greeting.cluster) == (Some(member), state.cluster())
+        };
         match answer.filter(is_it) {
             Some(_) => Err(NodeError::StillRuns {
                 node: node.id.to_string(),

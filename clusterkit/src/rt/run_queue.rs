@@ -60,13 +60,13 @@ impl RunQueue {
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
         let earlier = last.get(&thread).copied();
         if cfg!(target_os = "linux")
-            && earlier.is_none_or(|it| now >= it.at + INTERVAL)
+            && earlier.is_none_or(|previous| now >= previous.at + INTERVAL)
             && let Some(sample) = Sample::of_this_thread(now)
         {
             // A runtime replaces the threads that `block_in_place` takes.
-            last.retain(|_, it| now < it.at + MEMORY * 12);
+            last.retain(|_, previous| now < previous.at + MEMORY * 12);
             last.insert(thread, sample);
-            if earlier.is_some_and(|it| sample.is_starved_since(it)) {
+            if earlier.is_some_and(|previous| sample.is_starved_since(previous)) {
                 let until = (now + MEMORY).as_nanos();
                 self.starved_until.store(until, Ordering::Relaxed);
             }

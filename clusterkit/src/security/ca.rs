@@ -125,7 +125,10 @@ impl SecurityManager {
         let mut view = control.view();
         let is_known = |view: &View| {
             let security = view.state.security();
-            security.authorities.iter().any(|it| it.key == replaced.key)
+            security
+                .authorities
+                .iter()
+                .any(|authority| authority.key == replaced.key)
                 || security.is_former(&replaced.key)
         };
         while !is_known(&view) {
@@ -193,7 +196,7 @@ impl SecurityManager {
             })
         });
         let succession = succession.transpose().map_err(failed)?;
-        let former_until = succession.as_ref().map(|it| it.until);
+        let former_until = succession.as_ref().map(|rotation| rotation.until);
         let command = Command::ReplaceAuthority {
             authority,
             succession,
@@ -269,7 +272,10 @@ impl SecurityManager {
 
     async fn rotate_on_leader(&self, overlap: Overlap) -> Result<Replaced, NodeError> {
         let (view, kind) = (self.raft.view(), RpcKind::Authority);
-        let leader = view.leadership.leader.and_then(|it| view.state.node(it));
+        let leader = view
+            .leadership
+            .leader
+            .and_then(|leader| view.state.node(leader));
         let leader = leader.ok_or_else(|| ProposeError::NoLeader {
             reason: String::from("this node cannot rotate the CA itself"),
         })?;
@@ -362,7 +368,7 @@ impl SecurityManager {
             let sent =
                 tokio::time::timeout(REQUEST_TIMEOUT, self.transport.send(&to, kind, request));
             let response = sent.await.ok().and_then(Result::ok);
-            let response = response.and_then(|it| decode::<bool>(kind, &it).ok());
+            let response = response.and_then(|bytes| decode::<bool>(kind, &bytes).ok());
             (&**node, response)
         });
         join_all(sent).await

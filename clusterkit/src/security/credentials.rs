@@ -135,7 +135,11 @@ pub(crate) enum CredentialsError {
 impl Known {
     fn new(kept: Kept) -> Self {
         let token = kept.token.as_ref().and_then(|text| text.parse().ok());
-        let authorities = kept.authorities.iter().map(|it| it.key).collect();
+        let authorities = kept
+            .authorities
+            .iter()
+            .map(|authority| authority.key)
+            .collect();
         Self {
             token: token.map(|token: Token| (token.clone(), token.id())),
             authorities,
@@ -164,7 +168,9 @@ impl Credentials {
                     advice: "leave `insecure_network` out",
                 });
             }
-            Protection::Secured(_) if !exist && identity.is_some_and(|it| it.cluster.is_some()) => {
+            Protection::Secured(_)
+                if !exist && identity.is_some_and(|identity| identity.cluster.is_some()) =>
+            {
                 return Err(StartError::OtherSecurity {
                     path: path(),
                     is_secured: false,
@@ -185,10 +191,12 @@ impl Credentials {
                 };
             }
         };
-        let is_member = identity.is_some_and(|it| it.raft_id.is_some());
+        let is_member = identity.is_some_and(|identity| identity.raft_id.is_some());
         let (directory, environment) = (&settings.directory, &settings.environment);
         let opened = Self::open(storage, directory, environment, token, is_member);
-        opened.map(|it| Some(Arc::new(it))).map_err(failed)
+        opened
+            .map(|credentials| Some(Arc::new(credentials)))
+            .map_err(failed)
     }
 
     /// Reads the keys from `storage`, or generates them. `token` replaces the stored one. `is_member`: whether the
@@ -305,10 +313,10 @@ impl Credentials {
         let (token, now) = (self.token()?, self.clock.wall());
         let state = self.state();
         let security = state.security();
-        let is_valid = security.token(&token.id()).is_none_or(|it| {
-            let introduced = certified_key(&it.introduction);
+        let is_valid = security.token(&token.id()).is_none_or(|record| {
+            let introduced = certified_key(&record.introduction);
             let is_former = |key: &KeyId| security.dropped.contains(key);
-            it.flaw(now).is_none() && !introduced.as_ref().is_some_and(is_former)
+            record.flaw(now).is_none() && !introduced.as_ref().is_some_and(is_former)
         });
         is_valid.then_some(token)
     }
@@ -339,7 +347,9 @@ impl Credentials {
 
     /// Saves the keys of the members for the next process, which must recognise them before it has opened its Raft log.
     pub(crate) fn remember_members(&self, state: &ClusterState) -> Result<(), StorageError> {
-        let members = state.nodes().filter_map(|it| Some((it.raft_id, it.key?)));
+        let members = state
+            .nodes()
+            .filter_map(|node| Some((node.raft_id, node.key?)));
         save(&*self.storage, MEMBERS, &members.collect::<Vec<_>>())
     }
 
@@ -387,7 +397,9 @@ impl Credentials {
     pub(crate) fn authorities(&self) -> String {
         let (known, state) = (self.known.load(), self.state());
         let authorities = authorities(&known, &state).iter();
-        authorities.map(|it| pem(&it.certificate)).collect()
+        authorities
+            .map(|authority| pem(&authority.certificate))
+            .collect()
     }
 
     pub(crate) fn store_certificate(&self, certified: &Certified) -> Result<(), CredentialsError> {
@@ -412,7 +424,7 @@ impl Credentials {
     pub(crate) fn needs_reissue(&self, now: UnixMillis) -> bool {
         let known = self.known.load();
         let certified = known.kept.certified.as_ref();
-        certified.is_some_and(|it| needs_reissue(&it.certificate, now))
+        certified.is_some_and(|certified| needs_reissue(&certified.certificate, now))
     }
 
     /// Returns when the certificate is due for renewal. The jitter derives from the key, so that nodes renew at
@@ -424,8 +436,10 @@ impl Credentials {
         };
         let [first, second, ..] = *self.key.id().as_bytes();
         let jitter = |of: Duration| of * u32::from(u16::from_be_bytes([first, second])) / (1 << 16);
-        let issuer = certified.authorities.last().map(|it| it.key);
-        let newest = authorities(&known, &state).last().map(|it| it.key);
+        let issuer = certified.authorities.last().map(|authority| authority.key);
+        let newest = authorities(&known, &state)
+            .last()
+            .map(|authority| authority.key);
         if issuer == newest {
             return certified.at + RENEW_AFTER + jitter(RENEW_JITTER);
         }
@@ -497,11 +511,13 @@ fn chain(
     };
     let tokens = state.security().tokens.iter();
     let succession = state.security().succession.as_ref();
-    let links = succession.map(|it| vec![it.link.to_vec(), it.back.to_vec()]);
+    let links = succession.map(|rotation| vec![rotation.link.to_vec(), rotation.back.to_vec()]);
     Ok(CertificateChain {
         certificate: certified.certificate.clone(),
         intermediates: links.unwrap_or_default(),
-        introductions: tokens.map(|it| (it.id, it.introduction.to_vec())).collect(),
+        introductions: tokens
+            .map(|token| (token.id, token.introduction.to_vec()))
+            .collect(),
         ..CertificateChain::default()
     })
 }
@@ -520,9 +536,12 @@ fn introduction(
 fn authorities<'a>(known: &'a Known, state: &'a ClusterState) -> &'a [Authority] {
     let (security, learned) = (state.security(), &known.kept.authorities);
     // After a restart, the Raft log may be behind what the node knew when it last ran.
-    let is_newer = |it: &Authority| {
-        !security.authorities.iter().any(|known| known.key == it.key)
-            && !security.is_former(&it.key)
+    let is_newer = |authority: &Authority| {
+        !security
+            .authorities
+            .iter()
+            .any(|known| known.key == authority.key)
+            && !security.is_former(&authority.key)
     };
     match learned.last().is_some_and(is_newer) {
         true => learned,

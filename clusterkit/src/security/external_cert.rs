@@ -41,11 +41,11 @@ impl Files {
         let read = |file: &Path| {
             read_file(file).map_err(|reason| format!("{} must be {reason}", file.display()))
         };
-        let found = read(&self.certificate).and_then(|it| Ok((it, read(&self.key)?)));
+        let found = read(&self.certificate).and_then(|chain| Ok((chain, read(&self.key)?)));
         if found
             .as_ref()
             .ok()
-            .is_some_and(|it| Some(it) == self.last_good.as_ref())
+            .is_some_and(|content| Some(content) == self.last_good.as_ref())
         {
             self.reason = None;
             return None;

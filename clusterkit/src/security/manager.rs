@@ -65,7 +65,7 @@ impl SecurityManager {
     ) -> Result<Bytes, String> {
         let (leader, me) = (view.leadership.leader, self.raft.control().raft_id());
         let others = view.state.nodes();
-        let others = others.filter(|it| it.status.is_live() && it.raft_id != me);
+        let others = others.filter(|node| node.status.is_live() && node.raft_id != me);
         let mut members: Vec<_> = others.collect();
         members.order_by_key(|node| Some(node.raft_id) != leader);
         let members = members.into_iter();

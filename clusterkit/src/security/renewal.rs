@@ -130,7 +130,7 @@ impl SecurityManager {
     fn next_check(&self, credentials: &Credentials) -> Duration {
         let (now, view) = (self.clock.wall(), self.raft.view());
         let succession = view.state.security().succession.as_ref();
-        let ends = succession.map(|it| it.until).into_iter();
+        let ends = succession.map(|rotation| rotation.until).into_iter();
         let next = ends.chain([credentials.renews_at()]).min();
         let left = next.map_or(CHECK_INTERVAL, |next| next.saturating_since(now));
         left.clamp(RETRY_DELAY, CHECK_INTERVAL)

@@ -255,9 +255,9 @@ impl Backend for NodeBackend {
             value: MetricData::Counter(value),
         };
         let credentials = self.inner.security.credentials.as_ref();
-        let has_key = credentials.is_some_and(|it| it.authority().is_some());
+        let has_key = credentials.is_some_and(|credentials| credentials.authority().is_some());
         let ends = credentials
-            .and_then(|it| it.certificate_expiry().into_iter().chain(it.keyring().external_expiry()).min())
+            .and_then(|credentials| credentials.certificate_expiry().into_iter().chain(credentials.keyring().external_expiry()).min())
             .map(|at| MetricValue {
                 name: "certificate_ends_timestamp_seconds",
                 help: "When the first of the certificates that this node serves expires, unless it is renewed",
@@ -338,7 +338,11 @@ impl Backend for NodeBackend {
     fn registered_metrics(&self) -> Vec<clusterkit_http::metrics::Metric> {
         let registered = self.inner.measured.registered.lock();
         let mut metrics = self.inner.measured.load.all(&self.inner.balancer.meter);
-        metrics.extend(registered.iter().flat_map(|it| it.iter().cloned()));
+        metrics.extend(
+            registered
+                .iter()
+                .flat_map(|application_metrics| application_metrics.iter().cloned()),
+        );
         metrics
     }
 

@@ -45,11 +45,14 @@ impl PeerHandler for Peers {
                     false => Some(decode(kind, &body)?),
                 };
                 // Only a node on Raft searches for its cluster. Unless it is refused, it joins, and waits for the Raft log.
-                let searches = |it: &Greeting| matches!(it.standing, SearchState::Looking { .. });
+                let searches =
+                    |greeting: &Greeting| matches!(greeting.standing, SearchState::Looking { .. });
                 if self.0.settings.engine.is_some() && request.as_ref().is_some_and(searches) {
                     return Err(self.not_on_raft());
                 }
-                let trusted = request.as_ref().filter(|it| self.trusts(proof, it));
+                let trusted = request
+                    .as_ref()
+                    .filter(|greeting| self.trusts(proof, greeting));
                 if let Some(request) = trusted {
                     self.0.discovery.handle_greeting(request).await;
                 }

@@ -144,7 +144,7 @@ impl OwnerLayer {
     pub fn by_segment(node: &ClusterKit, index: usize) -> Self {
         Self::by(node, move |request| {
             let mut segments = request.uri.path().strip_prefix('/')?.split('/');
-            let segment = segments.nth(index).filter(|it| !it.is_empty())?;
+            let segment = segments.nth(index).filter(|segment| !segment.is_empty())?;
             Some(unescape(segment))
         })
     }
@@ -293,11 +293,13 @@ impl OwnerLayer {
 /// changes of the target stay, because a middleware may have changed the body with it.
 fn restore_prefix(head: &mut Parts, received: Option<Uri>) {
     let path = head.uri.path();
-    let has_prefix = |it: &Uri| it.path() != path && (path == "/" || it.path().ends_with(path));
+    let has_prefix = |original: &Uri| {
+        original.path() != path && (path == "/" || original.path().ends_with(path))
+    };
     let Some(received) = received.filter(has_prefix) else {
         return;
     };
-    let query = head.uri.query().map(|it| format!("?{it}"));
+    let query = head.uri.query().map(|query| format!("?{query}"));
     let target = format!("{}{}", received.path(), query.unwrap_or_default());
     let mut parts = head.uri.clone().into_parts();
     parts.path_and_query = target.parse().ok().or(parts.path_and_query);
@@ -310,7 +312,7 @@ fn restore_prefix(head: &mut Parts, received: Option<Uri>) {
 #[cfg(feature = "axum")]
 fn original_uri(head: &Parts) -> Option<Uri> {
     let original = head.extensions.get::<axum::extract::OriginalUri>();
-    original.map(|it| it.0.clone())
+    original.map(|original| original.0.clone())
 }
 
 #[cfg(not(feature = "axum"))]
@@ -322,7 +324,7 @@ const fn original_uri(_: &Parts) -> Option<Uri> {
 #[cfg(feature = "axum")]
 fn client_address(head: &Parts) -> Option<IpAddr> {
     let info = (head.extensions).get::<axum::extract::ConnectInfo<std::net::SocketAddr>>();
-    info.map(|it| it.0.ip())
+    info.map(|info| info.0.ip())
 }
 
 #[cfg(not(feature = "axum"))]

@@ -50,7 +50,7 @@ impl LoadMetrics {
         };
         let gauge = |name, help, value: Option<u64>| {
             let gauge = Gauges::new(name, help);
-            value.inspect(|it| gauge.set(&[], i64::try_from(*it).unwrap_or(i64::MAX)));
+            value.inspect(|current| gauge.set(&[], i64::try_from(*current).unwrap_or(i64::MAX)));
             Metric::Gauges(gauge)
         };
         let (totals, latencies) = meter.totals();
@@ -104,12 +104,12 @@ impl LoadMetrics {
             gauge(
                 "load_imbalance_permille",
                 "On the leader: the load of the busiest node over its share",
-                imbalance.map(|it| it.0.into()),
+                imbalance.map(|imbalance| imbalance.0.into()),
             ),
             gauge(
                 "load_imbalance_bound_permille",
                 "On the leader: the least imbalance that any placement can have",
-                imbalance.map(|it| it.1.into()),
+                imbalance.map(|imbalance| imbalance.1.into()),
             ),
             Metric::Counters(self.steps.clone()),
         ]

@@ -130,9 +130,9 @@ impl Meter {
 
     fn partitions(&self) -> impl Iterator<Item = (PartitionId, &Counters)> {
         let chunks = self.chunks.iter().enumerate();
-        let chunks = chunks.filter_map(|(at, it)| Some((at * CHUNK.., it.get()?)));
-        let counters = chunks.flat_map(|(numbers, it)| numbers.zip(it));
-        counters.map(|(index, it)| (PartitionId::from_index(index), it))
+        let chunks = chunks.filter_map(|(at, chunk)| Some((at * CHUNK.., chunk.get()?)));
+        let counters = chunks.flat_map(|(numbers, chunk)| numbers.zip(chunk));
+        counters.map(|(index, counters)| (PartitionId::from_index(index), counters))
     }
 
     /// Ends the interval, and returns its report. Only the replicas that this node `holds` have a size.
@@ -140,12 +140,16 @@ impl Meter {
         let mut reported = lock(&self.reported);
         let partitions = self
             .partitions()
-            .map(|(id, it)| (id, it.read(|it| it.swap(0, Relaxed))));
-        let partitions: Vec<_> = partitions.filter(|it| it.1 != Counts::default()).collect();
-        partitions.iter().for_each(|it| reported.totals.add(&it.1));
+            .map(|(id, counters)| (id, counters.read(|counter| counter.swap(0, Relaxed))));
+        let partitions: Vec<_> = partitions
+            .filter(|entry| entry.1 != Counts::default())
+            .collect();
+        partitions
+            .iter()
+            .for_each(|entry| reported.totals.add(&entry.1));
         let buckets = (0..=u8::MAX).zip(&self.latencies);
         let buckets = buckets.map(|(bucket, count)| (bucket, count.swap(0, Relaxed)));
-        reported.latencies = Latencies(buckets.filter(|it| it.1 > 0).collect_tree());
+        reported.latencies = Latencies(buckets.filter(|entry| entry.1 > 0).collect_tree());
         let interval = now.saturating_since(std::mem::replace(&mut reported.at, now));
         self.keyed.store(0, Relaxed);
         let mut stored = self.stored();
@@ -165,7 +169,7 @@ impl Meter {
         let reported = lock(&self.reported);
         let mut totals = reported.totals;
         for (_, counters) in self.partitions() {
-            totals.add(&counters.read(|it| it.load(Relaxed)));
+            totals.add(&counters.read(|counter| counter.load(Relaxed)));
         }
         (totals, reported.latencies.clone())
     }
@@ -182,9 +186,11 @@ mod tests {
     #[test]
     fn sampled_calls_stand_for_all_calls_of_any_period() {
         for period in [1, 2, 16, 17, 100] {
-            let calls = (0..320_000).filter(|it| it % period == 0);
-            let (expected, estimate): (u64, u64) =
-                (320_000 / period, calls.map(|it| weight(it, 64)).sum());
+            let calls = (0..320_000).filter(|number| number % period == 0);
+            let (expected, estimate): (u64, u64) = (
+                320_000 / period,
+                calls.map(|number| weight(number, 64)).sum(),
+            );
             assert!(
                 estimate.abs_diff(expected) * 20 < expected,
                 "{period}: {estimate}"

@@ -53,7 +53,12 @@ async fn reached(cluster: &Nodes, preview: &RebalanceReport) {
         .preview
         .nodes
         .iter()
-        .map(|it| (it.node.to_string(), (it.replicas_after, it.primaries_after)))
+        .map(|node| {
+            (
+                node.node.to_string(),
+                (node.replicas_after, node.primaries_after),
+            )
+        })
         .collect();
     wait_until("every node holds what the preview says", || {
         cluster.nodes.iter().all(|node| {
@@ -268,7 +273,7 @@ async fn every_node_explains_where_data_is_and_why_it_moved() {
     assert!(
         !limits
             .iter()
-            .any(|it| matches!(it, Limit::UnderReplicated { .. }))
+            .any(|limit| matches!(limit, Limit::UnderReplicated { .. }))
     );
     cluster.stop().await;
 }
@@ -284,7 +289,9 @@ async fn every_node_shows_that_an_operator_requested_a_rebalance() {
     let both = || {
         let active = |node: &&ClusterKit| {
             let nodes = node.nodes();
-            let active = nodes.iter().filter(|it| it.status == NodeStatus::Active);
+            let active = nodes
+                .iter()
+                .filter(|member| member.status == NodeStatus::Active);
             active.count() == 2
         };
         cluster.nodes.iter().all(|node| active(&node))

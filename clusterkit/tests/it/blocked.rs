@@ -147,9 +147,11 @@ fn a_node_stops_with_the_runtime_of_its_program() {
     drop(program);
     let gone = || {
         let topology = cluster.nodes[0].topology();
-        topology
-            .partitions()
-            .all(|id| topology.primary(id).is_some_and(|it| it.id != "node-3"))
+        topology.partitions().all(|id| {
+            topology
+                .primary(id)
+                .is_some_and(|primary| primary.id != "node-3")
+        })
     };
     others.block_on(async {
         let left = tokio::time::timeout(LIMIT, cluster.nodes[2].left());
@@ -191,7 +193,8 @@ fn a_node_whose_timers_are_on_time_says_that_the_threads_of_the_application_are_
     let program = program.unwrap();
     let cluster = program.block_on(Nodes::form(1, 16));
     let ((neighbour, runs), (worker, works)) = (mpsc::channel::<()>(), mpsc::channel::<()>());
-    let is_open = |it: &mpsc::Receiver<()>| it.try_recv() == Err(mpsc::TryRecvError::Empty);
+    let is_open =
+        |receiver: &mpsc::Receiver<()>| receiver.try_recv() == Err(mpsc::TryRecvError::Empty);
     let busy = thread::spawn(move || {
         pin(false);
         while is_open(&runs) {}
@@ -242,8 +245,8 @@ impl Answerer for Hangs {
 fn raft_commits_while_a_message_on_a_link_or_over_http_blocks_its_thread() {
     let (program, meeting) = (runtime(), Arc::new(Barrier::new(2)));
     let shared = Arc::clone(&meeting);
-    let cluster = program.block_on(steady_cluster(2, move |it| {
-        it.answer("hangs", Hangs(Arc::clone(&shared)))
+    let cluster = program.block_on(steady_cluster(2, move |options| {
+        options.answer("hangs", Hangs(Arc::clone(&shared)))
     }));
     let (sender, receiver) = (cluster.node(1), cluster.node(2));
     let to = sender

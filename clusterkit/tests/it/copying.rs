@@ -33,7 +33,9 @@ fn handing_out() -> (Hooks, UnboundedReceiver<Copying>) {
 fn shown(node: &ClusterKit) -> Vec<Option<CopyProgress>> {
     let operations = node.admin().operations();
     // The plan and a drain name their slowest copy, too.
-    let copies = operations.iter().filter(|it| it.partition.is_some());
+    let copies = operations
+        .iter()
+        .filter(|operation| operation.partition.is_some());
     let blockers = copies.flat_map(|operation| &operation.blockers);
     let copied = blockers.filter_map(|blocker| match blocker {
         Blocker::CopyUnanswered { copied, .. } => Some(copied.clone()),
@@ -57,8 +59,8 @@ async fn every_node_shows_progress_and_a_copy_that_advances_is_not_overdue() {
         } else {
             Hooks::new()
         };
-        let change = |it: clusterkit::Options| {
-            let short = it.copy_deadline(Duration::from_secs(3));
+        let change = |options: clusterkit::Options| {
+            let short = options.copy_deadline(Duration::from_secs(3));
             short.partitions(1).stateless().hooks(hooks)
         };
         cluster.add(id, change).await.unwrap();
@@ -79,9 +81,12 @@ async fn every_node_shows_progress_and_a_copy_that_advances_is_not_overdue() {
     for node in &cluster.nodes {
         let answer = client.send(node.address(), list.clone()).await.unwrap();
         let shown: OperationsDocument = answer.json("").unwrap();
-        let mut blockers = shown.operations.iter().flat_map(|it| &it.blockers);
+        let mut blockers = shown
+            .operations
+            .iter()
+            .flat_map(|operation| &operation.blockers);
         assert!(
-            blockers.any(|it| it.text.contains(", 7 of 7 files)")),
+            blockers.any(|blocker| blocker.text.contains(", 7 of 7 files)")),
             "{shown:?}"
         );
     }
@@ -95,11 +100,12 @@ async fn every_node_shows_progress_and_a_copy_that_advances_is_not_overdue() {
 async fn a_copy_without_progress_is_cancelled_and_its_late_answer_is_refused() {
     let (hooks, mut copies) = handing_out();
     let mut cluster = Nodes::none();
-    let short = |it: clusterkit::Options| it.copy_deadline(Duration::from_secs(1)).partitions(1);
+    let short =
+        |options: clusterkit::Options| options.copy_deadline(Duration::from_secs(1)).partitions(1);
     cluster.add("node-1", short).await.unwrap();
     cluster.settled().await;
     let mut events = cluster.nodes[0].events();
-    let copying = |it| short(it).stateless().hooks(hooks);
+    let copying = |options| short(options).stateless().hooks(hooks);
     cluster.add("node-2", copying).await.unwrap();
     let late = copies.recv().await.unwrap();
     late.ended().await;
@@ -138,7 +144,7 @@ async fn a_copy_without_progress_is_cancelled_and_its_late_answer_is_refused() {
 async fn a_restarted_target_is_asked_to_copy_again_and_a_new_leader_receives_its_progress() {
     let (hooks, mut copies) = handing_out();
     let mut cluster = Nodes::form(3, 1).await;
-    let change = |it: clusterkit::Options| it.stateless().hooks(hooks.clone());
+    let change = |options: clusterkit::Options| options.stateless().hooks(hooks.clone());
     cluster.add("node-4", change).await.unwrap();
     // Four nodes, three replicas: the fourth gets one when another is drained.
     let drained = cluster.nodes[2].topology();
@@ -186,7 +192,7 @@ async fn a_restarted_target_is_asked_to_copy_again_and_a_new_leader_receives_its
     wait_until("another leader shows the progress", || {
         cluster.nodes.iter().all(|node| {
             let leads = node.cluster().leader;
-            leads.is_some_and(|it| it.id != leader.id) && done(node) == [4]
+            leads.is_some_and(|new_leader| new_leader.id != leader.id) && done(node) == [4]
         })
     })
     .await;

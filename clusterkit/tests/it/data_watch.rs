@@ -11,7 +11,7 @@ use crate::support::{LIMIT, Nodes};
 
 async fn next(watch: &mut DataWatch) -> Option<Vec<u8>> {
     let value = timeout(LIMIT, watch.next()).await.unwrap().unwrap();
-    value.map(|it| it.value.to_vec())
+    value.map(|entry| entry.value.to_vec())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

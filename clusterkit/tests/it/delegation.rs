@@ -11,7 +11,8 @@ use crate::support::{Nodes, STEADY, wait_until};
 use crate::work::owned;
 
 async fn delegated(change: impl Fn(Options) -> Options) -> (Nodes, ClusterKit, Delegation) {
-    let options = |it: Options| change(it.profile(STEADY).partitions(8).delegates_ownership());
+    let options =
+        |options: Options| change(options.profile(STEADY).partitions(8).delegates_ownership());
     let mut cluster = Nodes::form_with(3, options).await;
     let node = cluster.nodes.remove(2);
     let delegation = node.delegate(owned(&node).await).await.unwrap();
@@ -20,12 +21,12 @@ async fn delegated(change: impl Fn(Options) -> Options) -> (Nodes, ClusterKit, D
 
 fn is_taken(others: &Nodes, partition: PartitionId) -> bool {
     let mut nodes = others.nodes.iter();
-    nodes.any(|it| it.ownership(partition).is_ok())
+    nodes.any(|node| node.ownership(partition).is_ok())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_handover_waits_for_requests_and_then_for_the_delegation() {
-    let (others, node, delegation) = delegated(|it| it).await;
+    let (others, node, delegation) = delegated(|options| options).await;
     let partition = delegation.partition();
     let (begun, has_begun) = tokio::sync::oneshot::channel();
     let request = async {
@@ -51,7 +52,7 @@ async fn a_handover_waits_for_requests_and_then_for_the_delegation() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_partition_gets_no_new_owner_while_its_delegation_is_valid() {
-    let (others, node, delegation) = delegated(|it| it).await;
+    let (others, node, delegation) = delegated(|options| options).await;
     let (partition, promised) = (delegation.partition(), delegation.valid_until().unwrap());
     node.report_lost(&[partition]).await.unwrap();
     assert!(node.now() >= promised, "the fence had to wait for it");
@@ -66,7 +67,7 @@ async fn a_lost_partition_gets_no_new_owner_while_its_delegation_is_valid() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_shutdown_that_runs_out_of_time_still_outlasts_a_delegation() {
-    let hurried = |it: Options| it.stop_limit(Duration::from_millis(200));
+    let hurried = |options: Options| options.stop_limit(Duration::from_millis(200));
     let (others, node, delegation) = delegated(hurried).await;
     let (partition, promised) = (delegation.partition(), delegation.valid_until().unwrap());
     node.shutdown().await;

@@ -11,8 +11,11 @@ use tokio::sync::watch;
 use crate::support::{LIMIT, Nodes};
 
 fn members(topology: &Topology) -> Vec<Vec<String>> {
-    let ids = |it| topology.members(it).map(|node| node.id.to_string());
-    topology.partitions().map(|it| ids(it).collect()).collect()
+    let ids = |partition| topology.members(partition).map(|node| node.id.to_string());
+    topology
+        .partitions()
+        .map(|partition| ids(partition).collect())
+        .collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -42,9 +45,9 @@ async fn a_join_costs_a_watcher_at_most_128_bytes_per_moved_partition() {
                 *bytes += 21 + event.kind.len() + event.id.unwrap().len() + event.data.len();
                 let next = match event.kind.as_str() {
                     "delta" => serde_json::from_str(&event.data)
-                        .map(|it: TopologyDelta| it.apply(topology)),
+                        .map(|delta: TopologyDelta| delta.apply(topology)),
                     _ => serde_json::from_str(&event.data)
-                        .map(|it: TopologyDocument| it.to_topology()),
+                        .map(|document: TopologyDocument| document.to_topology()),
                 };
                 *topology = next.unwrap().unwrap();
             });

@@ -168,7 +168,7 @@ async fn empty_nodes_do_not_take_over_a_cluster_with_data() {
     }
     let again = ClusterKit::start(intact.of(&etcd, "node-1")).await.unwrap();
     wait_until("it has its partitions", || is_settled(&again, 1)).await;
-    let member = |it: &ClusterKit| it.topology().nodes()[0].raft_id;
+    let member = |node: &ClusterKit| node.topology().nodes()[0].raft_id;
     assert_eq!(member(&again), member(&first));
     again.shutdown().await;
 }

@@ -96,7 +96,7 @@ async fn a_leader_that_reports_itself_down_transfers_leadership_and_has_no_token
         let topology = node.topology();
         topology
             .partitions()
-            .filter(|&it| node.ownership(it).is_ok())
+            .filter(|&partition| node.ownership(partition).is_ok())
             .count()
     };
     wait_until("it has tokens for its share", || owned(leader) == 4).await;

@@ -34,7 +34,12 @@ async fn after_a_failover_a_forwarded_request_gets_504_and_the_next_one_reaches_
     let owner = cluster.node(numbers[0]).locate(b"key").unwrap().primary;
     let is_owner = |number: &usize| *cluster.node(*number).node_id() == owner.id;
     let silent = numbers.into_iter().find(is_owner).unwrap();
-    let forwarder = cluster.node(numbers.into_iter().find(|it| !is_owner(it)).unwrap());
+    let forwarder = cluster.node(
+        numbers
+            .into_iter()
+            .find(|number| !is_owner(number))
+            .unwrap(),
+    );
 
     // The service of the owner takes requests and never responds.
     let (arrived, mut servers) = (Arc::new(Semaphore::new(0)), Vec::new());

@@ -38,7 +38,10 @@ async fn a_plain_node_serves_grpc_only_if_it_is_switched_on() {
     let first = next(&mut watch).await.unwrap().unwrap().update;
     assert_matches!(first, Some(Update::Topology(_)));
 
-    cluster.add("node-2", |it| it.partitions(8)).await.unwrap();
+    cluster
+        .add("node-2", |options| options.partitions(8))
+        .await
+        .unwrap();
     cluster.settled().await;
     loop {
         let nodes = match next(&mut watch).await.unwrap().unwrap().update {

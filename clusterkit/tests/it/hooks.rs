@@ -175,7 +175,7 @@ async fn events_are_not_replayed_from_the_log_at_every_restart() {
             let start = lines.iter().position(|line| line.starts_with("rejoin"));
             start.map(|start| {
                 let changes =
-                    |lines: &[String]| lines.iter().filter(|it| it.starts_with(name)).count();
+                    |lines: &[String]| lines.iter().filter(|line| line.starts_with(name)).count();
                 (changes(&lines[..start]), changes(&lines[start..]))
             })
         };

@@ -15,10 +15,11 @@ use crate::support::{LIMIT, Nodes};
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_seed_with_another_cluster_name_is_reported_with_both_names() {
     let mut cluster = Nodes::none();
-    let named = |name: &'static str| move |it: Options| it.partitions(4).cluster_name(name);
+    let named =
+        |name: &'static str| move |options: Options| options.partitions(4).cluster_name(name);
     cluster.add("a", named("prod\n")).await.unwrap();
     cluster.add("b", named("prod")).await.unwrap();
-    let other = |it| named("test")(it).join_timeout(Duration::from_secs(3));
+    let other = |options| named("test")(options).join_timeout(Duration::from_secs(3));
     let refused = describe(&cluster.add("c", other).await.unwrap_err());
     assert!(
         refused.contains("cluster_name is `test`, but node `"),
@@ -108,7 +109,10 @@ async fn requests_are_read_as_typed() {
 async fn may_stop_names_a_node_whose_id_has_a_comma() {
     let mut cluster = Nodes::none();
     for id in ["rack,1", "b"] {
-        cluster.add(id, |it| it.partitions(4)).await.unwrap();
+        cluster
+            .add(id, |options| options.partitions(4))
+            .await
+            .unwrap();
     }
     for (nodes, expected) in [
         ("rack%2C1", r#""nodes":["rack,1"]"#),
@@ -130,7 +134,7 @@ async fn nodes_listen_on_their_peer_addresses() {
     let mut cluster = Nodes::none();
     for id in ["a", "b"] {
         let peer = ReservedPort::any();
-        let options = |it: Options| it.partitions(4).peer_address(peer.address());
+        let options = |options: Options| options.partitions(4).peer_address(peer.address());
         cluster.add(id, options).await.unwrap();
     }
     cluster.settled().await;
@@ -173,7 +177,7 @@ async fn a_peer_address_may_belong_to_a_proxy() {
 async fn the_bearer_scheme_has_any_case() {
     let mut cluster = Nodes::none();
     cluster
-        .add("a", |it| it.partitions(4).secure())
+        .add("a", |options| options.partitions(4).secure())
         .await
         .unwrap();
     let token = std::fs::read_to_string(cluster.dir(0).join("operator")).unwrap();

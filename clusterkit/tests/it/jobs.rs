@@ -23,14 +23,14 @@ struct Running(Arc<Jobs>, (PartitionId, String));
 
 impl Drop for Running {
     fn drop(&mut self) {
-        self.0.running.lock().unwrap().retain(|it| *it != self.1);
+        self.0.running.lock().unwrap().retain(|job| *job != self.1);
     }
 }
 
 impl Jobs {
     fn begin(self: Arc<Self>, job: (PartitionId, String)) -> Running {
         let mut running = self.running.lock().unwrap();
-        let overlaps = running.iter().filter(|it| it.0 == job.0).count();
+        let overlaps = running.iter().filter(|other| other.0 == job.0).count();
         self.overlaps.fetch_add(overlaps, Ordering::SeqCst);
         running.push(job.clone());
         Running(Arc::clone(&self), job)
@@ -77,7 +77,7 @@ async fn jobs_follow_their_partitions_through_a_network_partition_and_a_stop() {
     wait_until("all jobs run", || follow(cluster.node(1))).await;
     let first = cluster.primary(b"report").await;
     let (id, other) = (cluster.node(first).node_id().to_string(), first % 3 + 1);
-    let has_jobs = |jobs: &Jobs| jobs.running.lock().unwrap().iter().any(|it| it.1 == id);
+    let has_jobs = |jobs: &Jobs| jobs.running.lock().unwrap().iter().any(|job| job.1 == id);
     let has_moved = |node: &ClusterKit| follow(node) && !has_jobs(&singleton) && !has_jobs(&each);
     cluster.partition_network(&[first]);
     wait_until("the majority runs all jobs", || {

@@ -80,7 +80,11 @@ fn noted(dir: &Path, run: usize) -> Vec<String> {
 
 /// Returns the first line noted in `run` that begins with `start`.
 async fn first(dir: &Path, run: usize, start: &str) -> String {
-    let found = || noted(dir, run).into_iter().find(|it| it.starts_with(start));
+    let found = || {
+        noted(dir, run)
+            .into_iter()
+            .find(|line| line.starts_with(start))
+    };
     wait_until(start, || found().is_some()).await;
     found().unwrap()
 }
@@ -116,7 +120,7 @@ async fn a_hook_interrupted_by_kill_9_is_delivered_again_and_in_order() {
     assert_eq!(first(dir, 3, &ended).await, ended, "the same stage");
     wait_until("node-2 holds everything", || is_settled(one, 2)).await;
     let lines = noted(dir, 3);
-    let of_0: Vec<&String> = lines.iter().filter(|it| it.contains(" 0 ")).collect();
+    let of_0: Vec<&String> = lines.iter().filter(|line| line.contains(" 0 ")).collect();
     assert!(of_0.contains(&&switched), "{lines:?}");
     let stage = |line: &String| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap();
     assert!(of_0.is_sorted_by_key(|line| stage(line)), "{lines:?}");

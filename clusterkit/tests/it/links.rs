@@ -63,7 +63,7 @@ async fn rule_03_a_node_that_only_the_leader_does_not_hear_is_not_marked_down() 
     let state = &leader.log_view().state;
     let fell = state
         .nodes()
-        .filter(|it| state.outages(it.raft_id).is_some());
+        .filter(|node| state.outages(node.raft_id).is_some());
     assert_eq!(fell.count(), 0);
     cluster.shutdown().await;
 }

@@ -65,8 +65,8 @@ async fn under_load<T>(
         loop {
             ticks.tick().await;
             for node in cluster.running() {
-                let own = all().filter(|it| node.topology().is_primary(*it));
-                own.for_each(|it| node.load().add(it, units(it)));
+                let own = all().filter(|partition| node.topology().is_primary(*partition));
+                own.for_each(|partition| node.load().add(partition, units(partition)));
             }
         }
     };
@@ -83,7 +83,7 @@ fn primary_of(node: &ClusterKit, partition: PartitionId) -> String {
 fn held_by(node: &ClusterKit, id: &str) -> usize {
     let topology = node.topology();
     all()
-        .filter(|it| topology.members(*it).any(|it| it.id == *id))
+        .filter(|partition| topology.members(*partition).any(|member| member.id == *id))
         .count()
 }
 
@@ -112,8 +112,8 @@ async fn guarded_work_is_counted_once_with_its_errors_and_beside_the_application
     let series = |name: &str| {
         let line = text
             .lines()
-            .find(|it| it.starts_with(&format!("clusterkit_{name}")));
-        line.and_then(|it| it.rsplit(' ').next())
+            .find(|line| line.starts_with(&format!("clusterkit_{name}")));
+        line.and_then(|line| line.rsplit(' ').next())
             .unwrap_or_else(|| panic!("{name}: {text}"))
     };
     let totals = [
@@ -124,9 +124,9 @@ async fn guarded_work_is_counted_once_with_its_errors_and_beside_the_application
     ];
     assert_eq!(totals.map(series), ["6", "1", "7", "900"]);
     assert_eq!(series(r#"app_orders_total{shop="a\"b"}"#), "2");
-    let is_slow = |it: &Value| it["traffic"]["p99_ms"].as_f64() > Some(18.0);
-    until(node, "/v1/load", |it| {
-        it["history"].as_array().unwrap().iter().any(is_slow)
+    let is_slow = |sample: &Value| sample["traffic"]["p99_ms"].as_f64() > Some(18.0);
+    until(node, "/v1/load", |load| {
+        load["history"].as_array().unwrap().iter().any(is_slow)
     })
     .await;
     cluster.shutdown().await;
@@ -136,8 +136,8 @@ async fn guarded_work_is_counted_once_with_its_errors_and_beside_the_application
 async fn a_hot_key_is_the_named_cause_and_has_a_name_only_where_that_is_allowed() {
     for has_names in [false, true] {
         let by_units = Balancing::from(BalanceMode::Off).by(LoadMeasure::Units);
-        let cluster = steady_cluster(3, move |it| {
-            quick(it).balance(by_units).hot_key_names(has_names)
+        let cluster = steady_cluster(3, move |options| {
+            quick(options).balance(by_units).hot_key_names(has_names)
         })
         .await;
         let key = b"<b>\x1b\xff";
@@ -147,7 +147,11 @@ async fn a_hot_key_is_the_named_cause_and_has_a_name_only_where_that_is_allowed(
             hot.load().add_key(key, 50);
             1
         };
-        let is_named = |it: &Value| it["text"].as_str().is_some_and(|it| it.contains("one key"));
+        let is_named = |document: &Value| {
+            document["text"]
+                .as_str()
+                .is_some_and(|text| text.contains("one key"))
+        };
         let (load, named) = under_load(&cluster, units, async {
             let load = until(other, "/v1/load", is_named).await;
             (load, until(other, "/v1/load/keys", is_named).await)
@@ -167,49 +171,55 @@ async fn a_hot_key_is_the_named_cause_and_has_a_name_only_where_that_is_allowed(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_hot_node_sheds_primaries_when_balancing_is_on_and_gets_the_same_back_after_a_restart() {
     let by_units = Balancing::from(BalanceMode::Off).by(LoadMeasure::Units);
-    let mut cluster = steady_cluster(3, move |it| quick(it).balance(by_units)).await;
+    let mut cluster = steady_cluster(3, move |options| quick(options).balance(by_units)).await;
     let node = cluster.node(2).clone();
     let hot: Vec<_> = all()
-        .filter(|it| primary_of(&node, *it) == "node-1")
+        .filter(|partition| primary_of(&node, *partition) == "node-1")
         .take(12)
         .collect();
     let on = |id: &str| {
         hot.iter()
-            .filter(|it| primary_of(&node, **it) == id)
+            .filter(|partition| primary_of(&node, **partition) == id)
             .count()
     };
-    under_load(&cluster, |it| hot.contains(&it).into(), async {
-        let plan = until(&node, "/v1/load/plan", |it| it["steps"][0].is_object()).await;
-        assert_eq!(
-            (&plan["waits"]["code"], &plan["bytes"]),
-            (&json!("off"), &json!(0))
-        );
-        node.admin().pause(Work::Balance, "").await.unwrap();
-        let set = send(
-            &node,
-            Method::Post,
-            "/v1/load/balancing",
-            r#"{"mode":" Primaries"}"#,
-        )
-        .await;
-        assert_eq!(set.0, 200, "{set:?}");
-        until(&node, "/v1/load", |it| {
-            it["text"].as_str().is_some_and(|it| it.contains("paused"))
-        })
-        .await;
-        assert_eq!(on("node-1"), 12);
-        node.admin().resume(Work::Balance).await.unwrap();
-        until(&node, "/v1/load", |_| {
-            ["node-1", "node-2", "node-3"].map(on) == [4; 3]
-        })
-        .await;
-    })
+    under_load(
+        &cluster,
+        |partition| hot.contains(&partition).into(),
+        async {
+            let plan = until(&node, "/v1/load/plan", |plan| plan["steps"][0].is_object()).await;
+            assert_eq!(
+                (&plan["waits"]["code"], &plan["bytes"]),
+                (&json!("off"), &json!(0))
+            );
+            node.admin().pause(Work::Balance, "").await.unwrap();
+            let set = send(
+                &node,
+                Method::Post,
+                "/v1/load/balancing",
+                r#"{"mode":" Primaries"}"#,
+            )
+            .await;
+            assert_eq!(set.0, 200, "{set:?}");
+            until(&node, "/v1/load", |load| {
+                load["text"]
+                    .as_str()
+                    .is_some_and(|text| text.contains("paused"))
+            })
+            .await;
+            assert_eq!(on("node-1"), 12);
+            node.admin().resume(Work::Balance).await.unwrap();
+            until(&node, "/v1/load", |_| {
+                ["node-1", "node-2", "node-3"].map(on) == [4; 3]
+            })
+            .await;
+        },
+    )
     .await;
-    until(&node, "/v1/load", |it| it["imbalance"] == 0.0).await;
+    until(&node, "/v1/load", |load| load["imbalance"] == 0.0).await;
     cluster.settled().await;
     let moved = hot
         .iter()
-        .find(|it| primary_of(&node, **it) != "node-1")
+        .find(|partition| primary_of(&node, **partition) != "node-1")
         .unwrap();
     let explained = send(
         &node,
@@ -229,11 +239,15 @@ async fn a_hot_node_sheds_primaries_when_balancing_is_on_and_gets_the_same_back_
         0
     );
 
-    let before: Vec<_> = all().map(|it| primary_of(&node, it)).collect();
+    let before: Vec<_> = all()
+        .map(|partition| primary_of(&node, partition))
+        .collect();
     cluster.stop(3).await;
     cluster.restart(3).await.unwrap();
     wait_until("the same primaries", || {
-        all().map(|it| primary_of(&node, it)).eq(before.clone())
+        all()
+            .map(|partition| primary_of(&node, partition))
+            .eq(before.clone())
     })
     .await;
     // The operator's choice outlasts the options of the nodes.
@@ -244,7 +258,7 @@ async fn a_hot_node_sheds_primaries_when_balancing_is_on_and_gets_the_same_back_
 
     node.admin().set_balancing(BalanceMode::Off).await.unwrap();
     wait_until("equal counts", || {
-        ["node-1", "node-2"].map(|it| primaries(&node, it)) == [16; 2]
+        ["node-1", "node-2"].map(|id| primaries(&node, id)) == [16; 2]
     })
     .await;
     cluster.shutdown().await;
@@ -253,30 +267,34 @@ async fn a_hot_node_sheds_primaries_when_balancing_is_on_and_gets_the_same_back_
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_replicas_a_node_stays_hot_until_swaps_are_allowed() {
     let by_units = Balancing::from(BalanceMode::Primaries).by(LoadMeasure::Units);
-    let cluster = steady_cluster(2, move |it| {
-        quick(it).replication_factor(1).balance(by_units)
+    let cluster = steady_cluster(2, move |options| {
+        quick(options).replication_factor(1).balance(by_units)
     })
     .await;
     let node = cluster.node(1);
     let hot: Vec<_> = all()
-        .filter(|it| primary_of(node, *it) == "node-1")
+        .filter(|partition| primary_of(node, *partition) == "node-1")
         .take(4)
         .collect();
-    under_load(&cluster, |it| hot.contains(&it).into(), async {
-        until(node, "/v1/load", |it| {
-            it["nodes"][0]["cause"]["code"] == "no_in_sync_replica"
-        })
-        .await;
-        let mut swapping = by_units;
-        swapping.mode = BalanceMode::All;
-        node.admin().set_balancing(swapping).await.unwrap();
-        let moved = || {
-            hot.iter()
-                .filter(|it| primary_of(node, **it) == "node-2")
-                .count()
-        };
-        until(node, "/v1/load", |_| moved() == 2).await;
-    })
+    under_load(
+        &cluster,
+        |partition| hot.contains(&partition).into(),
+        async {
+            until(node, "/v1/load", |load| {
+                load["nodes"][0]["cause"]["code"] == "no_in_sync_replica"
+            })
+            .await;
+            let mut swapping = by_units;
+            swapping.mode = BalanceMode::All;
+            node.admin().set_balancing(swapping).await.unwrap();
+            let moved = || {
+                hot.iter()
+                    .filter(|partition| primary_of(node, **partition) == "node-2")
+                    .count()
+            };
+            until(node, "/v1/load", |_| moved() == 2).await;
+        },
+    )
     .await;
     cluster.settled().await;
     assert_eq!(held_by(node, "node-1"), 24);
@@ -285,15 +303,17 @@ async fn without_replicas_a_node_stays_hot_until_swaps_are_allowed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_drain_fills_no_nearly_full_node_and_it_gets_its_share_when_it_has_room() {
-    let cluster = steady_cluster(4, |it| quick(it).replication_factor(2)).await;
+    let cluster = steady_cluster(4, |options| quick(options).replication_factor(2)).await;
     let (node, full) = (cluster.node(1), cluster.node(2));
-    let own = all().find(|it| full.topology().is_primary(*it)).unwrap();
+    let own = all()
+        .find(|partition| full.topology().is_primary(*partition))
+        .unwrap();
     full.load().set_size(own, 95);
     full.load().set_capacity(100);
-    let is_warned = |it: &Value| {
-        it["warnings"][0]
+    let is_warned = |status: &Value| {
+        status["warnings"][0]
             .as_str()
-            .is_some_and(|it| it.starts_with("nearly full: node-2"))
+            .is_some_and(|warning| warning.starts_with("nearly full: node-2"))
     };
     until(node, "/v1/status", is_warned).await;
     node.admin().drain(cluster.node(4).node_id()).await.unwrap();
@@ -308,19 +328,19 @@ async fn a_drain_fills_no_nearly_full_node_and_it_gets_its_share_when_it_has_roo
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_operator_moves_a_primary_and_a_replica_and_a_rebalance_leaves_them() {
-    let cluster = steady_cluster(3, |it| quick(it).replication_factor(2)).await;
+    let cluster = steady_cluster(3, |options| quick(options).replication_factor(2)).await;
     let node = cluster.node(3);
     let row = |partition| {
         Vec::from_iter(
             node.topology()
                 .members(PartitionId(partition))
-                .map(|it| it.id.to_string()),
+                .map(|member| member.id.to_string()),
         )
     };
     let outside = |partition| {
         ["node-1", "node-2", "node-3"]
             .into_iter()
-            .find(|it| !row(partition).contains(&(*it).to_owned()))
+            .find(|id| !row(partition).contains(&(*id).to_owned()))
             .unwrap()
     };
     let post =
@@ -377,7 +397,10 @@ async fn an_operator_moves_a_primary_and_a_replica_and_a_rebalance_leaves_them()
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unknown_mode_is_refused_and_few_partitions_get_a_warning() {
-    let cluster = steady_cluster(2, |it| quick(it).partitions(16).balance(BalanceMode::All)).await;
+    let cluster = steady_cluster(2, |options| {
+        quick(options).partitions(16).balance(BalanceMode::All)
+    })
+    .await;
     let node = cluster.node(1);
     let (status, problem) =
         send(node, Method::Post, "/v1/load/balancing", r#"{"mode":"on"}"#).await;

@@ -60,7 +60,9 @@ async fn until_total(cluster: &TestCluster, name: &str, sum: f64) -> String {
 async fn under_load(cluster: &TestCluster) -> String {
     let node = cluster.node(1);
     let mut all = (0..node.topology().partition_count()).map(PartitionId);
-    let own = all.find(|it| node.topology().is_primary(*it)).unwrap();
+    let own = all
+        .find(|partition| node.topology().is_primary(*partition))
+        .unwrap();
     node.load().set_size(own, 1);
     node.load().set_capacity(1_000);
     let sampled = async {

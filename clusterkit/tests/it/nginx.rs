@@ -19,7 +19,9 @@ async fn the_dashboard_and_event_streams_work_under_a_prefix() {
     node.wait_ready(LIMIT).await.unwrap();
     let (address, upstream) = (port.address(), node.address());
     let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
-    let temporary = temporary.map(|it| format!("{it}_temp_path {it};")).concat();
+    let temporary = temporary
+        .map(|kind| format!("{kind}_temp_path {kind};"))
+        .concat();
     let config = format!(
         "daemon off; master_process off; pid nginx.pid; events {{}}
          http {{ access_log off; {temporary}
@@ -40,10 +42,10 @@ async fn the_dashboard_and_event_streams_work_under_a_prefix() {
     assert_eq!(redirect.header("location"), Some("ui/?look"));
     let page = send(HttpRequest::get("/cluster/ui/")).await.into_body();
     let page = String::from_utf8(page.to_vec()).unwrap();
-    let links = [" href=\"", " src=\""].map(|it| page.split(it).skip(1));
+    let links = [" href=\"", " src=\""].map(|attribute| page.split(attribute).skip(1));
     let links = links.into_iter().flatten();
-    let links = links.filter_map(|it| it.split('"').next());
-    let links: Vec<_> = links.filter(|it| !it.starts_with("data:")).collect();
+    let links = links.filter_map(|rest| rest.split('"').next());
+    let links: Vec<_> = links.filter(|link| !link.starts_with("data:")).collect();
     assert_eq!(links.len(), 2, "{links:?}");
     for link in links {
         let file = link.strip_prefix("./").unwrap();

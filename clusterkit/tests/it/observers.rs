@@ -87,7 +87,7 @@ async fn rule_08_observers_own_partitions_receive_changes_and_restart_like_other
             let holds = |partition: &PartitionId| {
                 topology
                     .members(*partition)
-                    .any(|it| it.id == *last.node_id())
+                    .any(|member| member.id == *last.node_id())
             };
             let held: BTreeSet<PartitionId> = topology.partitions().filter(holds).collect();
             !held.is_empty() && held.is_subset(&told.lock().unwrap())
@@ -188,15 +188,21 @@ async fn rule_08_observers_replace_voters_that_die() {
     cluster.settled().await;
     until_observed(&cluster.nodes, 2).await;
     let leader: NodeId = cluster.nodes[0].cluster().leader.unwrap().id.clone();
-    let at = cluster.nodes.iter().position(|it| *it.node_id() == leader);
+    let at = cluster
+        .nodes
+        .iter()
+        .position(|node| *node.node_id() == leader);
     let dead = cluster.nodes.remove(at.unwrap());
     dead.shutdown().await;
     wait_until("the leader is down, and another one leads", || {
         cluster.nodes.iter().all(|node| {
             let topology = node.topology();
             let down = topology.node(leader.as_str());
-            let down = down.is_some_and(|it| it.status == NodeStatus::Down);
-            let led = node.cluster().leader.is_some_and(|it| it.id != leader);
+            let down = down.is_some_and(|member| member.status == NodeStatus::Down);
+            let led = node
+                .cluster()
+                .leader
+                .is_some_and(|new_leader| new_leader.id != leader);
             down && led
         })
     })
@@ -206,7 +212,11 @@ async fn rule_08_observers_replace_voters_that_die() {
     still.set_data("still", &b"writable"[..]).await.unwrap();
     // An observer that other nodes remove is told about it.
     let id = still.node_id().clone();
-    let other = cluster.nodes.iter().find(|it| *it.node_id() != id).unwrap();
+    let other = cluster
+        .nodes
+        .iter()
+        .find(|node| *node.node_id() != id)
+        .unwrap();
     other.admin().remove(&id, true).await.unwrap();
     wait_until("the node is not a member any more", || !still.is_ready()).await;
     cluster.stop().await;

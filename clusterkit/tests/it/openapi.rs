@@ -241,7 +241,7 @@ async fn answers_have_the_form_of_the_openapi_document() {
 
     for (path, item) in document["paths"].as_object().unwrap() {
         let methods = item.as_object().unwrap().keys();
-        for method in methods.filter(|it| *it != "parameters") {
+        for method in methods.filter(|key| *key != "parameters") {
             let is_tried = tried.contains(&(method.clone(), path.as_str()));
             assert!(is_tried, "this test does not try {method} {path}");
         }
@@ -257,7 +257,7 @@ fn check(document: &Value, response: &Value, answer: &Value) {
     let schema = jsonschema::validator_for(&schema).unwrap();
     let wrong: Vec<_> = schema
         .iter_errors(answer)
-        .map(|it| it.to_string())
+        .map(|error| error.to_string())
         .collect();
     assert!(wrong.is_empty(), "{wrong:?}: {answer}");
 }

@@ -54,7 +54,7 @@ async fn a_copy_that_does_not_end_is_shown_with_its_blockers_and_cancelled_over_
     let found = shown
         .operations
         .iter()
-        .find(|it| it.kind == OperationKind::Migration);
+        .find(|operation| operation.kind == OperationKind::Migration);
     let found = found.unwrap();
     let Blocker::CopyUnanswered {
         node, partition, ..
@@ -72,7 +72,11 @@ async fn a_copy_that_does_not_end_is_shown_with_its_blockers_and_cancelled_over_
     let cancel = HttpRequest::new(Method::Delete, format!("/v1/operations/{}", found.id));
     let answer = client.send(two.address(), cancel).await.unwrap();
     assert_eq!(answer.status(), 200);
-    assert!(migrations(two).iter().all(|it| it.id != found.id));
+    assert!(
+        migrations(two)
+            .iter()
+            .all(|operation| operation.id != found.id)
+    );
     let again = two.admin().cancel(&found.id).await.unwrap_err();
     assert_matches!(again, NodeError::UnknownOperation { .. }, "{again}");
 

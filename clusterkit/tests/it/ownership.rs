@@ -80,12 +80,15 @@ async fn rule_03_every_partition_gets_one_owner_and_another_one_only_after_its_l
 async fn a_guarded_write_counts_only_if_its_node_owned_the_partition_from_start_to_end() {
     let mut cluster = Nodes::form(3, 16).await;
     wait_until("the third node has a token", || {
-        owners(&cluster.nodes).iter().flatten().any(|it| it.0 == 2)
+        owners(&cluster.nodes)
+            .iter()
+            .flatten()
+            .any(|owner| owner.0 == 2)
     })
     .await;
     let others = &cluster.nodes[..2];
     let owned = owners(&cluster.nodes);
-    let mine = owned.iter().flatten().find(|it| it.0 == 2).unwrap().1;
+    let mine = owned.iter().flatten().find(|owner| owner.0 == 2).unwrap().1;
     let partition = mine.partition();
     assert_eq!(
         cluster.nodes[2]

@@ -87,22 +87,27 @@ struct Pair {
 impl Pair {
     async fn start(is_secured: bool) -> Self {
         let mut cluster = Nodes::none();
-        let steady = |it: Options| {
-            it.profile(Profile::Wan)
+        let steady = |options: Options| {
+            options
+                .profile(Profile::Wan)
                 .allow_origin("http://shop.example")
                 .partitions(4)
                 .handover_deadline(4 * LIMIT)
         };
-        let first = |it| {
+        let first = |options| {
             if is_secured {
-                steady(it).secure()
+                steady(options).secure()
             } else {
-                steady(it)
+                steady(options)
             }
         };
         cluster.add("node-1", first).await.unwrap();
         let token = is_secured.then(|| cluster.nodes[0].join_token().unwrap());
-        let second = |it| token.iter().fold(steady(it), |it, token| it.token(token));
+        let second = |options| {
+            token
+                .iter()
+                .fold(steady(options), |options, token| options.token(token))
+        };
         cluster.add("node-2", second).await.unwrap();
         cluster.settled().await;
         let owner = &cluster.nodes[0];
@@ -243,7 +248,7 @@ async fn echo(mut head: Parts, body: Body) -> Response {
     let mut headers = HeaderMap::new();
     for name in ["forwarded", "x-hop", "keep-alive"] {
         let values = head.headers.get_all(name).iter();
-        let values: Vec<_> = values.map(|it| it.to_str().unwrap()).collect();
+        let values: Vec<_> = values.map(|value| value.to_str().unwrap()).collect();
         let seen = format!("seen-{name}").parse::<HeaderName>();
         headers.insert(seen.unwrap(), values.join(", ").parse().unwrap());
         head.headers.remove(name);
@@ -479,7 +484,10 @@ async fn streams_and_upgrades_are_forwarded_with_back_pressure() {
     // The call's key is one of the other node, as with an outdated topology.
     let other = &pair.cluster.nodes[1];
     let is_its = |key: &String| other.topology().is_primary(other.partition(key.as_bytes()));
-    let key = (0..).map(|it: u32| it.to_string()).find(is_its).unwrap();
+    let key = (0..)
+        .map(|number: u32| number.to_string())
+        .find(is_its)
+        .unwrap();
     let (client, http) = (
         other.client().connect().await.unwrap(),
         HttpClient::default(),
@@ -573,7 +581,7 @@ async fn the_handler_and_the_client_see_the_same_on_every_node() {
                 let differs = |line: &&str| line.starts_with("date:") || line.starts_with("seen-");
                 let mut lines: Vec<_> = head
                     .lines()
-                    .filter(|it| !differs(it))
+                    .filter(|line| !differs(line))
                     .map(String::from)
                     .collect();
                 lines.sort();
@@ -678,7 +686,7 @@ async fn an_upgraded_connection_keeps_its_slot_until_the_server_stops() {
     let refused = HttpClient::default()
         .send(&address, HttpRequest::get("/"))
         .await;
-    assert!(refused.ok().is_none_or(|it| it.status() == 503));
+    assert!(refused.ok().is_none_or(|response| response.status() == 503));
     assert!(server.shutdown(LIMIT).await, "the limit was not needed");
     assert_eq!(socket.rest().await, "");
 }
@@ -696,7 +704,7 @@ async fn a_forwarded_request_does_not_get_the_rights_of_the_forwarding_node() {
     let other = cluster
         .nodes
         .iter()
-        .find(|it| !it.topology().is_primary(partition));
+        .find(|node| !node.topology().is_primary(partition));
     let other = other.unwrap();
     // The layer also wraps the router's fallback, so it forwards every path.
     let app = Router::new().layer(OwnerLayer::by_segment(other, 1));

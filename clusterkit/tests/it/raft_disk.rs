@@ -64,9 +64,9 @@ async fn a_leader_whose_disk_hangs_gives_up_its_roles_until_the_disk_recovers() 
             let others = cluster
                 .nodes
                 .iter()
-                .filter(|it| it.node_id() != stalled.node_id());
+                .filter(|node| node.node_id() != stalled.node_id());
             let is_owned = |at| others.clone().any(|node| node.ownership(at).is_ok());
-            told.is_some_and(|it| it.reason.contains(reason))
+            told.is_some_and(|report| report.reason.contains(reason))
                 && view.topology.partitions().all(is_owned)
                 && view.leadership.leader.is_some_and(|leader| leader != id)
                 && !leads(stalled)
@@ -116,7 +116,7 @@ async fn restart(cluster: &Nodes, at: usize, options: fn(Options) -> Options) ->
 async fn a_follower_restored_from_a_volume_snapshot_rejoins_as_a_new_member() {
     let mut cluster = Nodes::steady(3, 8).await;
     until_three_voters(&cluster).await;
-    let at = cluster.nodes.iter().position(|it| !leads(it)).unwrap();
+    let at = cluster.nodes.iter().position(|node| !leads(node)).unwrap();
     let (follower, other) = (
         cluster.nodes[at].clone(),
         cluster.nodes[(at + 1) % 3].clone(),
@@ -128,7 +128,7 @@ async fn a_follower_restored_from_a_volume_snapshot_rejoins_as_a_new_member() {
     wait_until("the files are at rest", || {
         let earlier = std::mem::replace(
             &mut snapshot,
-            files.each_ref().map(|it| fs::read(it).unwrap()),
+            files.each_ref().map(|file| fs::read(file).unwrap()),
         );
         earlier == snapshot
     })
@@ -139,8 +139,8 @@ async fn a_follower_restored_from_a_volume_snapshot_rejoins_as_a_new_member() {
         fs::write(file, content).unwrap();
     }
 
-    cluster.nodes[at] = restart(&cluster, at, |it| {
-        it.profile(clusterkit::options::Profile::Wan)
+    cluster.nodes[at] = restart(&cluster, at, |options| {
+        options.profile(clusterkit::options::Profile::Wan)
     })
     .await;
     cluster.settled().await;
@@ -159,16 +159,21 @@ async fn nodes_restored_from_rolling_backups_name_the_command_that_recovers_them
         written.await.unwrap();
         cluster.nodes[at].shutdown().await;
         backups.push(back_up(cluster.dir(at)));
-        cluster.nodes[at] = restart(&cluster, at, |it| it).await;
+        cluster.nodes[at] = restart(&cluster, at, |options| options).await;
         cluster.settled().await;
     }
-    let members = |node: &ClusterKit| node.nodes().iter().map(|it| it.raft_id).collect::<Vec<_>>();
+    let members = |node: &ClusterKit| {
+        node.nodes()
+            .iter()
+            .map(|member| member.raft_id)
+            .collect::<Vec<_>>()
+    };
     let before = members(&cluster.nodes[0]);
     cluster.stop().await;
     backups.iter().for_each(|restore| restore());
 
-    let newest = restart(&cluster, 2, |it| it).await;
-    let older = join_all([0, 1].map(|at| restart(&cluster, at, |it| it)));
+    let newest = restart(&cluster, 2, |options| options).await;
+    let older = join_all([0, 1].map(|at| restart(&cluster, at, |options| options)));
     let operator = async {
         let http = HttpClient::default();
         let command = format!("`clusterkit recover --connect {}`", newest.address());
@@ -187,7 +192,7 @@ async fn nodes_restored_from_rolling_backups_name_the_command_that_recovers_them
         let ordered = http.send(newest.address(), order).await.unwrap();
         assert_eq!(ordered.status(), 200, "{:?}", ordered.body());
         newest.run_until_signal().await.unwrap_err();
-        restart(&cluster, 2, |it| it).await
+        restart(&cluster, 2, |options| options).await
     };
     let recovering = tokio::time::timeout(2 * LIMIT, async { tokio::join!(older, operator) });
     let (mut nodes, newest) = Box::pin(recovering).await.unwrap();

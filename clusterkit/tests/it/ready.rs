@@ -67,7 +67,7 @@ async fn rule_20_a_partition_without_a_primary_does_not_make_other_nodes_unready
             let topology = node.topology();
             let lost = topology
                 .partitions()
-                .filter(|&it| topology.primary(it).is_none());
+                .filter(|&partition| topology.primary(partition).is_none());
             lost.count() == 3
         };
         living.iter().all(lost)

@@ -16,7 +16,7 @@ async fn rule_10_may_stop_says_what_would_be_lost() {
     let ids: Vec<_> = cluster
         .nodes
         .iter()
-        .map(|it| it.node_id().clone())
+        .map(|node| node.node_id().clone())
         .collect();
     for node in &cluster.nodes {
         assert!(node.admin().may_stop(&ids[1..2]).await.unwrap().is_yes());
@@ -54,7 +54,7 @@ async fn rule_10_roles_move_away_before_a_restart_and_return_after_it() {
                 let mut led = cluster
                     .nodes
                     .iter()
-                    .map(|it| primaries(seen_by, it.node_id().as_str()));
+                    .map(|node| primaries(seen_by, node.node_id().as_str()));
                 led.all(|led| led == share)
             })
         },
@@ -89,7 +89,10 @@ async fn rule_10_roles_move_away_before_a_restart_and_return_after_it() {
         .unwrap();
     assert_eq!(primaries(&cluster.nodes[1], two.as_str()), 0);
     let shown = cluster.nodes[1].admin().operations();
-    let shown = shown.iter().find(|it| it.id == "restart-node-2").unwrap();
+    let shown = shown
+        .iter()
+        .find(|operation| operation.id == "restart-node-2")
+        .unwrap();
     assert_eq!((shown.progress.done, shown.cancellable), (4, true));
     let stopped = cluster.nodes.remove(1);
     let address = stopped.address().to_owned();

@@ -122,7 +122,9 @@ async fn after_a_theft_only_new_tokens_count_also_if_a_node_without_the_key_is_a
     let file = cluster.dir(0).join("join-token");
     wait_until("its file is gone", || !file.exists()).await;
     let short = |options: Options| options.partitions(8).join_timeout(Duration::from_secs(2));
-    let refused = cluster.add("node-4", |it| short(it).token(&join)).await;
+    let refused = cluster
+        .add("node-4", |options| short(options).token(&join))
+        .await;
     assert!(refused.is_err());
 
     let made = cluster.nodes[observer]

@@ -66,7 +66,9 @@ async fn nodes_join_with_one_token_and_no_other_node_gets_in() {
     // A node with another token does not get in, and one without a token does not reach the cluster.
     let other = Token::generate(Grant::Join).unwrap();
     let short = |options: Options| options.join_timeout(Duration::from_secs(2));
-    let refused = cluster.add("node-4", |it| short(it).token(&other)).await;
+    let refused = cluster
+        .add("node-4", |options| short(options).token(&other))
+        .await;
     let Err(StartError::Join(JoinError::Timeout { attempts, .. })) = refused else {
         panic!("{refused:?}");
     };
@@ -88,7 +90,9 @@ async fn nodes_join_with_one_token_and_no_other_node_gets_in() {
     // A revoked token admits no further node.
     let name = format!("join-{}", &token.id().to_string()[..8]);
     cluster.nodes[0].admin().revoke_token(&name).await.unwrap();
-    let refused = cluster.add("node-6", |it| short(it).token(&token)).await;
+    let refused = cluster
+        .add("node-6", |options| short(options).token(&token))
+        .await;
     assert!(refused.is_err(), "{refused:?}");
     cluster.stop().await;
 }
@@ -110,7 +114,10 @@ async fn a_client_may_do_what_its_token_says() {
     let ask = async |token: &Token, request: HttpRequest| {
         let http = secured_http(&token.to_string()).unwrap();
         let answer = http.send(&address, request).await.unwrap();
-        (answer.status(), answer.problem().map(|it| it.message))
+        (
+            answer.status(),
+            answer.problem().map(|problem| problem.message),
+        )
     };
     let rebalance = || HttpRequest::post("/v1/rebalance?dry_run=true");
     let refused = "the request needs `operate`; this token has `read`".to_owned();
@@ -159,7 +166,9 @@ async fn events_name_the_token_of_the_operator_and_not_what_a_caller_says() {
     let events = http.send(node.address(), HttpRequest::get("/v1/events?last=3"));
     let events: EventsDocument = events.await.unwrap().json(node.address()).unwrap();
     let told = events.events.iter();
-    let told: Vec<_> = told.map(|it| (&*it.text, it.by.as_deref())).collect();
+    let told: Vec<_> = told
+        .map(|event| (&*event.text, event.by.as_deref()))
+        .collect();
     assert_eq!(
         told,
         [
@@ -180,7 +189,7 @@ async fn a_removed_node_is_refused_at_once() {
     let id = third.node_id().clone();
     first.admin().remove(&id, true).await.unwrap();
     tokio::time::timeout(LIMIT, third.left()).await.unwrap();
-    let gone = || [first, second].iter().all(|it| it.nodes().len() == 2);
+    let gone = || [first, second].iter().all(|node| node.nodes().len() == 2);
     wait_until("the others know it", gone).await;
     cluster.stop().await;
 }
@@ -282,7 +291,7 @@ async fn a_stranger_cannot_pose_as_a_member_with_a_certificate_of_its_own() {
                 let path = format!("/peer/v1/{kind}");
                 let request = HttpRequest::post(path).header("x-clusterkit-wire", "1");
                 let answer = http.send(node.address(), request).await.unwrap();
-                let text = answer.problem().map(|it| it.message);
+                let text = answer.problem().map(|problem| problem.message);
                 assert_eq!(answer.status(), 401, "{kind} of {member}: {text:?}");
             }
         }
@@ -306,7 +315,7 @@ async fn a_node_believes_nothing_that_the_holder_of_a_token_says_about_a_member(
     };
     let mut forged = ask(Vec::new()).await;
     let known = forged.knows.iter();
-    let known = known.clone().find(|it| it.node.as_str() == "node-2");
+    let known = known.clone().find(|peer| peer.node.as_str() == "node-2");
     let known = known.unwrap().clone();
     forged.from = known.clone();
     forged.from.incarnation = known.incarnation.next(7);
@@ -381,7 +390,7 @@ async fn a_node_without_the_right_token_forms_no_second_cluster() {
             .join_timeout(Duration::from_secs(5));
         late = token
             .iter()
-            .fold(late, |it, token| it.token(token.to_string()));
+            .fold(late, |options, token| options.token(token.to_string()));
         let refused = ClusterKit::start(late).await.unwrap_err().to_string();
         assert!(refused.contains(&seed), "{refused}");
     }
@@ -396,7 +405,7 @@ async fn a_member_that_returns_with_a_token_of_another_cluster_does_not_bring_it
     let again = options("node-1", cluster.dir(0)).token(other.to_string());
     let again = ClusterKit::start(again).await.unwrap();
     again.wait_ready(LIMIT).await.unwrap();
-    assert_ne!(again.join_token().map(|it| it.id()), Some(other.id()));
+    assert_ne!(again.join_token().map(|token| token.id()), Some(other.id()));
     cluster.nodes.push(again);
     let seed = cluster.nodes[0].address().to_owned();
     let dir = tempfile::tempdir().unwrap();

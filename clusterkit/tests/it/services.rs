@@ -18,7 +18,7 @@ async fn told(node: &ClusterKit, id: &str) -> Vec<String> {
     wait_until("the node is known", || node.topology().node(id).is_some()).await;
     let topology = node.topology();
     let known = topology.node(id).unwrap();
-    let services = known.services.keys().filter_map(|it| known.service(it));
+    let services = known.services.keys().filter_map(|name| known.service(name));
     services.map(str::to_owned).collect()
 }
 

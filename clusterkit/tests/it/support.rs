@@ -173,7 +173,9 @@ pub(crate) fn free_port() -> u16 {
 
 pub(crate) fn primaries(node: &ClusterKit, of: &str) -> usize {
     let topology = node.topology();
-    let primaries = topology.partitions().filter_map(|it| topology.primary(it));
+    let primaries = topology
+        .partitions()
+        .filter_map(|partition| topology.primary(partition));
     primaries.filter(|primary| primary.id == *of).count()
 }
 

@@ -45,7 +45,7 @@ async fn a_lease_expires_when_the_wall_clock_jumps_past_it_and_the_next_one_is_v
         let later = before + Duration::from_secs(1);
         wait_until("the lease is renewed after a step back", || {
             node.ownership(partition)
-                .is_ok_and(|it| it.valid_until() > later)
+                .is_ok_and(|token| token.valid_until() > later)
         })
         .await;
     }

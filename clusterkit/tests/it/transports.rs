@@ -45,7 +45,7 @@ impl Network for Tap {
             // The connection preface, or the ALPN list in a TLS ClientHello.
             let alpn = b"\x02h2\x08http/1.1";
             let is_http2 = bytes.starts_with(b"PRI * HTTP/2")
-                || bytes.windows(alpn.len()).any(|it| it == alpn);
+                || bytes.windows(alpn.len()).any(|window| window == alpn);
             let count = if is_http2 { tap.http2 } else { tap.http1 };
             count.fetch_add(1, Ordering::SeqCst);
         });
@@ -96,7 +96,7 @@ async fn exercise(cluster: &TestCluster, round: &str) {
         node.set_data(&key, &b"written"[..]).await.unwrap();
         for other in cluster
             .running()
-            .filter(|it| it.node_id() != node.node_id())
+            .filter(|candidate| candidate.node_id() != node.node_id())
         {
             other.read_barrier().await.unwrap();
             assert!(
@@ -105,7 +105,10 @@ async fn exercise(cluster: &TestCluster, round: &str) {
                 other.node_id()
             );
             let topology = node.topology();
-            let member = topology.nodes().iter().find(|it| it.id == *other.node_id());
+            let member = topology
+                .nodes()
+                .iter()
+                .find(|candidate| candidate.id == *other.node_id());
             let message = Bytes::from(key.clone());
             let response = node.ask(member.unwrap().raft_id, "echo", message, LIMIT);
             assert_eq!(response.await.unwrap(), key);

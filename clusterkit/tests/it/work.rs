@@ -181,7 +181,7 @@ async fn planned_changes_interrupt_no_job_and_no_two_jobs_of_a_partition_overlap
             partitions.any(|at| {
                 topology
                     .primary(at)
-                    .is_some_and(|it| it.id == *node.node_id())
+                    .is_some_and(|primary| primary.id == *node.node_id())
             })
         };
         first.admin().handover(node.node_id(), true).await.unwrap();

@@ -324,7 +324,7 @@ mod tests {
             let echo = |line| (&stream).write_all(format!("{line}\n").as_bytes());
             lines.map(echo).map_while(Result::ok).count()
         });
-        let requests = requests.iter().map(|it| it.as_bytes().to_vec());
+        let requests = requests.iter().map(|request| request.as_bytes().to_vec());
         let protocol = Protocol::Resp("ok\n".into());
         let load = Load::on(address, protocol, requests, 1, Vec::new());
         (run(&load), server.join().unwrap())

@@ -30,7 +30,9 @@ impl Machine {
     pub(crate) fn describe() -> anyhow::Result<Self> {
         let read = |path| std::fs::read_to_string(path).unwrap_or_default();
         let processors = read("/proc/cpuinfo");
-        let model = processors.lines().find(|it| it.starts_with("model name"));
+        let model = processors
+            .lines()
+            .find(|line| line.starts_with("model name"));
         let model = model.and_then(|line| line.split_once(": "));
         Ok(Self {
             cores: std::thread::available_parallelism()?.get(),
@@ -38,7 +40,7 @@ impl Machine {
             kernel: read("/proc/sys/kernel/osrelease").trim().to_owned(),
             fsync_ms: fsync_ms()?,
             etcd: version(Path::new("etcd")),
-            valkey: Valkey::program().ok().and_then(|it| version(&it)),
+            valkey: Valkey::program().ok().and_then(|program| version(&program)),
             load: load(),
         })
     }

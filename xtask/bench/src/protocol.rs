@@ -77,7 +77,7 @@ impl Session {
         let output = &mut self.output;
         if let Protocol::HttpWithIds(next) = protocol {
             let (line, rest) =
-                request.split_at(request.iter().take_while(|it| **it != b'\r').count());
+                request.split_at(request.iter().take_while(|byte| **byte != b'\r').count());
             output.extend_from_slice(line);
             let id = next.fetch_add(1, Ordering::Relaxed);
             write!(output, "\r\nidempotency-key: {id:032}").expect("invariant: a vector has room");

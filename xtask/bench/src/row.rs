@@ -317,6 +317,6 @@ mod tests {
         for result in [Ok(1.0), Err(failure.clone()), Ok(3.0)] {
             rounds.run(async { result }).await;
         }
-        assert_eq!(rounds.median(|it| *it), Err(failure));
+        assert_eq!(rounds.median(|figure| *figure), Err(failure));
     }
 }

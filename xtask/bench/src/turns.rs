@@ -106,7 +106,7 @@ impl Turns {
         let rates = self
             .run(what, workloads)
             .await
-            .map(|it| it.values(|it| it.per_second));
+            .map(|rounds| rounds.values(|sample| sample.per_second));
         rates
             .each_ref()
             .map(|own| Ok(median(&ratios(own.as_ref()?, rates[0].as_ref()?))))

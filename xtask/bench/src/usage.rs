@@ -54,7 +54,7 @@ pub(crate) fn resident_memory(pid: u32) -> anyhow::Result<u64> {
 
 fn memory(pid: u32, field: &str) -> anyhow::Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let line = status.lines().find_map(|it| it.strip_prefix(field));
+    let line = status.lines().find_map(|line| line.strip_prefix(field));
     let line = line.context("the kernel does not say how much memory a process uses")?;
     let kibibytes: u64 = line.trim().trim_end_matches(" kB").parse()?;
     Ok(kibibytes << 10)
@@ -66,7 +66,7 @@ pub(crate) struct Traffic(BTreeMap<(String, String), u64>);
 impl Traffic {
     /// Reads the counters with `ss`.
     pub(crate) fn of(pids: &[u32]) -> anyhow::Result<Self> {
-        let ss = installed("ss", "iproute2").map_err(|it| Skipped(it.to_string()))?;
+        let ss = installed("ss", "iproute2").map_err(|error| Skipped(error.to_string()))?;
         let output = Command::new(ss).arg("-tinpHO").output()?;
         ensure!(output.status.success(), "ss exited with {}", output.status);
         let traffic = Self::parse(&String::from_utf8_lossy(&output.stdout), pids);

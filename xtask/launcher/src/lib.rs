@@ -127,7 +127,10 @@ mod tests {
             .map(|(name, _)| name.to_owned())
             .collect();
         for name in ["CARGO_PKG_NAME", "CARGO_MANIFEST_DIR"] {
-            assert!(removed.iter().any(|it| it == name), "{name}: {removed:?}");
+            assert!(
+                removed.iter().any(|variable| variable == name),
+                "{name}: {removed:?}"
+            );
         }
     }
 }

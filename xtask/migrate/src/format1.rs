@@ -174,8 +174,8 @@ impl RaftLog {
             identity.first() != Some(&RECORD),
             "it has format {RECORD} and needs no conversion"
         );
-        let vote = value(META, "vote")?.map(|it| decode_frame::<Vote>("vote", &it));
-        let snapshot = value(SNAPSHOT, SNAPSHOT_KEY)?.map(|it| decode_frame("snapshot", &it));
+        let vote = value(META, "vote")?.map(|bytes| decode_frame::<Vote>("vote", &bytes));
+        let snapshot = value(SNAPSHOT, SNAPSHOT_KEY)?.map(|bytes| decode_frame("snapshot", &bytes));
         let mut entries = Vec::new();
         for item in transaction.open_table(LOG)?.iter()? {
             let (index, sealed) = item?;
@@ -193,7 +193,7 @@ impl RaftLog {
     /// Returns term and index of the last entry, by which Raft compares logs.
     pub(crate) fn last(&self) -> Option<(u64, u64)> {
         let key = |id: LogIdV1| (id.term, id.index);
-        let snapshot = self.snapshot.as_ref().and_then(|it| it.head.last);
+        let snapshot = self.snapshot.as_ref().and_then(|snapshot| snapshot.head.last);
         let entry = self.entries.last().map(|entry| entry.id);
         snapshot.map(key).max(entry.map(key))
     }

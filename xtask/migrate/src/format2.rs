@@ -82,7 +82,7 @@ pub(crate) fn write_raft(
         cluster: cluster.id,
         raft_id,
         settled: true,
-        members: members.map(|it| Addresses::default().peer(it)).collect(),
+        members: members.map(|member| Addresses::default().peer(member)).collect(),
     };
     let member = Member {
         cluster: cluster.id,

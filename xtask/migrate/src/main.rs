@@ -146,7 +146,7 @@ fn write(cluster: &Cluster, result: &Path) -> anyhow::Result<usize> {
         keys += records.len();
         let snapshot = format2::partition_snapshot(id, version, &records)?;
         for (node, wal) in &mut wals {
-            if partition.is_member(*node) || partition.joining().iter().any(|it| it.node == *node) {
+            if partition.is_member(*node) || partition.joining().iter().any(|joiner| joiner.node == *node) {
                 wal.append(&snapshot)?;
             }
         }

@@ -141,9 +141,9 @@ fn every_node_gets_the_placement_and_epochs_of_the_longest_log() {
     assert_eq!(json!(state.cluster()), old["cluster"]);
     assert_eq!(json!(state.epoch()), old["epoch"]);
     let nodes = state.nodes();
-    let nodes = nodes.map(|it| json!({"id": it.id, "raft_id": it.raft_id, "status": it.status}));
+    let nodes = nodes.map(|node| json!({"id": node.id, "raft_id": node.raft_id, "status": node.status}));
     assert_eq!(Value::from_iter(nodes), old["nodes"]);
-    let position = |id: RaftId| state.nodes().position(|it| it.raft_id == id).unwrap();
+    let position = |id: RaftId| state.nodes().position(|node| node.raft_id == id).unwrap();
     assert_eq!(state.partitions().len(), 16);
     for (id, partition) in state.partitions().iter().enumerate() {
         assert_eq!(json!(partition.primary.map(position)), old["primaries"][id]);
@@ -153,9 +153,9 @@ fn every_node_gets_the_placement_and_epochs_of_the_longest_log() {
         let behind: Vec<_> = partition
             .behind
             .iter()
-            .map(|it| position(it.node))
+            .map(|replica| position(replica.node))
             .collect();
-        let behind = Some(behind).filter(|it| !it.is_empty());
+        let behind = Some(behind).filter(|positions| !positions.is_empty());
         assert_eq!(json!(behind), old["behind"][id.to_string()]);
     }
     assert_eq!(state.config().hash.name(), "md5");
@@ -237,7 +237,7 @@ fn the_directories_of_nodes_that_have_left_are_skipped() {
     dir.has_records_of("left", [1, 3]);
     // node-1 had begun to leave, too.
     let state = dir.state("node-1");
-    let nodes = state.nodes().map(|it| json!([it.id, it.status, it.drain]));
+    let nodes = state.nodes().map(|node| json!([node.id, node.status, node.drain]));
     let expected = json!([["node-1", "active", "no"], ["node-3", "active", "no"]]);
     assert_eq!(Value::from_iter(nodes), expected);
 }

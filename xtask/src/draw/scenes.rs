@@ -220,7 +220,7 @@ fn flow(input: &PlacementInput, placement: &Placement) -> anyhow::Result<String>
     let prices = placement
         .certificate
         .iter()
-        .flat_map(|it| &it.replica_prices);
+        .flat_map(|certificate| &certificate.replica_prices);
     let prices: Vec<i32> = prices.copied().collect();
     let shown: Vec<usize> = (0..placement.rows.len())
         .filter(|&row| {

@@ -154,7 +154,7 @@ impl Browser {
 
     /// Presses one key after the other, wherever the focus is.
     pub async fn press(&self, keys: &str) -> anyhow::Result<()> {
-        let stroke = |key| ["keyDown", "keyUp"].map(|it| json!({"type": it, "value": key}));
+        let stroke = |key| ["keyDown", "keyUp"].map(|kind| json!({"type": kind, "value": key}));
         let strokes: Vec<Value> = keys.chars().flat_map(stroke).collect();
         let actions = json!({"actions": [{"type": "key", "id": "keyboard", "actions": strokes}]});
         self.session_call(Method::Post, "/actions", &actions)

@@ -157,7 +157,10 @@ pub(super) fn run(command: &mut Command) -> anyhow::Result<String> {
         String::from_utf8_lossy(&stderr),
     );
     // Without the environment, which contains the token.
-    let args: Vec<_> = command.get_args().map(|it| it.to_string_lossy()).collect();
+    let args: Vec<_> = command
+        .get_args()
+        .map(|arg| arg.to_string_lossy())
+        .collect();
     let args = args.join(" ");
     ensure!(
         status.success(),
@@ -213,7 +216,7 @@ mod tests {
     fn the_compose_files_share_no_volume() {
         let volumes = |file: &'static str| -> BTreeSet<&str> {
             let mounts = file.split("volumes: [\"").skip(1);
-            mounts.filter_map(|it| it.split(':').next()).collect()
+            mounts.filter_map(|mount| mount.split(':').next()).collect()
         };
         let raft = volumes(include_str!("../../../deploy/compose.yml"));
         let etcd = volumes(include_str!("../../../deploy/compose.etcd.yml"));

@@ -87,7 +87,9 @@ impl Etcd {
 
     /// Returns the process ids of the running members.
     pub fn pids(&self) -> Vec<u32> {
-        (0..self.0.size()).filter_map(|it| self.0.pid(it)).collect()
+        (0..self.0.size())
+            .filter_map(|member| self.0.pid(member))
+            .collect()
     }
 
     /// Copies the logs of the members to `directory`.
@@ -108,7 +110,10 @@ impl Etcd {
 
     /// Kills the member with this client address with SIGKILL.
     pub fn kill(&mut self, address: &str) -> anyhow::Result<()> {
-        let member = self.addresses().iter().position(|it| it == address);
+        let member = self
+            .addresses()
+            .iter()
+            .position(|candidate| candidate == address);
         self.0
             .kill(member.with_context(|| format!("etcd has no member at {address}"))?);
         Ok(())

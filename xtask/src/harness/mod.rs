@@ -425,7 +425,7 @@ impl Cluster {
 
     /// Sets variables for the next start of every node.
     pub fn set_for_all(&mut self, options: &[(&'static str, &str)]) -> anyhow::Result<()> {
-        for id in Vec::from_iter(self.members().map(|it| it.id.clone())) {
+        for id in Vec::from_iter(self.members().map(|member| member.id.clone())) {
             for &(name, value) in options {
                 self.set_option(&id, name, value)?;
             }
@@ -505,7 +505,9 @@ impl Cluster {
             self.stopped_member(id, "its address cannot change")?;
         }
         let members = self.members.values();
-        let mut ports: Vec<(u16, u16)> = members.map(|it| (it.http_port, it.kv_port)).collect();
+        let mut ports: Vec<(u16, u16)> = members
+            .map(|member| (member.http_port, member.kv_port))
+            .collect();
         ports.rotate_left(1);
         for (member, ports) in self.members.values_mut().zip(ports) {
             (member.http_port, member.kv_port) = ports;

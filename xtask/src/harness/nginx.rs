@@ -49,7 +49,9 @@ impl Nginx {
         let mut ports = Ports::default();
         let address = format!("127.0.0.1:{}", ports.reserve()?);
         let kinds = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
-        let temporary = kinds.map(|it| format!("{it}_temp_path {it};")).join(" ");
+        let temporary = kinds
+            .map(|kind| format!("{kind}_temp_path {kind};"))
+            .join(" ");
         let config = format!(
             "daemon off; master_process off; pid pid; error_log stderr; events {{}}\n\
              http {{ access_log off; keepalive_requests 100000000; {temporary} {upstream}\n\

@@ -284,7 +284,7 @@ impl Cluster {
         };
         let known: BTreeSet<String> = views
             .values()
-            .flat_map(|it| it.nodes.keys().cloned())
+            .flat_map(|view| view.nodes.keys().cloned())
             .collect();
         for node in known {
             let (_, document) = self.get_json(&asked, &format!("/v1/nodes/{node}")).await?;

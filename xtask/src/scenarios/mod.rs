@@ -83,7 +83,9 @@ pub(crate) fn run(args: &ClusterTestArgs) -> anyhow::Result<()> {
         args.scenarios.clone()
     };
     let skipped_for = |scenario: &Scenario| scenario.skipped_on(args.node_args.control_plane);
-    let is_applicable = scenarios.iter().any(|it| skipped_for(it).is_none());
+    let is_applicable = scenarios
+        .iter()
+        .any(|scenario| skipped_for(scenario).is_none());
     let chosen = scenarios.len();
     scenarios.retain(|scenario| {
         let reason = skipped_for(scenario).map(str::to_owned);
@@ -101,7 +103,7 @@ pub(crate) fn run(args: &ClusterTestArgs) -> anyhow::Result<()> {
     if args.pictures
         && ![Scenario::Dashboard, Scenario::DashboardLoad]
             .iter()
-            .all(|it| scenarios.contains(it))
+            .all(|scenario| scenarios.contains(scenario))
     {
         bail!("--pictures needs a run of --scenario dashboard --scenario dashboard-load");
     }

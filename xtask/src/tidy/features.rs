@@ -35,7 +35,7 @@ fn compare(selected: &str, tests: &str) -> Vec<Finding> {
         let (package, own) = build.split_once('|').unwrap_or_default();
         let others = tests
             .iter()
-            .filter_map(|it| it.strip_prefix(package)?.strip_prefix('|'));
+            .filter_map(|line| line.strip_prefix(package)?.strip_prefix('|'));
         let others = Vec::from_iter(others).join("] or [");
         let message = format!("{package} has the features [{own}], in the tests [{others}]");
         Finding::error("xtask/features/Cargo.toml", "features", message)

@@ -86,7 +86,10 @@ mod tests {
             ];
             let sources = files.map(|(name, code)| (format!("{src}{name}.rs"), code));
             let findings = check(&sources.into());
-            let places: BTreeSet<_> = findings.iter().map(|it| &it.place[src.len()..]).collect();
+            let places: BTreeSet<_> = findings
+                .iter()
+                .map(|finding| &finding.place[src.len()..])
+                .collect();
             assert_eq!(places, ["misc.rs", &format!("{low}/mod.rs:1")].into());
         }
     }

@@ -92,7 +92,9 @@ pub(super) fn reexported(read: impl Fn(&str) -> Option<String>) -> BTreeSet<Stri
     let mut names = BTreeMap::new();
     while let Some(item) = items.pop() {
         match item {
-            Item::Use(it) if is_public(&it.vis) => inner_names(&it.tree, "", &mut names),
+            Item::Use(import) if is_public(&import.vis) => {
+                inner_names(&import.tree, "", &mut names)
+            }
             Item::Mod(module) if is_public(&module.vis) => {
                 let name = module.ident;
                 let content = (module.content.map(|(_, inline)| inline))

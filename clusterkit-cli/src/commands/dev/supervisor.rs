@@ -183,7 +183,7 @@ impl Dev {
         if word == "a" {
             return self.add();
         }
-        let number = number.map(|it| it.trim_start_matches("node-").parse::<usize>());
+        let number = number.map(|text| text.trim_start_matches("node-").parse::<usize>());
         let node = match number {
             Some(Ok(number @ 1..)) => self.nodes.get_mut(number - 1),
             _ => None,

@@ -62,7 +62,7 @@ impl Source {
         // "clusterkit-cli 0.1.3 (git+file:///clusterkit?branch=main#0a1b2c)" = ["clusterkit"]
         let line = record
             .lines()
-            .find(|it| it.starts_with("\"clusterkit-cli "))?;
+            .find(|line| line.starts_with("\"clusterkit-cli "))?;
         if line.contains(" (registry+") && line.contains("/rust-lang/crates.io-index)") {
             return Some(Self::CratesIo);
         }

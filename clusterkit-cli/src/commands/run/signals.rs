@@ -72,8 +72,8 @@ pub(super) fn forward(signal: Signal, child: Pid) -> bool {
 fn ignores_hangup() -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    let mask = mask.and_then(|it| u64::from_str_radix(it.trim(), 16).ok());
-    mask.is_some_and(|it| it & 1 != 0)
+    let mask = mask.and_then(|digits| u64::from_str_radix(digits.trim(), 16).ok());
+    mask.is_some_and(|bits| bits & 1 != 0)
 }
 
 /// Returns whether the process group of `child` is in the foreground of a terminal.

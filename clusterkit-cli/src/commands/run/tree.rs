@@ -40,7 +40,7 @@ pub(super) fn adopt_orphans() {
 
 /// Returns the lock files that `process` and its descendants have open.
 pub(super) fn open_locks(process: Pid) -> Vec<OpenLock> {
-    let own = entries(process, "fd").filter_map(|it| OpenLock::of(process, it));
+    let own = entries(process, "fd").filter_map(|descriptor| OpenLock::of(process, descriptor));
     own.chain(children(process).into_iter().flat_map(open_locks))
         .collect()
 }
@@ -48,7 +48,7 @@ pub(super) fn open_locks(process: Pid) -> Vec<OpenLock> {
 pub(super) fn children(process: Pid) -> Vec<Pid> {
     let lists = entries(process, "task").map(|thread| thread.join("children"));
     let lists: Vec<String> = lists
-        .filter_map(|it| std::fs::read_to_string(it).ok())
+        .filter_map(|path| std::fs::read_to_string(path).ok())
         .collect();
     let ids = lists.iter().flat_map(|list| list.split_whitespace());
     ids.filter_map(|id| Pid::from_raw(id.parse().ok()?))
@@ -57,5 +57,9 @@ pub(super) fn children(process: Pid) -> Vec<Pid> {
 
 fn entries(process: Pid, name: &str) -> impl Iterator<Item = PathBuf> {
     let entries = std::fs::read_dir(format!("/proc/{}/{name}", process.as_raw_nonzero()));
-    entries.into_iter().flatten().flatten().map(|it| it.path())
+    entries
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| entry.path())
 }

@@ -14,7 +14,7 @@ fn first_verdict(events: impl Fn(&mut Scene, u64)) -> (Vec<u64>, u64) {
         if at(ms) >= next {
             let verdicts = scene.detector.poll(at(ms));
             if !verdicts.down.is_empty() {
-                return (verdicts.down.iter().map(|it| it.0).collect(), ms);
+                return (verdicts.down.iter().map(|node| node.0).collect(), ms);
             }
             next = verdicts.next;
         }

@@ -391,7 +391,7 @@ impl World {
         let refused = matches!(taken, Err(LeaseRefused::NotLive { .. }));
         let down = state
             .node(request.node)
-            .is_some_and(|it| it.status == NodeStatus::Down);
+            .is_some_and(|node| node.status == NodeStatus::Down);
         let present = state.node(request.node).map(|node| node.incarnation);
         if let Some(term) = leader.leads.filter(|_| refused && down)
             && present == Some(request.incarnation)
@@ -597,7 +597,8 @@ impl World {
         for &node in &nodes {
             let present = self.log.last().node(node).unwrap().incarnation;
             let mut running = self.processes.iter_mut();
-            let stops = running.find(|it| it.node == node && it.incarnation == present);
+            let stops =
+                running.find(|process| process.node == node && process.incarnation == present);
             let stops = stops.unwrap();
             stops.lease.end();
             stops.leads = None;

@@ -78,7 +78,7 @@ impl ClusterSearch {
                 .map(|contact| &contact.greeting.from);
             let name = contact.map_or_else(
                 || "a node that has become unreachable".into(),
-                |it| format!("node `{}` at {}", it.node, it.address),
+                |peer| format!("node `{}` at {}", peer.node, peer.address),
             );
             return Next::Wait(format!("waiting for {name} to bootstrap the cluster"));
         }

@@ -49,7 +49,7 @@ const SHAPES: [Shape; 7] = [
 
 impl Shape {
     fn seeds(self, of: usize, nodes: usize) -> Vec<usize> {
-        let others = (0..nodes).filter(|it| *it != of);
+        let others = (0..nodes).filter(|node| *node != of);
         match self {
             Self::OneName => (0..nodes).collect(),
             Self::Others => others.collect(),
@@ -371,7 +371,7 @@ impl Lab {
             .iter()
             .map(|target| {
                 let to = (0..self.plan.nodes)
-                    .find(|it| address(*it) == *target)
+                    .find(|node| address(*node) == *target)
                     .unwrap();
                 (to, joining.greet(Some(target), now))
             })
@@ -465,18 +465,20 @@ impl Lab {
     }
 
     fn admit(&mut self, node: usize, through: &[Arc<str>]) {
-        let asked = (0..self.plan.nodes).find(|it| {
-            let runs = self.nodes[*it].joining.is_some();
-            runs && self.reaches(node, *it) && through.contains(&address(*it))
+        let asked = (0..self.plan.nodes).find(|other| {
+            let runs = self.nodes[*other].joining.is_some();
+            runs && self.reaches(node, *other) && through.contains(&address(*other))
         });
-        let Some((cluster, _)) = asked.and_then(|it| self.nodes[it].disk.member) else {
+        let Some((cluster, _)) = asked.and_then(|other| self.nodes[other].disk.member) else {
             return;
         };
         // In this model the founder is always the Raft leader.
-        let leads = |it: &usize| self.nodes[*it].disk.member == Some((cluster, RaftId::BOOTSTRAP));
+        let leads =
+            |other: &usize| self.nodes[*other].disk.member == Some((cluster, RaftId::BOOTSTRAP));
         let leader = (0..self.plan.nodes).find(leads);
-        let leader =
-            leader.filter(|it| self.nodes[*it].joining.is_some() && self.reaches(node, *it));
+        let leader = leader.filter(|founder| {
+            self.nodes[*founder].joining.is_some() && self.reaches(node, *founder)
+        });
         if leader.is_none() || self.barred == Some(node) {
             return;
         }
@@ -609,7 +611,7 @@ fn nodes_choose_another_founder_if_theirs_stops_before_it_forms_a_cluster() {
             continue;
         }
         replaced += 1;
-        let end: BTreeSet<_> = lab.nodes[1..].iter().map(|it| it.disk.member).collect();
+        let end: BTreeSet<_> = lab.nodes[1..].iter().map(|node| node.disk.member).collect();
         let clusters: BTreeSet<_> = end.iter().map(|member| member.map(|(id, _)| id)).collect();
         assert!(
             clusters.len() == 1 && !clusters.contains(&None),

@@ -190,12 +190,14 @@ impl Partitions {
     }
 
     pub(in crate::state) fn is_any_placed(&self) -> bool {
-        self.groups.iter().any(|it| it.summary().has(PLACED))
+        self.groups.iter().any(|group| group.summary().has(PLACED))
     }
 
     /// Tells whether a partition has members, but no primary.
     pub(in crate::state) fn is_any_unavailable(&self) -> bool {
-        self.groups.iter().any(|it| it.summary().has(UNAVAILABLE))
+        self.groups
+            .iter()
+            .any(|group| group.summary().has(UNAVAILABLE))
     }
 
     /// Returns the records that pass `test`. It must also pass for every chunk and group that has such a record.

@@ -147,8 +147,12 @@ impl<K: Ord + Clone, V: Clone> Tree<K, V> {
             Some((upper[0].0.clone(), upper))
         }
         let (bound, upper) = match self {
-            Self::Leaf(entries) => upper_half(entries).map(|(key, it)| (key, Self::Leaf(it)))?,
-            Self::Branch(trees) => upper_half(trees).map(|(key, it)| (key, Self::Branch(it)))?,
+            Self::Leaf(entries) => {
+                upper_half(entries).map(|(key, half)| (key, Self::Leaf(half)))?
+            }
+            Self::Branch(trees) => {
+                upper_half(trees).map(|(key, half)| (key, Self::Branch(half)))?
+            }
         };
         Some((bound, Arc::new(upper)))
     }
@@ -338,7 +342,7 @@ mod tests {
             }
             assert_eq!(map.get(&(key + 1)), model.get(&(key + 1)));
             if step.is_multiple_of(500) {
-                assert!(map.iter_after(|it| *it < key).eq(model.range(key..)));
+                assert!(map.iter_after(|other| *other < key).eq(model.range(key..)));
                 clones.push((map.clone(), model.clone()));
             }
         }

@@ -113,7 +113,8 @@ impl ClusterState {
 
     /// Ends the intents that have expired at the time of the command.
     pub(in crate::state) fn expire_intents(&mut self, change: &Change) {
-        let is_expired = |it: &DeclaredIntent| it.until.is_some_and(|until| until <= change.at);
+        let is_expired =
+            |intent: &DeclaredIntent| intent.until.is_some_and(|until| until <= change.at);
         let expired: Vec<RaftId> = self
             .intents()
             .filter(|(_, intended)| is_expired(intended))

@@ -369,7 +369,7 @@ impl ClusterState {
     ) -> Result<(), Rejected> {
         let node = Arc::clone(self.member(raft_id)?);
         change.node = Some(raft_id);
-        let mut others = self.nodes.values().filter(|it| it.raft_id != raft_id);
+        let mut others = self.nodes.values().filter(|other| other.raft_id != raft_id);
         if !others.any(|other| other.status.takes_part()) {
             return Err(Rejected::LastNode {
                 id: node.id.clone(),
@@ -432,8 +432,10 @@ impl ClusterState {
             let gone = &gone[..];
             for node in gone {
                 match absences.get_mut(node) {
-                    Some(it) if known.holders().any(|holder| holder == *node) => it.held.push(id),
-                    Some(it) => it.copied.push(id),
+                    Some(losses) if known.holders().any(|holder| holder == *node) => {
+                        losses.held.push(id)
+                    }
+                    Some(losses) => losses.copied.push(id),
                     None => {}
                 }
             }
@@ -538,7 +540,7 @@ impl ClusterState {
             return;
         }
         let last_seen_at = absence.as_ref().map_or(change.at, |absence| absence.since);
-        verdicts.order_by_key(|it| it.partition);
+        verdicts.order_by_key(|verdict| verdict.partition);
         change.emit_at(
             position,
             EventKind::NodeRejoined(NodeRejoined {
@@ -635,11 +637,14 @@ impl ClusterState {
         address: &Arc<str>,
         node: &Node,
     ) -> Result<Option<Arc<Node>>, Rejected> {
-        let holds = |it: &&Arc<Node>, address: &Arc<str>| {
-            it.address == *address && it.raft_id != node.raft_id && it.status.is_live()
+        let holds = |other: &&Arc<Node>, address: &Arc<str>| {
+            other.address == *address && other.raft_id != node.raft_id && other.status.is_live()
         };
-        let holder = self.nodes.values().find(|it| holds(it, address));
-        let is_left_free = !self.nodes.values().any(|it| holds(&it, &node.address));
+        let holder = self.nodes.values().find(|other| holds(other, address));
+        let is_left_free = !self
+            .nodes
+            .values()
+            .any(|other| holds(&other, &node.address));
         match holder {
             Some(_) if node.address == *address || !is_left_free => {
                 self.refuse_taken_address(address, Some(node.raft_id))?;

@@ -154,7 +154,7 @@ impl ClusterState {
 
     /// Emits `NodeLeft` for each of `nodes` in the order of joining, except for those that were never active.
     pub(super) fn emit_left(&self, nodes: &[(RaftId, LeaveReason)], change: &mut Change) {
-        let nodes = nodes.iter().filter(|it| !self.was_never_active(it.0));
+        let nodes = nodes.iter().filter(|entry| !self.was_never_active(entry.0));
         let event = |&(node, reason): &(RaftId, LeaveReason)| {
             let left = NodeLeft {
                 node,

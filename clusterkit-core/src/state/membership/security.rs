@@ -85,7 +85,7 @@ impl ClusterState {
         if newest.key == authority.key {
             return Ok(());
         }
-        let is_outdated = succession.is_some_and(|it| it.former != newest.key);
+        let is_outdated = succession.is_some_and(|rotation| rotation.former != newest.key);
         if is_outdated || self.security.is_former(&authority.key) {
             return Err(Rejected::AuthorityReplaced);
         }
@@ -96,7 +96,9 @@ impl ClusterState {
         let security = Arc::make_mut(&mut self.security);
         if succession.is_none() {
             let former = mem::take(&mut security.authorities);
-            former.iter().for_each(|it| retire_ca(security, it.key));
+            former
+                .iter()
+                .for_each(|retired| retire_ca(security, retired.key));
         }
         security.succession = succession.cloned();
         security.authorities.push(authority.clone());
@@ -105,12 +107,12 @@ impl ClusterState {
 
     pub(in crate::state) fn drop_authority(&mut self, authority: &KeyId) {
         let succession = self.security.succession.as_ref();
-        if succession.is_none_or(|it| it.former != *authority) {
+        if succession.is_none_or(|rotation| rotation.former != *authority) {
             return;
         }
         let security = Arc::make_mut(&mut self.security);
         security.succession = None;
-        security.authorities.retain(|it| it.key != *authority);
+        security.authorities.retain(|known| known.key != *authority);
         retire_ca(security, *authority);
     }
 
@@ -123,10 +125,10 @@ impl ClusterState {
     ) {
         let newest = self.security.authority();
         let mut tokens = self.security.tokens.iter();
-        let at = tokens.position(|it| it.id == *token && it.flaw(now).is_none());
+        let at = tokens.position(|record| record.id == *token && record.flaw(now).is_none());
         if let Some(at) = at
             && check_size("introduction", introduction).is_ok()
-            && newest.is_some_and(|it| it.key == *authority)
+            && newest.is_some_and(|newest| newest.key == *authority)
         {
             Arc::make_mut(&mut self.security).tokens[at].introduction = Arc::clone(introduction);
         }
@@ -144,7 +146,8 @@ impl ClusterState {
             return Ok(());
         }
         let reuses_names = self.feature_level >= AUTHORITY_CHANGES;
-        let frees_name = |it: &TokenRecord| reuses_names && it.flaw(token.created_at).is_some();
+        let frees_name =
+            |known: &TokenRecord| reuses_names && known.flaw(token.created_at).is_some();
         let mut tokens = self.security.tokens.iter();
         if tokens.any(|known| known.name == *name && !frees_name(known)) {
             let name = Arc::clone(name);

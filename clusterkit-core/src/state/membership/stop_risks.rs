@@ -74,7 +74,11 @@ pub(crate) fn risks_of_stopping(
     full_disks: FullDisks,
 ) -> MayStop {
     let leaves = |node: &RaftId| !state.should_run(*node);
-    let leaving: Vec<RaftId> = state.nodes().map(|it| it.raft_id).filter(leaves).collect();
+    let leaving: Vec<RaftId> = state
+        .nodes()
+        .map(|node| node.raft_id)
+        .filter(leaves)
+        .collect();
     let (lost, short) = copies_without(state, stopped, &leaving, full_disks);
     let is_full_peer = |node: &&Arc<Node>| {
         let mut rows = short.iter().filter_map(|id| state.partition(*id));
@@ -94,7 +98,7 @@ pub(crate) fn risks_of_stopping(
     let (live, needed) = (voters.iter().filter(left).count(), voters.len() / 2 + 1);
     if votes && live < needed {
         let [voters, live, needed] =
-            [voters.len(), live, needed].map(|it| u32::try_from(it).unwrap_or(u32::MAX));
+            [voters.len(), live, needed].map(|count| u32::try_from(count).unwrap_or(u32::MAX));
         let risk = StopRisk::NoMajority {
             voters,
             live,

@@ -37,7 +37,11 @@ impl ClusterState {
     /// node caused it.
     pub(super) fn note_cancelled_move(&mut self, id: PartitionId, change: &Change) {
         let partition = &self.partitions[id.index()];
-        if partition.joining().iter().all(|it| self.is_live(it.node)) {
+        if partition
+            .joining()
+            .iter()
+            .all(|joining| self.is_live(joining.node))
+        {
             let times = self.cancelled_moves_of(id).map_or(0, |before| before.times);
             let cancelled = CancelledMoves {
                 times: times.saturating_add(1),
@@ -95,7 +99,7 @@ impl ClusterState {
             let held = self
                 .partitions
                 .iter()
-                .filter(|it| it.involves(node))
+                .filter(|partition| partition.involves(node))
                 .count();
             let begun = DrainBegun {
                 at: change.at,

@@ -68,7 +68,7 @@ impl ClusterState {
     /// Returns the partitions that stay where an operator has put them. A partition that needs a repair, a drain or
     /// another primary is not among them.
     pub(crate) fn pinned(&self, at: UnixMillis) -> impl Iterator<Item = PartitionId> + '_ {
-        let takers = self.nodes().filter(|it| it.takes_data()).count();
+        let takers = self.nodes().filter(|node| node.takes_data()).count();
         let width = takers.min(self.config.replication_factor as usize);
         let holds = move |id: PartitionId, pinned: &[RaftId]| {
             let partition = &self.partitions[id.index()];
@@ -76,17 +76,20 @@ impl ClusterState {
                 Stage::Syncing(migration) => migration.target.clone(),
                 _ => partition.members().collect(),
             };
-            let takes_data = |it: &RaftId| self.node(*it).is_some_and(|it| it.takes_data());
+            let takes_data =
+                |member: &RaftId| self.node(*member).is_some_and(|node| node.takes_data());
             row.len() == width
                 && row.first() == pinned.first()
-                && row.iter().all(|it| pinned.contains(it))
+                && row.iter().all(|member| pinned.contains(member))
                 && row.iter().all(takes_data)
-                && row.first().is_some_and(|it| self.may_be_primary(*it))
+                && row
+                    .first()
+                    .is_some_and(|primary| self.may_be_primary(*primary))
                 && !self.has_outranked_primary(&row)
         };
         let pins = self.load.pins.iter();
         pins.filter(move |(id, (row, until))| at < *until && holds(**id, row))
-            .map(|it| *it.0)
+            .map(|pin| *pin.0)
     }
 
     /// Returns the row of the partition after `step`.
@@ -101,9 +104,9 @@ impl ClusterState {
         };
         let mut row: Vec<RaftId> = partition.members().collect();
         let leads = partition.primary == Some(step.from);
-        let takes_data = self.node(step.to).is_some_and(|it| it.takes_data());
+        let takes_data = self.node(step.to).is_some_and(|node| node.takes_data());
         let is_stable = partition.stage == Stage::Stable && self.handover(step.partition).is_none();
-        match row.iter().position(|it| *it == step.from) {
+        match row.iter().position(|member| *member == step.from) {
             _ if self.is_paused(Work::Balance) => return refuse(String::from("balance is paused")),
             _ if !self.is_live(step.to) => return refuse(format!("{to} is down")),
             _ if self.plan.is_some() || self.plan_basis != self.plan_basis() || !is_stable => {
@@ -125,7 +128,7 @@ impl ClusterState {
             Some(place) if step.is_copy => row[place] = step.to,
             _ if !leads => return refuse(format!("{from} is not its primary")),
             _ if !partition.is_in_sync(step.to) => return refuse(format!("{to} is not in sync")),
-            Some(_) => row.order_by_key(|it| *it != step.to),
+            Some(_) => row.order_by_key(|member| *member != step.to),
         }
         if self.has_outranked_primary(&row) {
             return refuse(format!(
@@ -157,12 +160,16 @@ impl ClusterState {
             self.primaries_outdated |= load.balancing.is_on();
             load.preferred = Vec::new();
         } else if !load.balancing.is_on() {
-            load.preferred = self.partitions.iter().map(|it| it.primary).collect();
+            load.preferred = self
+                .partitions
+                .iter()
+                .map(|partition| partition.primary)
+                .collect();
             // The primaries of a node that is away, and those that a plan has yet to hand over.
             for (preferred, mut row) in load.preferred.iter_mut().zip(self.home.rows()) {
                 *preferred = row.next().or(*preferred);
             }
-            for (id, row) in self.plan.iter().flat_map(|it| it.targets().iter()) {
+            for (id, row) in self.plan.iter().flat_map(|plan| plan.targets().iter()) {
                 load.preferred[id.index()] = row.first().copied();
             }
         }
@@ -171,7 +178,7 @@ impl ClusterState {
     }
 
     pub(in crate::state) fn set_nearly_full(&mut self, nodes: &[RaftId]) {
-        let members = self.nodes.keys().filter(|it| nodes.contains(it));
+        let members = self.nodes.keys().filter(|member| nodes.contains(member));
         Arc::make_mut(&mut self.load).nearly_full = members.copied().collect();
     }
 
@@ -193,7 +200,7 @@ impl ClusterState {
             return Err(Rejected::BadTarget { partition, problem });
         }
         let targets: Vec<_> = targets.into_iter().collect();
-        let trigger = match steps.iter().any(|it| it.cause == StepCause::Operator) {
+        let trigger = match steps.iter().any(|step| step.cause == StepCause::Operator) {
             true => PlanTrigger::Manual,
             false => PlanTrigger::Rebalance,
         };
@@ -236,7 +243,9 @@ impl ClusterState {
             |node| !self.may_be_primary(node) || self.primary_share_halvings(node, at) > 0;
         let changed = targets.iter().filter_map(|(id, row)| {
             let before = *self.load.preferred.get(id.index())?;
-            let stays = before.is_some_and(|it| row[0] == it || (row.contains(&it) && is_away(it)));
+            let stays = before.is_some_and(|preferred| {
+                row[0] == preferred || (row.contains(&preferred) && is_away(preferred))
+            });
             (!stays).then_some((id.index(), row[0]))
         });
         for (index, node) in changed.collect::<Vec<_>>() {

@@ -385,7 +385,8 @@ impl ClusterState {
         let next = self.primary_after(id, &migration.target, &migration.joining);
         match next {
             Some(next)
-                if self.lets_work_end() && partition.primary.is_some_and(|it| it != next) =>
+                if self.lets_work_end()
+                    && partition.primary.is_some_and(|primary| primary != next) =>
             {
                 self.begin_handover(id, next, migration.reason, change);
             }

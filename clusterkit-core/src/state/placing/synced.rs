@@ -17,7 +17,7 @@ impl ClusterState {
         change: &mut Change,
     ) {
         for &(id, stage) in stages {
-            planted!(AcceptLateAnswer => let stage = self.partition(id).and_then(|it| it.stage_of(node)).unwrap_or(stage));
+            planted!(AcceptLateAnswer => let stage = self.partition(id).and_then(|partition| partition.stage_of(node)).unwrap_or(stage));
             let open = self
                 .partition(id)
                 .is_some_and(|partition| partition.is_syncing(node, stage));
@@ -62,7 +62,9 @@ impl ClusterState {
         change: &mut Change,
     ) {
         for &(id, stage, epoch) in stages {
-            let open = self.partition(id).filter(|it| it.is_syncing(node, stage));
+            let open = self
+                .partition(id)
+                .filter(|partition| partition.is_syncing(node, stage));
             let current = open.map_or(epoch, |partition| partition.epoch);
             planted!(AdmissionOutlivesPrimary => let current = epoch);
             if current == epoch {

@@ -51,7 +51,7 @@ impl ClusterState {
     pub fn full_replicas(&self, partition: PartitionId) -> (u32, u32) {
         let in_sync = self.partition(partition).into_iter();
         in_sync
-            .flat_map(|it| it.in_sync())
+            .flat_map(|record| record.in_sync())
             .fold((0, 0), |(full, others), node| {
                 if self.is_disk_full(node) {
                     (full + 1, others)
@@ -195,9 +195,9 @@ impl ClusterState {
         // A blocked application never finishes its in-flight work.
         let waits = report.health != Health::Down && !report.is_blocked;
         let before = self.unhealthy_report(node);
-        let since = before.map_or(change.at, |it| it.since);
+        let since = before.map_or(change.at, |earlier| earlier.since);
         if self.feature_level >= UNHEALTHY_EVENTS
-            && before.is_none_or(|it| it.reason != report.reason)
+            && before.is_none_or(|earlier| earlier.reason != report.reason)
         {
             let reason = Arc::clone(&report.reason);
             change.emit(EventKind::NodeUnhealthy(NodeUnhealthy { node, reason }));
@@ -266,7 +266,9 @@ impl ClusterState {
         change: &Change,
     ) -> Option<RaftId> {
         let partition = &self.partitions[id.index()];
-        let primary = partition.primary.filter(|&it| !self.may_be_primary(it))?;
+        let primary = partition
+            .primary
+            .filter(|&primary| !self.may_be_primary(primary))?;
         let fit = |successor: &RaftId| {
             *successor != primary
                 && partition.is_in_sync(*successor)

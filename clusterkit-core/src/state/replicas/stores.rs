@@ -39,7 +39,11 @@ impl ClusterState {
         let mut partition = self.partitions[id.index()].clone();
         let was_in_sync = partition.is_in_sync(node);
         mark_behind(&mut partition, &[node], Epoch(0));
-        for behind in partition.behind.iter_mut().filter(|it| it.node == node) {
+        for behind in partition
+            .behind
+            .iter_mut()
+            .filter(|behind| behind.node == node)
+        {
             behind.since = Epoch(0);
             // An old backup may also have writes that the cluster has lost since.
             behind.diverged = true;
@@ -75,9 +79,9 @@ impl ClusterState {
     ) {
         for &(id, epoch, node) in copies {
             let known = self.partition(id);
-            let is_primary = known.is_some_and(|it| {
-                planted!(FormerPrimaryReports if it.primary != Some(node) => return true);
-                (it.primary, it.epoch) == (Some(reporter), epoch)
+            let is_primary = known.is_some_and(|partition| {
+                planted!(FormerPrimaryReports if partition.primary != Some(node) => return true);
+                (partition.primary, partition.epoch) == (Some(reporter), epoch)
             });
             if !is_primary || node == reporter {
                 continue;
@@ -112,7 +116,10 @@ impl ClusterState {
         node: RaftId,
         change: &mut Change,
     ) {
-        let asked = partition.behind.iter_mut().find(|it| it.node == node);
+        let asked = partition
+            .behind
+            .iter_mut()
+            .find(|behind| behind.node == node);
         asked.into_iter().for_each(|behind| behind.stage = None);
         self.open_catch_up(id, &mut partition, change);
         reopen_joining(id, &mut partition, node, change);

@@ -145,7 +145,7 @@ fn successor(count: u64, down: &[u64], complaining: &[u64], millis: u64) -> Opti
         complaints.record(RaftId(*member), Incarnation::first(0), at(0));
     }
     let standbys: Vec<_> = (1..=count).map(RaftId).collect();
-    let successor = complaints.successor(&standbys, |it| !down.contains(&it.0), at(millis));
+    let successor = complaints.successor(&standbys, |member| !down.contains(&member.0), at(millis));
     successor.map(|(member, _)| member.0)
 }
 

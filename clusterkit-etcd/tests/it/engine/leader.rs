@@ -183,7 +183,7 @@ async fn an_idle_cluster_has_published_its_topology_and_adds_no_revision() {
     until("the topology", || {
         let json = server.etcdctl(&["get", "--print-value-only", &key]);
         let topology = serde_json::from_str::<serde_json::Value>(&json.unwrap());
-        topology.is_ok_and(|it| it["epoch"] == other.state().epoch().0)
+        topology.is_ok_and(|document| document["epoch"] == other.state().epoch().0)
     })
     .await;
 

@@ -34,10 +34,13 @@ async fn a_restore_halts_running_nodes_until_one_recovers() {
         assert_halted(&other).await;
 
         let nodes = [&leader, &other];
-        let newest = nodes.into_iter().max_by_key(|it| it.index()).unwrap();
+        let newest = nodes
+            .into_iter()
+            .max_by_key(|process| process.index())
+            .unwrap();
         newest.log.recover(&[]).await.unwrap();
         until("the recovery", || {
-            !nodes.iter().any(|it| it.log.is_halted())
+            !nodes.iter().any(|process| process.log.is_halted())
         })
         .await;
         other.write("after").await;
@@ -76,7 +79,7 @@ async fn nodes_that_start_after_a_restore_halt_it_although_a_new_node_has_writte
     until("a leader", || {
         [&newest, &older]
             .iter()
-            .any(|it| it.log.confirmed().is_some())
+            .any(|process| process.log.confirmed().is_some())
     })
     .await;
     older.reaches(&newest).await;

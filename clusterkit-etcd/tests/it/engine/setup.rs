@@ -51,7 +51,8 @@ async fn a_login_that_is_slower_than_every_request_is_awaited() {
     added.unwrap();
     server.enable_auth().unwrap();
     let (of_node, of_client) = (Proxy::start(&server).await, Proxy::start(&server).await);
-    let [node, client] = [&of_node, &of_client].map(|it| it.etcd.clone().user("node", "secret"));
+    let [node, client] =
+        [&of_node, &of_client].map(|proxy| proxy.etcd.clone().user("node", "secret"));
     let source = EtcdSource::new(&client, "test").unwrap();
     let both = async { tokio::join!(Setup::new(1).open(&node), failure(&source, &of_client)) };
     tokio::select! {

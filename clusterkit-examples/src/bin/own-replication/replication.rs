@@ -163,15 +163,25 @@ async fn replicate(
         check_min_in_sync(node, &topology, partition)?;
         // Not `replicas`, which lacks the nodes that are still copying.
         let mut lacking: Vec<_> = topology.write_set(partition).collect();
-        lacking.retain(|it| it.id != *node.node_id() && !acknowledged.contains(&it.raft_id));
-        let responses = join_all(lacking.iter().map(|it| send(node, it.raft_id, &request))).await;
+        lacking.retain(|replica| {
+            replica.id != *node.node_id() && !acknowledged.contains(&replica.raft_id)
+        });
+        let responses = join_all(
+            lacking
+                .iter()
+                .map(|replica| send(node, replica.raft_id, &request)),
+        )
+        .await;
         for (replica, response) in lacking.iter().zip(responses) {
             match response {
                 Ok(_) => drop(acknowledged.insert(replica.raft_id)),
                 Err(error) => tracing::debug!(node = %replica.id, %error, "replication failed"),
             }
         }
-        if lacking.iter().all(|it| acknowledged.contains(&it.raft_id)) {
+        if lacking
+            .iter()
+            .all(|replica| acknowledged.contains(&replica.raft_id))
+        {
             return Ok(());
         }
         sleep(RETRY_BACKOFF).await;

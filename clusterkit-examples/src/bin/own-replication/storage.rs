@@ -57,7 +57,10 @@ impl Storage {
 
     pub(crate) async fn get(&self, id: PartitionId, key: String) -> io::Result<Option<String>> {
         self.with(id, move |partition, _| {
-            Ok(partition.records.get(&key).map(|it| it.value.clone()))
+            Ok(partition
+                .records
+                .get(&key)
+                .map(|record| record.value.clone()))
         })
         .await
     }
@@ -167,7 +170,9 @@ impl Partition {
             sync_parent(path)?;
         }
         self.length += lines.len() as u64;
-        let by_key = records.into_iter().map(|it| (it.key.clone(), it));
+        let by_key = records
+            .into_iter()
+            .map(|record| (record.key.clone(), record));
         self.records.extend(by_key);
         Ok(())
     }

@@ -69,7 +69,8 @@ impl Writer {
             for key in &acknowledged {
                 let (topology, partition) = (node.topology(), node.partition(key.as_bytes()));
                 let stored = service.storage.get(partition, key.clone()).await.unwrap();
-                let is_in_sync = (topology.in_sync(partition)).any(|it| it.id == *node.node_id());
+                let is_in_sync =
+                    (topology.in_sync(partition)).any(|replica| replica.id == *node.node_id());
                 if stored.is_none() && is_in_sync {
                     missing.push(format!("{key} on node-{number}"));
                 }
@@ -365,7 +366,7 @@ async fn the_newest_version_survives_a_torn_append_and_pages_have_every_record()
     for (after, expected) in [(None, "ab"), (Some("b"), "c"), (Some("c"), "")] {
         let page = storage.page(ID, after.map(String::from)).await.unwrap();
         assert_eq!(
-            String::from_iter(page.into_iter().map(|it| it.key)),
+            String::from_iter(page.into_iter().map(|record| record.key)),
             expected
         );
     }

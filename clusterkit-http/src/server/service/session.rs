@@ -262,19 +262,20 @@ impl Shared {
         };
         let response = finish(method, response, &self.closing);
         let length = response.body().size_hint().exact();
-        let limit = match length.filter(|it| link::fits(response.headers(), *it, response_limit)) {
-            Some(length) => usize::try_from(length).unwrap_or_default(),
-            None if self.closing.is_cancelled()
-                && link::fits(response.headers(), 0, response_limit) =>
-            {
-                link::CLOSING_RESPONSE_BYTES - link::HEAD_BYTES
-            }
-            None => return Outcome::Stream(response),
-        };
+        let limit =
+            match length.filter(|length| link::fits(response.headers(), *length, response_limit)) {
+                Some(length) => usize::try_from(length).unwrap_or_default(),
+                None if self.closing.is_cancelled()
+                    && link::fits(response.headers(), 0, response_limit) =>
+                {
+                    link::CLOSING_RESPONSE_BYTES - link::HEAD_BYTES
+                }
+                None => return Outcome::Stream(response),
+            };
         let (head, body) = response.into_parts();
         let body = Limited::new(body, limit).collect().await;
         match body.map(Collected::to_bytes) {
-            Ok(body) if length.is_none_or(|it| it == body.len() as u64) => {
+            Ok(body) if length.is_none_or(|announced| announced == body.len() as u64) => {
                 Outcome::Whole(Response::from_parts(head, body))
             }
             _ => Outcome::Failed,

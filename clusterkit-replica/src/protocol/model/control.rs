@@ -31,7 +31,11 @@ impl World {
         }
         self.down[node] = true;
         self.change(|world, record| {
-            if record.joining().iter().any(|it| it.node == id(node)) {
+            if record
+                .joining()
+                .iter()
+                .any(|joining| joining.node == id(node))
+            {
                 record.stage = Stage::Stable;
                 record.epoch.0 += 1;
             }
@@ -40,7 +44,7 @@ impl World {
                     behind.stage = None;
                 }
             }
-            let others = record.in_sync().filter(|it| *it != id(node)).count();
+            let others = record.in_sync().filter(|other| *other != id(node)).count();
             if record.is_in_sync(id(node)) && others > 0 {
                 record.behind.push(OutOfSync {
                     node: id(node),
@@ -62,7 +66,10 @@ impl World {
     /// Notes that `node`, which is behind, has lost its disk.
     pub(super) fn distrust(&mut self, node: usize) {
         self.change(|_, record| {
-            let behind = record.behind.iter_mut().find(|it| it.node == id(node));
+            let behind = record
+                .behind
+                .iter_mut()
+                .find(|member| member.node == id(node));
             behind.unwrap().since = Epoch(0);
         });
     }
@@ -109,10 +116,15 @@ impl World {
                         stage,
                         asked_at: WALL,
                     });
-                } else if let Some(behind) = record.behind.iter_mut().find(|it| it.node == node) {
+                } else if let Some(behind) =
+                    record.behind.iter_mut().find(|member| member.node == node)
+                {
                     behind.stage = stage;
                 } else if let Stage::Syncing(migration) = &mut record.stage
-                    && let Some(joining) = migration.joining.iter_mut().find(|it| it.node == node)
+                    && let Some(joining) = migration
+                        .joining
+                        .iter_mut()
+                        .find(|joining| joining.node == node)
                     && let Some(stage) = stage
                 {
                     (joining.stage, joining.synced) = (stage, false);
@@ -153,7 +165,7 @@ impl World {
                     };
                     record
                         .behind
-                        .retain(|it| migration.target.contains(&it.node));
+                        .retain(|member| migration.target.contains(&member.node));
                     (record.primary, record.replicas) = (None, migration.target);
                     world.promote(record);
                 });

@@ -187,7 +187,10 @@ impl World {
             return Ok(());
         };
         // Then no other node has to confirm it as the leader.
-        let voters = leader.probe.cluster().map(|it| it.metrics().log.voters);
+        let voters = leader
+            .probe
+            .cluster()
+            .map(|cluster| cluster.metrics().log.voters);
         let leads_alone = voters.is_some_and(|voters| voters.len() == 1) || self.etcd.is_some();
         let others = self.nodes.iter();
         let others = others.filter(|node| node.number != leader.number && !leads_alone);
@@ -201,7 +204,10 @@ impl World {
             else {
                 continue;
             };
-            let removed = self.nodes.iter().find(|it| it.member == Some(node));
+            let removed = self
+                .nodes
+                .iter()
+                .find(|candidate| candidate.member == Some(node));
             let Some(removed) = removed else { continue };
             if !removed.is_up_since(since) {
                 self.check_return(event, leader, removed)?;
@@ -234,7 +240,11 @@ impl World {
             EventKind::NodeRejoined(back) => Some(back.node) == removed.member,
             _ => false,
         };
-        let mut earlier = self.committed.iter().rev().filter(|it| it.seq < down.seq);
+        let mut earlier = self
+            .committed
+            .iter()
+            .rev()
+            .filter(|event| event.seq < down.seq);
         let millis = earlier
             .find(is_return)
             .and_then(|back| down.at.0.checked_sub(back.at.0));

@@ -154,7 +154,8 @@ impl Options {
     ) -> Result<bool, StorageError> {
         match &self.storage {
             Some(storage) => read(&**storage),
-            None => RedbStorage::peek(Arc::clone(directory))?.map_or(Ok(false), |it| read(&it)),
+            None => RedbStorage::peek(Arc::clone(directory))?
+                .map_or(Ok(false), |storage| read(&storage)),
         }
     }
 
@@ -213,5 +214,8 @@ pub(crate) fn has_keys(
     identity: Option<&Identity>,
 ) -> Result<bool, StorageError> {
     // Keys without a cluster are from a start that failed.
-    Ok(identity.is_some_and(|it| it.cluster.is_some()) && storage.meta(KEYS)?.is_some())
+    Ok(
+        identity.is_some_and(|identity| identity.cluster.is_some())
+            && storage.meta(KEYS)?.is_some(),
+    )
 }

@@ -119,54 +119,54 @@ fn outcome(variables: &[(&str, &str)]) -> String {
         );
         Ok((options.validate()?, (etcd, of_replica)))
     });
-    let (it, etcd) = match validated {
+    let (settings, etcd) = match validated {
         Ok(validated) => validated,
         Err(error) => return error.to_string(),
     };
     let addresses = (
-        it.listen,
-        it.advertise,
-        it.peer_address,
-        it.peer_transport,
-        it.seeds,
-        it.services,
+        settings.listen,
+        settings.advertise,
+        settings.peer_address,
+        settings.peer_transport,
+        settings.seeds,
+        settings.services,
     );
     let node = (
-        it.id,
-        it.name,
-        it.zone,
-        it.requested,
-        it.directory.path(),
-        it.feature_level,
+        settings.id,
+        settings.name,
+        settings.zone,
+        settings.requested,
+        settings.directory.path(),
+        settings.feature_level,
     );
     let cluster = (
-        it.config,
-        it.bootstrap,
-        it.expect,
-        it.max_voters,
-        it.standbys,
+        settings.config,
+        settings.bootstrap,
+        settings.expect,
+        settings.max_voters,
+        settings.standbys,
         etcd,
-        it.timing,
+        settings.timing,
     );
     let timeouts = (
-        it.join_timeout,
-        it.leave_timeout,
-        it.forget_delay,
-        it.stop_limit,
-        it.blocked_limit,
-        it.lock_grace,
-        it.scrub_interval,
+        settings.join_timeout,
+        settings.leave_timeout,
+        settings.forget_delay,
+        settings.stop_limit,
+        settings.blocked_limit,
+        settings.lock_grace,
+        settings.scrub_interval,
     );
     let rest = (
-        it.hook_settings.at_once,
-        it.legacy_addresses,
-        it.protection,
-        it.reception,
-        it.load,
-        it.application,
-        it.is_on_kubernetes,
-        it.memory,
-        it.store_memory,
+        settings.hook_settings.at_once,
+        settings.legacy_addresses,
+        settings.protection,
+        settings.reception,
+        settings.load,
+        settings.application,
+        settings.is_on_kubernetes,
+        settings.memory,
+        settings.store_memory,
     );
     format!("{:?}", (addresses, node, cluster, timeouts, rest))
 }

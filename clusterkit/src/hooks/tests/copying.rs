@@ -230,7 +230,14 @@ async fn the_newest_progress_of_each_copy_is_taken_once() {
         "{refused}"
     );
     let reports = node.copies.take();
-    let said = |it: &CopyReport| (it.node, it.partition, it.stage, it.progress.to_string());
+    let said = |report: &CopyReport| {
+        (
+            report.node,
+            report.partition,
+            report.stage,
+            report.progress.to_string(),
+        )
+    };
     let expected = (node.me, P, stages[0].1, String::from("20 of 40 rows"));
     assert_eq!(reports.iter().map(said).collect::<Vec<_>>(), [expected]);
     assert_eq!(node.copies.take(), []);

@@ -369,7 +369,10 @@ impl Calls {
                 ))
             })
             .on_node_rejoin(move |back| {
-                let verdicts = back.verdicts.iter().map(|it| (it.partition, it.verdict));
+                let verdicts = back
+                    .verdicts
+                    .iter()
+                    .map(|entry| (entry.partition, entry.verdict));
                 let verdicts: Vec<_> = verdicts.collect();
                 c.ok(format!(
                     "rejoin {} away={:?} since={} held={:?} verdicts={:?} at={}",

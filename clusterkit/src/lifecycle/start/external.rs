@@ -250,14 +250,14 @@ impl<'a> Entering<'a> {
         let adoption = takeover::forbids_adoption(state)?;
         let predecessor = state
             .node_by_id(spec.id.as_str())
-            .filter(|it| it.disk != spec.disk);
+            .filter(|node| node.disk != spec.disk);
         // `clusterkit remove` needs a member that runs.
-        let is_down = |it: &&Arc<Node>| !it.status.is_live();
+        let is_down = |node: &&Arc<Node>| !node.status.is_live();
         let predecessor = predecessor
             .filter(is_down)
             .filter(|_| self.state.view().leadership.leader.is_some());
         let replacement =
-            predecessor.and_then(|it| takeover::forbids_replacement(state, it.raft_id));
+            predecessor.and_then(|node| takeover::forbids_replacement(state, node.raft_id));
         Some(replacement.unwrap_or(adoption))
     }
 

@@ -136,7 +136,9 @@ fn begin_generation(inner: &Inner, me: RaftId) -> Result<(), StartError> {
     let Some((before, after)) = recovered else {
         return Ok(());
     };
-    let gone = before.nodes().filter(|it| after.node(it.raft_id).is_none());
+    let gone = before
+        .nodes()
+        .filter(|node| after.node(node.raft_id).is_none());
     let gone: Vec<&str> = gone.map(|node| node.id.as_str()).collect();
     let lost = before.without_complete_copy(|node| after.node(node).is_some());
     tracing::warn!(
@@ -325,7 +327,7 @@ pub(super) fn attach_control(inner: &Inner, cluster: ClusterId, control: Control
 pub(super) fn create_ca(inner: &Inner, cluster: ClusterId) -> Result<(), StartError> {
     if let Some(credentials) = &inner.security.credentials {
         let address = HostPort::parse("address", &inner.local.spec.address);
-        let host = address.map_or_else(|_| String::from("localhost"), |it| it.host);
+        let host = address.map_or_else(|_| String::from("localhost"), |address| address.host);
         let created = credentials.bootstrap(cluster, &[&host, "localhost"]);
         created.map_err(|source| StartError::Keys {
             source: Box::new(source),

@@ -108,7 +108,11 @@ impl LoadBalancer {
 
     fn load_report(&self) -> LoadReport {
         let (view, me) = (self.raft.view(), self.raft.control().raft_id());
-        let holds = |id| view.state.partition(id).is_some_and(|it| it.involves(me));
+        let holds = |id| {
+            view.state
+                .partition(id)
+                .is_some_and(|partition| partition.involves(me))
+        };
         self.meter.report(self.clock.now(), holds)
     }
 
@@ -157,14 +161,14 @@ impl LoadBalancer {
     /// Asks the nodes for the names of the keys in `document`. Those of a node that does not respond stay unknown.
     async fn add_key_names(&self, document: &mut LoadDocument) {
         let (view, keys) = (self.raft.view(), document.keys.clone());
-        let nodes: BTreeSet<&str> = keys.iter().map(|it| &*it.node).collect_tree();
+        let nodes: BTreeSet<&str> = keys.iter().map(|key| &*key.node).collect_tree();
         let ask = async |node: &str| {
             let places: Vec<usize> = (0..keys.len())
-                .filter(|it| keys[*it].node == node)
+                .filter(|index| keys[*index].node == node)
                 .collect();
             let ids = places
                 .iter()
-                .map(|it| u64::from_str_radix(&keys[*it].id, 16).ok());
+                .map(|index| u64::from_str_radix(&keys[*index].id, 16).ok());
             let request = LoadRequest::Names(ids.collect::<Option<_>>()?);
             let node = view.state.node_by_id(node)?.raft_id;
             let names: Vec<Option<String>> = self

@@ -79,7 +79,7 @@ impl Credentials {
             Err(error) => {
                 let state = self.state();
                 let known = token.and_then(|id| state.security().token(&id));
-                let name = known.map_or_default(|it| format!(" `{}`", it.name));
+                let name = known.map_or_default(|record| format!(" `{}`", record.name));
                 let reason = error.to_string();
                 Access::Unauthenticated(reason.replacen(
                     "the token",
@@ -95,8 +95,9 @@ impl Authenticator for Credentials {
     fn anchors(&self) -> TrustAnchors {
         let (state, known) = (self.state(), self.known.load());
         let mut authorities = state.security().authorities.clone();
-        let is_new =
-            |it: &&Authority| !authorities.contains(it) && !state.security().is_former(&it.key);
+        let is_new = |authority: &&Authority| {
+            !authorities.contains(authority) && !state.security().is_former(&authority.key)
+        };
         let learned: Vec<_> = known
             .kept
             .authorities

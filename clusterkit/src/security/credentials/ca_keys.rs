@@ -53,7 +53,7 @@ impl Credentials {
         let mut keys = secrets
             .iter()
             .filter_map(|secret| CaKey::read(secret, &newest.certificate).ok());
-        let key = keys.find(|it| it.key().id() == newest.key)?;
+        let key = keys.find(|ca_key| ca_key.key().id() == newest.key)?;
         Some((newest.clone(), key))
     }
 
@@ -75,7 +75,9 @@ impl Credentials {
         self.ca_secrets.rcu(|known| {
             let mut known = Vec::clone(known);
             if known.len() >= CA_KEYS_MAX
-                && let Some(unused) = known.iter().position(|it| Some(it) != current.as_ref())
+                && let Some(unused) = known
+                    .iter()
+                    .position(|stored| Some(stored) != current.as_ref())
             {
                 known.remove(unused);
             }
@@ -88,7 +90,7 @@ impl Credentials {
     /// Removes the key of a CA whose proposal was rejected. The next save removes it from the disk.
     pub(crate) fn remove_ca_secret(&self, secret: &[u8]) {
         self.ca_secrets.rcu(|known| {
-            let left = known.iter().filter(|it| **it != secret);
+            let left = known.iter().filter(|stored| **stored != secret);
             left.cloned().collect::<Vec<_>>()
         });
     }
@@ -100,7 +102,12 @@ impl Credentials {
             let key = NodeKey::read(secret).map(|key| key.id());
             key.is_ok_and(|key| !state.security().is_former(&key))
         };
-        if self.ca_secrets.load().iter().all(|it| is_current(&it)) {
+        if self
+            .ca_secrets
+            .load()
+            .iter()
+            .all(|secret| is_current(&secret))
+        {
             return Ok(());
         }
         // A rotation on another thread may add its key meanwhile.

@@ -48,10 +48,12 @@ impl Credentials {
         let at = self.clock.wall();
         // Clients check the validity period. It also covers the timestamps in the Raft log, so that a node with a wrong
         // clock does not lock them out.
-        let skew = |it: UnixMillis| it.saturating_since(at).max(at.saturating_since(it));
+        let skew = |time: UnixMillis| time.saturating_since(at).max(at.saturating_since(time));
         let times = || {
             let in_log = state.events().map(|event| event.at);
-            in_log.filter(|it| skew(*it) < CLOCK_SKEW_MAX).chain([at])
+            in_log
+                .filter(|time| skew(*time) < CLOCK_SKEW_MAX)
+                .chain([at])
         };
         let earliest = times().min().unwrap_or(at);
         let latest = times().max().unwrap_or(at);

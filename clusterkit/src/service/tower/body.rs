@@ -72,7 +72,7 @@ pub(super) async fn buffer(response: Forwarded) -> Result<Forwarded, String> {
                     "the owner's response did not end within 16 MiB and 30 s, the limits without streaming: {cause}"
                 )
             };
-            let whole = whole.await.map_err(|it| failed(it.into()))?;
+            let whole = whole.await.map_err(|elapsed| failed(elapsed.into()))?;
             Either::Right(whole.map_err(failed)?.boxed_unsync())
         }
         body => body,

@@ -77,7 +77,7 @@ impl OwnedKey {
 
     fn owned(self) -> Option<Owned> {
         let nodes = lock(&NODES);
-        let node = nodes.iter().find(|it| it.number == self.0.node)?;
+        let node = nodes.iter().find(|streams| streams.number == self.0.node)?;
         Some(Owned::new(node.ownership.upgrade()?, self.0.token))
     }
 }
@@ -113,8 +113,8 @@ impl Streams {
         static COUNT: AtomicU64 = AtomicU64::new(0);
         let weak = Arc::downgrade(ownership);
         let mut nodes = lock(&NODES);
-        nodes.retain(|it| it.ownership.strong_count() > 0);
-        if let Some(known) = nodes.iter().find(|it| it.ownership.ptr_eq(&weak)) {
+        nodes.retain(|streams| streams.ownership.strong_count() > 0);
+        if let Some(known) = nodes.iter().find(|streams| streams.ownership.ptr_eq(&weak)) {
             return Arc::clone(known);
         }
         let streams = Arc::new(Self {

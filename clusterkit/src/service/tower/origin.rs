@@ -49,5 +49,5 @@ pub(super) fn is_from_member(security: &SecurityManager, head: &Parts) -> bool {
     };
     let view = security.raft.view();
     let member = id.to_str().ok().and_then(|id| view.state.node_by_id(id));
-    member.is_some_and(|it| it.key == Some(proof.key))
+    member.is_some_and(|node| node.key == Some(proof.key))
 }

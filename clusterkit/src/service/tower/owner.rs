@@ -184,7 +184,9 @@ impl OwnerLayer {
 /// Returns whether `response` reports a fault of the server. A gRPC status counts only if it is in the head.
 fn is_server_error<B>(response: &Response<B>) -> bool {
     // Unknown, DeadlineExceeded, Internal, Unavailable and DataLoss.
-    let is_fault = |it: &HeaderValue| matches!(it.as_bytes(), b"2" | b"4" | b"13" | b"14" | b"15");
+    let is_fault = |grpc_status: &HeaderValue| {
+        matches!(grpc_status.as_bytes(), b"2" | b"4" | b"13" | b"14" | b"15")
+    };
     response.status().is_server_error()
         || response.headers().get(&GRPC_STATUS).is_some_and(is_fault)
 }

@@ -39,8 +39,8 @@ impl Handler for RouterHandler {
     fn streams_body(&self, head: &Request) -> bool {
         let length = head
             .header("content-length")
-            .and_then(|it| it.parse::<u64>().ok());
-        let may_exceed = length.is_some_and(|it| it > BODY_MAX_BYTES as u64)
+            .and_then(|text| text.parse::<u64>().ok());
+        let may_exceed = length.is_some_and(|bytes| bytes > BODY_MAX_BYTES as u64)
             || head.header("transfer-encoding").is_some();
         may_exceed && head.header(FORWARDED).is_some()
     }

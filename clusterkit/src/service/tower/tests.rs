@@ -42,7 +42,8 @@ impl<B> Service<Request<B>> for Download {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_response_that_cannot_be_aborted_never_looks_complete_after_a_failure() {
-    let cluster = TestCluster::start_with(2, |_, it| it.profile(Profile::Wan).partitions(2));
+    let cluster =
+        TestCluster::start_with(2, |_, options| options.profile(Profile::Wan).partitions(2));
     let cluster = cluster.await.unwrap();
     let mut services = Vec::new();
     for node in cluster.running() {

@@ -99,9 +99,11 @@ impl Receiver {
         member: RaftId,
         address: &str,
     ) -> Result<Self, String> {
-        let server = Server::bind(address).await.map_err(|it| describe(&it))?;
+        let server = Server::bind(address)
+            .await
+            .map_err(|error| describe(&error))?;
         let server = add_inbox(server, transport, address).await;
-        let server = server.map_err(|it| describe(&it))?;
+        let server = server.map_err(|error| describe(&error))?;
         let script = Script {
             member,
             received: watch::Sender::default(),

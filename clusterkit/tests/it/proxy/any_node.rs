@@ -108,7 +108,7 @@ async fn with_serve_a_large_upload_has_the_same_result_on_every_node() {
         for (address, is_chunked) in pair
             .own_ports
             .iter()
-            .flat_map(|it| [(it, false), (it, true)])
+            .flat_map(|address| [(address, false), (address, true)])
         {
             let (got, body) = pair
                 .upload(address, LIMIT_BYTES + CHUNK.len(), is_chunked)
@@ -196,8 +196,9 @@ async fn the_applications_503_has_no_effect_and_that_of_a_proxy_between_nodes_ma
     servers.spawn(axum::serve(listener, busy()).into_future());
     let mut cluster = Nodes::none();
     for id in ["node-1", "node-2"] {
-        let options = |it: Options| {
-            it.profile(Profile::Wan)
+        let options = |options: Options| {
+            options
+                .profile(Profile::Wan)
                 .partitions(4)
                 .allow_origin("http://shop.example")
                 .service("app", &proxy)
@@ -209,7 +210,7 @@ async fn the_applications_503_has_no_effect_and_that_of_a_proxy_between_nodes_ma
     let other = cluster
         .nodes
         .iter()
-        .find(|it| !it.topology().is_primary(partition))
+        .find(|node| !node.topology().is_primary(partition))
         .unwrap();
     other.serve(busy().layer(OwnerLayer::by_segment(other, 1).service("app")));
     assert!(!is_retryable(other.address()).await);

@@ -41,7 +41,9 @@ fn a_program_needs_no_other_crate_of_ours_than_the_one_it_names() {
     for (ours, features) in OURS {
         let named = format!("{}::", ours.replace('-', "_"));
         let programs = programs.iter().filter(|program| program.contains(&named));
-        let programs: Vec<String> = programs.map(|it| format!("{BEGINS}{it}")).collect();
+        let programs: Vec<String> = programs
+            .map(|program| format!("{BEGINS}{program}"))
+            .collect();
         assert!(!programs.is_empty(), "no program names {ours}");
         found += programs.len();
         let package = dir.path().join(format!("uses-{ours}"));
@@ -51,7 +53,10 @@ fn a_program_needs_no_other_crate_of_ours_than_the_one_it_names() {
             "[package]\nname = \"uses-{ours}\"\nedition = \"2024\"\n[dependencies]\n\
              {ours} = {{ path = {path:?}, features = [{features}] }}{OTHERS}"
         );
-        if programs.iter().any(|it| it.contains("clusterkit_sqlite::")) {
+        if programs
+            .iter()
+            .any(|program| program.contains("clusterkit_sqlite::"))
+        {
             let path = root.join("clusterkit-sqlite");
             manifest += &format!("clusterkit-sqlite = {{ path = {path:?} }}\n");
         }

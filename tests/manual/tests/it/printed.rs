@@ -131,7 +131,7 @@ fn run_cluster() {
     let asks = |line: &&String| line.starts_with("curl ") || line.starts_with("target/");
     let answers: Vec<String> = lines()
         .filter(asks)
-        .map(|it| answer(it, dir.path()))
+        .map(|command| answer(command, dir.path()))
         .collect();
     let expected = ["\"status\"", "\"Jane\"", "user:1 is in partition"];
     assert_eq!(answers.len(), expected.len());

@@ -84,14 +84,14 @@ impl Run {
     fn new(seed: u64) -> Self {
         let mut rng = fastrand::Rng::with_seed(seed);
         let (zones, weights) = (rng.usize(1..=ZONES.len()), rng.u32(1..=2));
-        let nodes = (0..rng.usize(4..=9)).map(|it| (rng.u32(1..=weights), ZONES[it % zones]));
+        let nodes = (0..rng.usize(4..=9)).map(|index| (rng.u32(1..=weights), ZONES[index % zones]));
         let nodes: Vec<_> = nodes.collect();
         let mode = [BalanceMode::Primaries, BalanceMode::All][rng.usize(..2)];
         let mut model = Model::new(&nodes, 16 << rng.u32(..4), rng.u32(1..=3), mode);
         let partitions = model.state.partitions().len();
         if rng.bool() {
             model.sizes = (0..partitions).map(|_| 1 << rng.u32(10..15)).collect();
-            let nodes = model.state.nodes().map(|it| it.raft_id);
+            let nodes = model.state.nodes().map(|node| node.raft_id);
             let capacity = |node| (node, (model.used(node) + 1) * rng.u64(102..160) / 100);
             model.capacities = nodes.map(capacity).collect_tree();
         }
@@ -111,8 +111,12 @@ impl Run {
     }
 
     fn live(&self) -> Vec<RaftId> {
-        let live = self.model.state.nodes().filter(|it| it.status.is_live());
-        live.map(|it| it.raft_id).collect()
+        let live = self
+            .model
+            .state
+            .nodes()
+            .filter(|node| node.status.is_live());
+        live.map(|node| node.raft_id).collect()
     }
 
     /// Changes the load or the cluster.
@@ -176,7 +180,7 @@ impl Run {
         let has_lost = |id| {
             after
                 .partition(id)
-                .is_some_and(|it| it.members().any(|it| !after.is_live(it)))
+                .is_some_and(|partition| partition.members().any(|member| !after.is_live(member)))
         };
         // A partition that a failure has affected may move again.
         self.rests_until
@@ -190,7 +194,7 @@ impl Run {
         let used: BTreeMap<_, _> = self
             .live()
             .into_iter()
-            .map(|it| (it, self.model.used(it)))
+            .map(|node| (node, self.model.used(node)))
             .collect_tree();
         self.samples += 1;
         let steps = self.model.sample(rates);
@@ -200,9 +204,10 @@ impl Run {
         }
         Checker::BalancerKeepsBudget.ran();
         self.check_budget(&steps)?;
-        for node in steps.iter().filter(|it| it.is_copy).map(|it| it.to) {
+        for node in steps.iter().filter(|step| step.is_copy).map(|step| step.to) {
             let (now, capacity) = (self.model.used(node), self.model.capacities.get(&node));
-            let has_room = capacity.is_some_and(|it| now as f64 <= (FILL_MAX + 0.001) * *it as f64);
+            let has_room =
+                capacity.is_some_and(|bytes| now as f64 <= (FILL_MAX + 0.001) * *bytes as f64);
             Checker::SwapHasRoom.ran();
             if now > used[&node] && !has_room {
                 let detail =
@@ -236,15 +241,19 @@ impl Run {
             .input
             .nodes
             .iter_mut()
-            .for_each(|it| it.is_nearly_full = false);
+            .for_each(|node| node.is_nearly_full = false);
         let placement = place(&request);
         (placement.moves, placement.primary_changes)
     }
 
     fn check_budget(&mut self, steps: &[LoadStep]) -> Result<(), Violation> {
         for node in self.live() {
-            let own = || steps.iter().filter(|it| it.from == node || it.to == node);
-            let copies = own().filter(|it| it.is_copy).count();
+            let own = || {
+                steps
+                    .iter()
+                    .filter(|step| step.from == node || step.to == node)
+            };
+            let copies = own().filter(|step| step.is_copy).count();
             let is_silent = self.model.silent == Some(node);
             if own().count() - copies > HANDOVERS_MAX
                 || copies > 2
@@ -273,10 +282,10 @@ impl Run {
         for ((id, now), then) in state.partitions_by_id().zip(before.partitions()) {
             let filled = now
                 .members()
-                .find(|it| before.is_nearly_full(*it) && !then.is_member(*it));
+                .find(|member| before.is_nearly_full(*member) && !then.is_member(*member));
             let spare = live
                 .iter()
-                .find(|it| !before.is_nearly_full(**it) && !now.is_member(**it));
+                .find(|node| !before.is_nearly_full(**node) && !now.is_member(**node));
             if let Some((filled, spare)) = filled.zip(spare) {
                 let detail =
                     format_args!("partition {id} went to node {filled}, although {spare} has room");
@@ -288,7 +297,11 @@ impl Run {
 }
 
 fn primaries(state: &ClusterState) -> Vec<Option<RaftId>> {
-    state.partitions().iter().map(|it| it.primary).collect()
+    state
+        .partitions()
+        .iter()
+        .map(|partition| partition.primary)
+        .collect()
 }
 
 #[cfg(test)]

@@ -109,13 +109,13 @@ impl Model {
         for _ in 0..PASSES_MAX {
             let (state, at, mut commands) = (&self.state, self.now, Vec::new());
             for (id, partition) in state.partitions_by_id() {
-                let joining = partition.joining().iter().map(|it| it.node);
-                let behind = partition.behind.iter().map(|it| it.node);
+                let joining = partition.joining().iter().map(|replica| replica.node);
+                let behind = partition.behind.iter().map(|replica| replica.node);
                 for node in joining.chain(behind) {
                     let stages = partition.stage_of(node).filter(|_| state.is_live(node));
-                    commands.extend(stages.map(|it| Command::Synced {
+                    commands.extend(stages.map(|stage| Command::Synced {
                         node,
-                        stages: vec![(id, it)],
+                        stages: vec![(id, stage)],
                         at,
                     }));
                 }
@@ -139,11 +139,17 @@ impl Model {
                 let (node, stages) = (handover.primary, vec![(id, handover.stage)]);
                 commands.push(Command::Released { node, stages, at });
             }
-            let is_whole = state.nodes().all(|it| it.status.is_live() || it.evicted);
+            let is_whole = state
+                .nodes()
+                .all(|node| node.status.is_live() || node.evicted);
             if !commands.is_empty() {
                 // The moves in progress end first.
             } else if let Some(plan) = state.plan() {
-                let moves = plan.targets.keys().map(|it| (*it).into()).collect();
+                let moves = plan
+                    .targets
+                    .keys()
+                    .map(|partition| (*partition).into())
+                    .collect();
                 commands.push(Command::StartMoves {
                     plan: plan.id,
                     moves,
@@ -157,7 +163,7 @@ impl Model {
             } else {
                 return;
             }
-            commands.iter().for_each(|it| self.apply(it));
+            commands.iter().for_each(|command| self.apply(command));
         }
         panic!("the moves do not end: {:?}", self.state.plan());
     }
@@ -165,7 +171,10 @@ impl Model {
     /// Returns the bytes that `node` stores.
     pub(crate) fn used(&self, node: RaftId) -> u64 {
         let sized = self.state.partitions().iter().zip(&self.sizes);
-        sized.filter(|it| it.0.is_member(node)).map(|it| it.1).sum()
+        sized
+            .filter(|entry| entry.0.is_member(node))
+            .map(|entry| entry.1)
+            .sum()
     }
 
     /// Lets one interval pass with these requests per second for each partition. Returns the steps that were taken.
@@ -176,11 +185,14 @@ impl Model {
             capacity: self.capacities.get(&node).copied(),
             ..LoadReport::default()
         };
-        let nodes = self.state.nodes().map(|it| it.raft_id);
-        let nodes = nodes.filter(|it| self.state.is_live(*it) && Some(*it) != self.silent);
-        let mut reports: BTreeMap<_, _> = nodes.map(|it| (it, report(it))).collect_tree();
+        let nodes = self.state.nodes().map(|node| node.raft_id);
+        let nodes = nodes.filter(|node| self.state.is_live(*node) && Some(*node) != self.silent);
+        let mut reports: BTreeMap<_, _> = nodes.map(|node| (node, report(node))).collect_tree();
         for ((id, partition), rate) in self.state.partitions_by_id().zip(rates) {
-            if let Some(report) = partition.primary.and_then(|it| reports.get_mut(&it)) {
+            if let Some(report) = partition
+                .primary
+                .and_then(|primary| reports.get_mut(&primary))
+            {
                 #[allow(clippy::cast_possible_truncation, reason = "a number of requests")]
                 let requests = (rate * INTERVAL.as_secs_f64()) as u64;
                 report.partitions.push((
@@ -193,11 +205,11 @@ impl Model {
             }
             for (node, size) in partition
                 .members()
-                .filter_map(|it| Some((it, *self.sizes.get(id.index())?)))
+                .filter_map(|member| Some((member, *self.sizes.get(id.index())?)))
             {
                 reports
                     .entry(node)
-                    .and_modify(|it| it.sizes.push((id, size)));
+                    .and_modify(|report| report.sizes.push((id, size)));
             }
         }
         let is_due = self
@@ -206,7 +218,7 @@ impl Model {
         let command = self
             .book
             .decide(&self.state, &MinimalMove::new(), is_due, self.now);
-        command.iter().for_each(|it| self.apply(it));
+        command.iter().for_each(|command| self.apply(command));
         match command {
             Some(Command::LoadPlan { steps, .. }) => steps,
             _ => Vec::new(),

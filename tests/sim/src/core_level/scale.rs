@@ -61,7 +61,9 @@ pub fn run_at_scale(
         ..ClusterConfig::default()
     };
     let invalid = |detail: String| Violation::new("valid-sizes", detail, Duration::ZERO);
-    config.validate().map_err(|it| invalid(it.to_string()))?;
+    config
+        .validate()
+        .map_err(|error| invalid(error.to_string()))?;
     if nodes < 2 * ZONES {
         return Err(invalid(format!("nodes is {nodes}, at least 6 are needed")));
     }
@@ -74,7 +76,7 @@ pub fn run_at_scale(
     ];
     for (name, run) in phases {
         let (began, index, epoch) = (world.now, world.log.index, world.log.state.epoch());
-        run(&mut world).map_err(|it| Violation::new(it.rule, it.detail, world.now))?;
+        run(&mut world).map_err(|broken| Violation::new(broken.rule, broken.detail, world.now))?;
         ended(ScalePhase {
             name,
             virtual_time: world.log.last_entry_at.saturating_sub(began),
@@ -125,8 +127,8 @@ impl World {
         let leader = self.log.leader;
         let leader = leader.expect("invariant: a settled cluster has a leader");
         let zone = self.process(leader).zone;
-        let lost = self.processes.iter().filter(|it| it.zone == zone);
-        let lost: Vec<Slot> = lost.map(|it| it.slot).collect();
+        let lost = self.processes.iter().filter(|process| process.zone == zone);
+        let lost: Vec<Slot> = lost.map(|process| process.slot).collect();
         for &slot in &lost {
             self.kill(slot);
         }
@@ -181,7 +183,7 @@ mod tests {
     #[test]
     fn a_cluster_forms_loses_a_third_and_ends_balanced() {
         let mut phases = Vec::new();
-        assert_eq!(run_at_scale(1, 31, 512, |it| phases.push(it)), Ok(()));
+        assert_eq!(run_at_scale(1, 31, 512, |phase| phases.push(phase)), Ok(()));
         let [formed, repaired, removed] = phases[..] else {
             panic!("{phases:?}")
         };

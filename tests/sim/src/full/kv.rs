@@ -226,8 +226,9 @@ impl Program for Kv {
         let (mut history, mut data) = self.workload.take();
         let (unexcused, restored_at) = (history.clone(), self.restores.begun());
         let is_restored = |key: &str| restored_at.is_some() && !key.starts_with(NEW_KEYS);
-        let meets_restore =
-            |it: &ClientOperation| is_restored(&it.key) && it.returned_at >= restored_at;
+        let meets_restore = |operation: &ClientOperation| {
+            is_restored(&operation.key) && operation.returned_at >= restored_at
+        };
         data.excuse(meets_restore);
         check_order(&client, &data)?;
         let Verdicts {

@@ -163,19 +163,22 @@ impl Restores {
         else {
             return Ok(());
         };
-        let acknowledged_at = |it: &ClientOperation| {
-            it.returned_at
-                .filter(|_| matches!(it.outcome, Outcome::Done(_)))
+        let acknowledged_at = |operation: &ClientOperation| {
+            operation
+                .returned_at
+                .filter(|_| matches!(operation.outcome, Outcome::Done(_)))
         };
         for Copies { key, copies } in restored {
             let writes = history.operations().iter();
-            let writes = writes.filter(|it| {
-                *it.key == **key && it.effect().is_some() && it.outcome != Outcome::Failed
+            let writes = writes.filter(|operation| {
+                *operation.key == **key
+                    && operation.effect().is_some()
+                    && operation.outcome != Outcome::Failed
             });
             let saved = writes
                 .clone()
-                .filter(|it| acknowledged_at(it).is_some_and(|at| at < backup.start));
-            let newest_saved = saved.map(|it| it.invoked_at).max();
+                .filter(|write| acknowledged_at(write).is_some_and(|at| at < backup.start));
+            let newest_saved = saved.map(|write| write.invoked_at).max();
             let may_remain = |write: &ClientOperation| {
                 acknowledged_at(write).is_none_or(|at| {
                     at >= last_restore
@@ -186,7 +189,7 @@ impl Restores {
                 let is_explained = (value.is_none() && newest_saved.is_none())
                     || writes
                         .clone()
-                        .any(|it| it.effect() == Some(value) && may_remain(it));
+                        .any(|write| write.effect() == Some(value) && may_remain(write));
                 if !is_explained {
                     let detail = format!(
                         "`{key}` is {value:?} on node {node}, which the backup of {backup:?} cannot have had"

@@ -178,7 +178,8 @@ impl Caller<'_> {
         let request = HttpRequest::post(format!("/kv/incr?key={key}"));
         let request = request.header(IDEMPOTENCY_KEY, format!("increment-{number}"));
         let value = self.write(key, request).await;
-        let answer = value.and_then(|it| Some((self.me.true_time(), it["value"].as_u64()?)));
+        let answer =
+            value.and_then(|response| Some((self.me.true_time(), response["value"].as_u64()?)));
         let mut seen = self.services.seen();
         seen.increments[number].answers.extend(answer);
     }
@@ -235,8 +236,8 @@ impl Caller<'_> {
     async fn set_expiring(&self, key: &str, ttl_ms: u64) {
         let request = HttpRequest::post(format!("/kv/set?key={key}&ttl_ms={ttl_ms}"));
         let written = self.write(key, request.body(ttl_ms.to_string())).await;
-        let position = written.and_then(|it| checks::position(&it));
-        let acknowledged = position.map(|it| (self.me.true_time(), it));
+        let position = written.and_then(|response| checks::position(&response));
+        let acknowledged = position.map(|position| (self.me.true_time(), position));
         self.services.seen().acknowledged.extend(acknowledged);
     }
 
@@ -297,7 +298,7 @@ impl Caller<'_> {
             sleep(rng.duration(Duration::ZERO..=REST)).await;
             let lock = self.client.lock(LOCK).ttl(LOCK_TTL);
             let guard = lock.acquire(&self.http).await.ok();
-            let Some(guard) = guard.filter(|it| it.is_held()) else {
+            let Some(guard) = guard.filter(|guard| guard.is_held()) else {
                 continue;
             };
             let since = self.me.true_time();

@@ -33,7 +33,7 @@ pub(super) async fn run(process: &Process, node: &ClusterKit) {
         for partition in (0..node.topology().partition_count()).map(PartitionId) {
             if node
                 .primary(partition)
-                .is_some_and(|it| it.id == *node.node_id())
+                .is_some_and(|primary| primary.id == *node.node_id())
             {
                 let draw = xxh3_64_with_seed(&partition.0.to_be_bytes(), period);
                 node.load().add(partition, 10 << (draw % 4));

@@ -35,8 +35,8 @@ impl Workers {
     /// Returns how many partitions have a worker at `now`.
     fn served(&self, now: Duration) -> usize {
         let claims = self.claims.lock().unwrap();
-        let current = claims.iter().filter(|it| it.until > now);
-        BTreeSet::from_iter(current.map(|it| it.partition)).len()
+        let current = claims.iter().filter(|claim| claim.until > now);
+        BTreeSet::from_iter(current.map(|claim| claim.partition)).len()
     }
 
     async fn follow(&self, process: &Process, node: &ClusterKit, partition: PartitionId) {
@@ -85,7 +85,8 @@ impl Program for Workers {
         let options = process.options().partitions(PARTITIONS);
         let node = ClusterKit::start(options.delegates_ownership()).await?;
         process.started(&node);
-        let following = (0..PARTITIONS).map(|it| self.follow(&process, &node, PartitionId(it)));
+        let following =
+            (0..PARTITIONS).map(|index| self.follow(&process, &node, PartitionId(index)));
         let stopping = async {
             tokio::select! {
                 () = process.stopped() => {}

@@ -416,7 +416,7 @@ fn a_crash_at_any_operation_around_the_replacement_of_the_wal_loses_nothing() {
         life.disk.crash_after(operations);
         while !replaced && life.write(&storage, 1).is_ok() {
             let head = life.disk.directory().read(WAL_FILE).ok().flatten();
-            replaced = head.is_some_and(|it| it[32..].iter().all(|byte| *byte == 0));
+            replaced = head.is_some_and(|bytes| bytes[32..].iter().all(|byte| *byte == 0));
         }
         life.disk.crash(Unsynced::Torn);
         life.start().unwrap();
@@ -439,7 +439,7 @@ fn the_wal_exists_only_from_the_floor_on_and_until_the_storage_is_closed() {
         assert_eq!(wal(&life).is_some(), has_wal);
         assert!(Content::read(&storage).unwrap() == life.sure);
         // Earlier releases read only the mark 1.
-        let mark = |it: &RedbStorage| it.meta("format").unwrap().unwrap()[0];
+        let mark = |storage: &RedbStorage| storage.meta("format").unwrap().unwrap()[0];
         assert_eq!(mark(&storage), 1 + u8::from(has_wal));
         storage.close();
         assert_eq!((wal(&life), mark(&open(&life.disk).unwrap())), (None, 1));

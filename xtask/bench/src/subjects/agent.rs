@@ -34,8 +34,8 @@ pub(crate) async fn rows(programs: &Programs, turns: &mut Turns) -> Vec<Row> {
         etcd.run(async { Ok(of_etcd(nodes::etcd()?).await?) }).await;
     }
     let what = "`kill -9` of the application on a follower to the first response, ms";
-    let failover = Row::new(what, ours.median(|it| *it));
-    let failover = failover.against("etcd's leader", etcd.median(|it| *it));
+    let failover = Row::new(what, ours.median(|millis| *millis));
+    let failover = failover.against("etcd's leader", etcd.median(|millis| *millis));
     vec![requests, failover.at_most(0.2)]
 }
 
@@ -48,7 +48,7 @@ async fn requests(programs: &Programs, turns: &mut Turns) -> Row {
     }
     .await;
     let load = |address, pid, paths: &[String]| {
-        let requests = paths.iter().map(|it| http(&format!("GET {it}"), ""));
+        let requests = paths.iter().map(|path| http(&format!("GET {path}"), ""));
         generated(Load::on(
             address,
             Protocol::Http,
@@ -84,9 +84,9 @@ async fn failover(programs: &Programs) -> Outcome<f64> {
     let (cluster, mut survivors) = (&agents.nodes.cluster, Vec::new());
     let mut ids = cluster.up().into_iter();
     let victim = ids
-        .find(|it| *it != agents.nodes.leader)
+        .find(|id| *id != agents.nodes.leader)
         .context("no follower")?;
-    for member in cluster.members().filter(|it| it.id != victim) {
+    for member in cluster.members().filter(|member| member.id != victim) {
         survivors.push(member.kv_address());
     }
     let path = agents.paths_of(&victim).await?.pop().context("no key")?;
@@ -106,7 +106,7 @@ impl Agents {
         let mut cluster = Nodes::prepare(agent, NodeArgs::default(), 3)?;
         cluster.run_script(COMMAND);
         let mut applications = BTreeMap::new();
-        for id in Vec::from_iter(cluster.members().map(|it| it.id.clone())) {
+        for id in Vec::from_iter(cluster.members().map(|member| member.id.clone())) {
             let application = Nginx::application()?;
             cluster.set_option(&id, "UPSTREAM", application.address.clone())?;
             cluster.set_option(&id, "HOME", application.home())?;

@@ -31,9 +31,9 @@ pub(crate) async fn rows(programs: &Programs) -> Vec<Row> {
     let what = "load of six `kv` nodes with all hot keys on one";
     rows.push(Row::new(
         format!("{what}, by count"),
-        real.clone().map(|it| it.0),
+        real.clone().map(|loads| loads.0),
     ));
-    rows.push(Row::new(format!("{what}, balanced"), real.map(|it| it.1)).at_most(BALANCED));
+    rows.push(Row::new(format!("{what}, balanced"), real.map(|loads| loads.1)).at_most(BALANCED));
     rows
 }
 
@@ -41,12 +41,12 @@ fn simulated() -> Vec<Row> {
     let requests = |line: &str| {
         line.split(',')
             .skip(1)
-            .map(|it| it.parse::<f64>().ok())
+            .map(|field| field.parse::<f64>().ok())
             .sum()
     };
     let trace: Vec<f64> = TRACE
         .lines()
-        .filter(|it| !it.starts_with('#'))
+        .filter(|line| !line.starts_with('#'))
         .filter_map(requests)
         .collect();
     let patterns = [
@@ -56,19 +56,22 @@ fn simulated() -> Vec<Row> {
     ];
     let mut rows = Vec::new();
     for (shape, seeds, target) in CLUSTERS {
-        let runs = |noise| patterns.map(|it| measure(shape, it.1, noise, seeds));
+        let runs = |noise| patterns.map(|pattern| measure(shape, pattern.1, noise, seeds));
         let (nodes, noisy) = (shape.0, runs(0.2));
-        for ((name, _), it) in patterns.iter().zip(noisy) {
+        for ((name, _), figures) in patterns.iter().zip(noisy) {
             let row = Row::new(
-                format!("load of {nodes} nodes, {name}; {:.2} by count", it.by_count),
-                Ok(it.by_load),
+                format!(
+                    "load of {nodes} nodes, {name}; {:.2} by count",
+                    figures.by_count
+                ),
+                Ok(figures.by_load),
             );
-            rows.push(row.against("bound", Ok(it.bound)).at_most(target));
+            rows.push(row.against("bound", Ok(figures.bound)).at_most(target));
         }
         let uniform = measure(shape, Pattern::Uniform, 0.2, seeds);
         let still = [&runs(0.0)[..], &[uniform]].concat();
         let most =
-            |runs: &[Figures]| Ok(runs.iter().map(|it| it.steps_percent).fold(0.0, f64::max));
+            |runs: &[Figures]| Ok(runs.iter().map(|run| run.steps_percent).fold(0.0, f64::max));
         for (name, steps, target) in [
             ("5 % noise", most(&runs(0.05)), 1.0),
             ("20 % noise", most(&noisy), 5.0),
@@ -79,12 +82,12 @@ fn simulated() -> Vec<Row> {
         }
     }
     let (shape, seeds, _) = CLUSTERS[0];
-    let it = measure(shape, Pattern::ChangingTenants, 0.2, seeds);
+    let figures = measure(shape, Pattern::ChangingTenants, 0.2, seeds);
     let what = format!(
         "load of 12 nodes, new tenants every 30 minutes; {:.2} by count",
-        it.by_count
+        figures.by_count
     );
-    rows.push(Row::new(what, Ok(it.by_load)).at_most(1.25));
+    rows.push(Row::new(what, Ok(figures.by_load)).at_most(1.25));
     rows
 }
 

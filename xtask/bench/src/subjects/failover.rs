@@ -49,10 +49,11 @@ pub(crate) async fn rows(programs: &Programs, rounds: u8) -> Vec<Row> {
     }
     let row = |what: &str, figure| {
         let row = Row::new(format!("`kill -9` of {what}, ms"), figure);
-        row.against("etcd's leader", etcd.median(|it| *it))
+        row.against("etcd's leader", etcd.median(|millis| *millis))
     };
-    let read = ours[0].median(|it| it.read);
-    let [follower, leader, supervised] = ours.map(|rounds| rounds.median(|it| it.write));
+    let read = ours[0].median(|recovery| recovery.read);
+    let [follower, leader, supervised] =
+        ours.map(|rounds| rounds.median(|recovery| recovery.write));
     vec![
         row("a follower to the first write", follower).at_most(0.85),
         row("the leader to the first write", leader).at_most(1.05),

@@ -27,7 +27,7 @@ pub(crate) async fn rows(programs: &Programs) -> Vec<Row> {
         many.run(start_together(programs, 50)).await;
     }
     let extreme = |choose: fn(f64, f64) -> f64| {
-        let times = kv.values(|it| it.seconds);
+        let times = kv.values(|formation| formation.seconds);
         times.map(|times| times.into_iter().reduce(choose).unwrap_or_default())
     };
     let slowest = "slowest of ten formations of 3 `kv` nodes, 16,384 partitions, s";

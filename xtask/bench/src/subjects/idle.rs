@@ -73,7 +73,10 @@ pub(crate) async fn rows(programs: &Programs) -> Vec<Row> {
             memory,
         )
         .at_most(1.3),
-        row("idle CPU, % of a core", &small, |it| Ok(it.cpu_percent)).at_most(1.2),
+        row("idle CPU, % of a core", &small, |usage| {
+            Ok(usage.cpu_percent)
+        })
+        .at_most(1.2),
         row("idle traffic, bytes sent per second", &small, traffic).at_most(4.0),
     ]
 }

@@ -192,7 +192,11 @@ impl Bench<'_> {
         phase.wal_at_end = 0;
         for (id, pid) in self.pids.borrow().iter() {
             let data = self.directory.join(id).join("data");
-            let size = |name| data.join(name).metadata().map_or(0, |it| it.len());
+            let size = |name| {
+                data.join(name)
+                    .metadata()
+                    .map_or(0, |metadata| metadata.len())
+            };
             let wal = size("replica.log") + size("replica.log.new");
             phase.wal_at_end = phase.wal_at_end.max(wal);
             phase.wal = phase.wal.max(wal);

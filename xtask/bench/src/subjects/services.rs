@@ -54,9 +54,12 @@ pub(crate) async fn rows(programs: &Programs, turns: &mut Turns) -> Vec<Row> {
     let cpu = idle_cpu(&with, &without).await;
     let row = Row::new(
         "idle CPU with a million timers, % of a core",
-        cpu.clone().map(|it| it.0),
+        cpu.clone().map(|percents| percents.0),
     );
-    rows.push(row.against("without", cpu.map(|it| it.1)).at_most(1.2));
+    rows.push(
+        row.against("without", cpu.map(|percents| percents.1))
+            .at_most(1.2),
+    );
     rows
 }
 
@@ -66,7 +69,8 @@ async fn load(nodes: &Nodes, protocol: Protocol, count: usize, query: &str) -> O
     let records = Records::connect(&[first.address()]).await?;
     let keys = (0..).map(|number| format!("{:02}-{number}", number % SUBSCRIBERS));
     // All nodes get timers, and throughput is measured at the owner.
-    let keys = keys.filter(|it| count == TIMERS || records.locate(it).1.as_deref() == Some(FIRST));
+    let keys =
+        keys.filter(|key| count == TIMERS || records.locate(key).1.as_deref() == Some(FIRST));
     let request = |key| http(&format!("POST /kv/set?key={key}{query}"), VALUE);
     let (requests, pids) = (keys.take(count).map(request), nodes.cluster.pids());
     Ok(Load::on(
@@ -88,7 +92,11 @@ async fn workload(
     if !is_watched {
         return Ok(on_nodes(nodes, write));
     }
-    let addresses: Vec<String> = nodes.cluster.members().map(|it| it.kv_address()).collect();
+    let addresses: Vec<String> = nodes
+        .cluster
+        .members()
+        .map(|member| member.kv_address())
+        .collect();
     Ok(on_nodes(nodes, move |lasts| {
         let (mut streams, is_over) = (subscribe(&addresses)?, AtomicBool::new(false));
         std::thread::scope(|scope| {

@@ -58,7 +58,10 @@ pub(crate) struct WritesArgs {
 }
 
 fn seconds(text: &str) -> Result<Duration, &'static str> {
-    let seconds = text.parse().ok().filter(|it| (0.05..=255.0).contains(it));
+    let seconds = text
+        .parse()
+        .ok()
+        .filter(|seconds| (0.05..=255.0).contains(seconds));
     seconds
         .map(Duration::from_secs_f64)
         .ok_or("must be 0.05 to 255")

@@ -48,7 +48,9 @@ impl Load {
         for turn in 0.. {
             let topology = self.client.topology();
             let node = topology.nodes().iter().cycle().nth(turn);
-            let address = node.and_then(|it| it.service("kv")).context("no node")?;
+            let address = node
+                .and_then(|node| node.service("kv"))
+                .context("no node")?;
             let request = HttpRequest::get("/kv/watch?prefix=counter-");
             let request = request.header("last-event-id", &last_id);
             let mut events = match self.http.events(address, request, RECOVERY_TIMEOUT).await {
@@ -79,7 +81,9 @@ impl Load {
         let request = HttpRequest::post("/kv/set?key=start");
         self.http.send(address, request).await?;
         let event = events.next().await?;
-        event.and_then(|it| it.id).context("the stream has ended")
+        event
+            .and_then(|event| event.id)
+            .context("the stream has ended")
     }
 }
 
@@ -93,7 +97,10 @@ fn read_event(data: &str) -> Option<(usize, u64)> {
 }
 
 fn total(counters: &[AtomicU64]) -> u64 {
-    counters.iter().map(|it| it.load(Ordering::Relaxed)).sum()
+    counters
+        .iter()
+        .map(|counter| counter.load(Ordering::Relaxed))
+        .sum()
 }
 
 impl Test {

@@ -28,7 +28,7 @@ impl Test {
         let show = |what: &str| {
             let property = format!("--property={what}");
             let shown = machine.run(&["systemctl", "show", "--value", &property, "my-service"]);
-            shown.map(|it| it.trim().to_owned())
+            shown.map(|output| output.trim().to_owned())
         };
         ensure!(show("NRestarts")? == "1", "systemd has not restarted it");
 

@@ -139,7 +139,9 @@ fn time_lookups(
             keys().try_for_each(hash)
         }],
     )?;
-    Ok(json!(seconds.map(|it| it * 1e9 / f64::from(LOCATED_KEYS))))
+    Ok(json!(
+        seconds.map(|time| time * 1e9 / f64::from(LOCATED_KEYS))
+    ))
 }
 
 /// Returns the milliseconds to plan and verify the join of one node, and those of rendezvous hashing.
@@ -161,7 +163,7 @@ fn time_join(partitions: u32, nodes: u32) -> anyhow::Result<Value> {
         Ok(())
     };
     let seconds = shortest(PLACEMENT_TURNS, [&plan, &rendezvous])?;
-    Ok(json!(seconds.map(|it| it * 1e3)))
+    Ok(json!(seconds.map(|time| time * 1e3)))
 }
 
 /// Runs both jobs in turn, and returns the shortest time of each in seconds.

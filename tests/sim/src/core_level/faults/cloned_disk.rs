@@ -28,7 +28,8 @@ impl World {
     pub(crate) fn copy_directory(&mut self, slot: Slot, down: bool, lasts: Duration) {
         let until = self.now + lasts;
         let others = self.log.state.nodes();
-        let others = others.filter(|node| self.home_of(node.raft_id).is_some_and(|it| it != slot));
+        let others =
+            others.filter(|node| self.home_of(node.raft_id).is_some_and(|home| home != slot));
         let is_last = others.count() == 0;
         let process = self.process(slot);
         let is_fit = self.is_awake(slot)

@@ -315,7 +315,7 @@ impl World {
             return;
         };
         let id = PartitionId(partition % self.settings.config.partition_count);
-        let Some(epoch) = process.view.partition(id).map(|it| it.epoch) else {
+        let Some(epoch) = process.view.partition(id).map(|entry| entry.epoch) else {
             return;
         };
         let command = Command::Lagging {

@@ -123,7 +123,8 @@ impl World {
                 greeting,
             } => {
                 let disk = self.process(who.slot).disk.id;
-                let Some(search) = self.search_of(who).filter(|it| it.round == round) else {
+                let Some(search) = self.search_of(who).filter(|search| search.round == round)
+                else {
                     return Ok(());
                 };
                 match greeting.standing {
@@ -146,7 +147,7 @@ impl World {
     }
 
     fn end_round(&mut self, who: Asker, round: u64) -> Check {
-        let Some(search) = self.search_of(who).filter(|it| it.round == round) else {
+        let Some(search) = self.search_of(who).filter(|search| search.round == round) else {
             return Ok(());
         };
         search.is_complete &= search.open == 0;
@@ -249,7 +250,7 @@ impl World {
     /// Returns the process that runs at `address`.
     pub(crate) fn at(&self, address: &str) -> Option<Asker> {
         let rest = address.strip_prefix('n')?;
-        let end = rest.find(|it: char| !it.is_ascii_digit())?;
+        let end = rest.find(|character: char| !character.is_ascii_digit())?;
         let slot: Slot = rest[..end].parse().ok()?;
         let process = self.processes.get(slot as usize - 1)?;
         let is_twin = *process.address != *address;
@@ -263,20 +264,20 @@ impl World {
     /// Returns the addresses in the seed list of `who`, and whether one name stands for them.
     fn seeds_of(&self, who: Asker) -> (Vec<Arc<str>>, bool) {
         let lists = self.settings.seeds;
-        let has_left = |it: &&Process| it.phase == Phase::Left;
+        let has_left = |process: &&Process| process.phase == Phase::Left;
         let (left, mut stays): (Vec<&Process>, Vec<&Process>) =
             self.processes.iter().partition(has_left);
         if !left.is_empty() {
             // A removed node is not a seed any more. Where it was the only one, the operator names a member instead: a
             // node that finds only itself in its list forms a cluster.
-            stays.order_by_key(|it| it.disk.cluster.is_none());
+            stays.order_by_key(|process| process.disk.cluster.is_none());
         }
         // The silence of members that no list names would not show that there is a cluster.
         let named = SEEDS_MAX.max(self.settings.expected);
         let all: Vec<Arc<str>> = stays
             .iter()
             .take(named)
-            .map(|it| Arc::clone(&it.address))
+            .map(|process| Arc::clone(&process.address))
             .collect();
         let process = self.process(who.slot);
         let own = match &process.twin {

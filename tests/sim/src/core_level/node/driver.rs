@@ -164,7 +164,7 @@ impl World {
         let time = self.time_of(slot);
         let lease = |world: &Self| {
             let member = world.process(slot).member.as_ref();
-            member.map(|it| (it.lease().is_live(time.now), it.lease().fence()))
+            member.map(|member| (member.lease().is_live(time.now), member.lease().fence()))
         };
         let before = lease(self);
         while let Some(member) = &mut self.process_mut(slot).member {

@@ -36,7 +36,7 @@ impl Disk {
     pub(crate) fn last_farewell(&self) -> Option<Farewell> {
         let dead = self.proven_death().map(|notice| Farewell {
             incarnation: notice.incarnation,
-            fence: self.farewell.map_or(Epoch(0), |it| it.fence),
+            fence: self.farewell.map_or(Epoch(0), |farewell| farewell.fence),
         });
         let known = self.farewell.into_iter().chain(dead);
         known.max_by_key(|farewell| farewell.incarnation)

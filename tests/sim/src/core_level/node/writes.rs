@@ -214,7 +214,14 @@ impl World {
         let writes = self.app.holds(source, id);
         self.app.held_mut(slot, id).writes = writes;
         let me = self.process(slot).disk.raft_id;
-        if me.is_some() && self.log.state.partition(id).and_then(|it| it.primary) == me {
+        if me.is_some()
+            && self
+                .log
+                .state
+                .partition(id)
+                .and_then(|partition| partition.primary)
+                == me
+        {
             // It has already become the successor of a primary that was given up, and gets the writes from it after
             // all.
             self.app.truth[id.index()].lost &= !writes;

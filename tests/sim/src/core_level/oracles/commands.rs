@@ -298,7 +298,11 @@ impl World {
             return Ok(());
         }
         let dropped = self.app.truth[id.index()].acknowledged & !rest;
-        for behind in after.behind.iter().filter(|it| it.since > Epoch(0)) {
+        for behind in after
+            .behind
+            .iter()
+            .filter(|replica| replica.since > Epoch(0))
+        {
             let node = behind.node;
             let had = self.oracle.held_when_behind.get(&(node, id));
             let has = self.data_of(node, step.before);

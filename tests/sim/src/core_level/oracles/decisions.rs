@@ -84,7 +84,7 @@ impl World {
             }
             Command::StartMoves { moves, .. } => {
                 let copying = moves.iter().filter(|start| !start.sources.is_empty());
-                self.check_protected(slot, "copying", copying.map(|it| it.partition))?;
+                self.check_protected(slot, "copying", copying.map(|start| start.partition))?;
             }
             Command::Revert { stages, .. } => {
                 self.process_mut(slot)
@@ -137,11 +137,12 @@ impl World {
             let delay = state.repair_delay(node) * 4 / 5;
             let down_at = self.oracle.marked_down.get(&(id, node.status_since));
             let is_early = down_at.is_some_and(|&at| self.now < at + delay);
-            let takers = state.nodes().filter(|it| it.takes_data());
-            let mut takers = takers.filter(|it| it.status.is_live());
+            let takers = state.nodes().filter(|other| other.takes_data());
+            let mut takers = takers.filter(|other| other.status.is_live());
             let helps = takers.any(|taker| {
                 let mut partitions = state.partitions().iter();
-                partitions.any(|it| it.is_member(id) && !it.is_member(taker.raft_id))
+                partitions
+                    .any(|partition| partition.is_member(id) && !partition.is_member(taker.raft_id))
             });
             ensure(!is_early || helps, checker, || {
                 format!("{id} is evicted within {delay:?}, and no node can take its replicas")
@@ -167,7 +168,7 @@ impl World {
         let nodes = nodes.iter().copied();
         let nodes: Vec<RaftId> = nodes.filter(|&node| self.home_of(node).is_some()).collect();
         let dead = nodes.iter().copied();
-        let dead: Vec<RaftId> = dead.filter(|&it| self.knows_death(slot, it)).collect();
+        let dead: Vec<RaftId> = dead.filter(|&node| self.knows_death(slot, node)).collect();
         let patience = self.settings.detector.lease;
         let process = self.process_mut(slot);
         let Some(member) = &process.member else {
@@ -213,7 +214,7 @@ impl World {
     fn knows_death(&self, slot: Slot, node: RaftId) -> bool {
         let leader = self.process(slot);
         let member = leader.member.as_ref();
-        let Some(known) = member.and_then(|it| it.decided_on().node(node)) else {
+        let Some(known) = member.and_then(|member| member.decided_on().node(node)) else {
             return false;
         };
         let runs = self.runs_as(node);

@@ -35,7 +35,7 @@ impl World {
         let at = process.clock.wall(self.now);
         let search = process.search.as_ref();
         let agree = self.processes.iter().filter(|other| {
-            let backs = search.is_some_and(|it| it.backers.contains_key(&other.disk.id));
+            let backs = search.is_some_and(|search| search.backers.contains_key(&other.disk.id));
             backs || other.slot == slot
         });
         let mut founded = Founded {
@@ -47,7 +47,7 @@ impl World {
                 !search.is_complete && self.now >= search.begun + LOOK_AROUND / 2
             }),
             knew_cluster: agree
-                .filter_map(|it| it.search.as_ref())
+                .filter_map(|other| other.search.as_ref())
                 .any(|search| search.knows_cluster),
         };
         let formed = founded.append(Command::Bootstrap {
@@ -103,9 +103,10 @@ impl World {
     /// answers only if it can be reached.
     pub(crate) fn ask_founder(&mut self, question: Question, cluster: ClusterId) {
         let mut processes = self.processes.iter();
-        let founder =
-            processes.find(|it| it.disk.cluster == Some(cluster) && is_founder(it.disk.raft_id));
-        let Some((slot, life)) = founder.map(|it| (it.slot, it.life)) else {
+        let founder = processes.find(|process| {
+            process.disk.cluster == Some(cluster) && is_founder(process.disk.raft_id)
+        });
+        let Some((slot, life)) = founder.map(|process| (process.slot, process.life)) else {
             return;
         };
         if !self.is_awake(slot) || !self.talks(question.from, slot) {
@@ -231,8 +232,8 @@ impl World {
             None => {}
         }
         let founded = self.founded.remove(&cluster);
-        self.missed_seeds = founded.as_ref().is_some_and(|it| it.missed_seeds);
-        self.log.term = founded.as_ref().map_or(1, |it| it.term.max(1));
+        self.missed_seeds = founded.as_ref().is_some_and(|founded| founded.missed_seeds);
+        self.log.term = founded.as_ref().map_or(1, |founded| founded.term.max(1));
         for command in founded.map(|founded| founded.entries).unwrap_or_default() {
             // The entries have the same result as before.
             let _ = self.commit(&command)?;
@@ -241,8 +242,8 @@ impl World {
         let belong = self
             .processes
             .iter()
-            .filter(|it| it.running && it.phase == Phase::Settling);
-        for slot in belong.map(|it| it.slot).collect::<Vec<_>>() {
+            .filter(|process| process.running && process.phase == Phase::Settling);
+        for slot in belong.map(|process| process.slot).collect::<Vec<_>>() {
             self.begin_member(slot)?;
         }
         Ok(true)

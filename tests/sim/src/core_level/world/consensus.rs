@@ -207,7 +207,7 @@ impl World {
             .log
             .proposals
             .iter()
-            .filter(|(_, it)| it.decided_at.is_some());
+            .filter(|(_, proposal)| proposal.decided_at.is_some());
         let decided: Vec<u64> = decided.map(|(&id, _)| id).collect();
         for id in decided {
             let command = &self.log.proposals[&id].command;
@@ -232,14 +232,14 @@ impl World {
         let stable_since = now.saturating_sub(FaultSchedule::stable_for(timing));
         let place = |slot: Slot| (slot, self.process(slot).zone);
         // A node that has no vote any more, or restarts, may have confirmed the leader until then.
-        let others = self.processes.iter().map(|it| it.slot);
+        let others = self.processes.iter().map(|process| process.slot);
         let others = others.filter(|&slot| slot != leader && !proposal.is_sole_voter);
         let others = others.map(place);
         let others: Vec<(Slot, u32)> = match self.log.is_external {
             true => vec![LOG],
             false => others.collect(),
         };
-        for &node in nodes.iter().filter(|it| !proposal.repeats.contains(it)) {
+        for &node in nodes.iter().filter(|node| !proposal.repeats.contains(node)) {
             let Some(home) = self.home_of(node) else {
                 continue;
             };
@@ -397,7 +397,10 @@ impl World {
     pub(crate) fn receives_log(&self, slot: Slot) -> bool {
         match self.log.is_external {
             true => self.reaches_log(slot),
-            false => self.log.leader.is_some_and(|it| self.reaches(it, slot)),
+            false => self
+                .log
+                .leader
+                .is_some_and(|leader| self.reaches(leader, slot)),
         }
     }
 
@@ -507,7 +510,7 @@ impl World {
             return;
         };
         // In an external log, a term lasts until another member claims the next one.
-        if self.log.is_external && !self.log.voters.iter().any(|&it| self.can_lead(it)) {
+        if self.log.is_external && !self.log.voters.iter().any(|&voter| self.can_lead(voter)) {
             self.doubt_leader();
         } else if !self.can_lead(leader) {
             self.depose(Duration::ZERO);

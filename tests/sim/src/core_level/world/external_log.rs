@@ -77,7 +77,10 @@ impl World {
         let members = self.log.voters();
         let is_peer = |slot: &Slot| *slot != leader && self.is_awake(*slot);
         let peers: Vec<Slot> = members.iter().copied().filter(is_peer).collect();
-        let reached = peers.iter().filter(|&&it| self.talks(leader, it)).count();
+        let reached = peers
+            .iter()
+            .filter(|&&peer| self.talks(leader, peer))
+            .count();
         let is_log_reached = peers.iter().any(|&peer| self.reaches_log(peer));
         let situation = if !self.reaches_log(leader) {
             match (is_log_reached, reached == peers.len()) {

@@ -19,7 +19,7 @@ pub(in crate::full) fn draw_faults(
         0 | 1 if has_store => {
             let mut nodes = Vec::from_iter(1..=nodes);
             if rng.chance(500) {
-                nodes.retain(|&it| it == victim || rng.chance(400));
+                nodes.retain(|&node| node == victim || rng.chance(400));
             }
             // A new node tries to take the cluster over after 3 s.
             let lasts = millis(rng, 2_000, 9_000);
@@ -51,13 +51,16 @@ pub(in crate::full) fn draw_faults(
         _ if drawn
             .faults()
             .iter()
-            .any(|it| it.fault.lasts() >= Some(LONG)) =>
+            .any(|scheduled| scheduled.fault.lasts() >= Some(LONG)) =>
         {
             return drawn;
         }
         4..=6 => return drawn.with_external_log(rng, nodes, LeaseTiming::FAST.lease),
         _ => {
-            let others = drawn.faults().iter().map(|it| (it.at, it.fault.clone()));
+            let others = drawn
+                .faults()
+                .iter()
+                .map(|scheduled| (scheduled.at, scheduled.fault.clone()));
             let count = rng.within(1..=3);
             others
                 .chain((0..count).map(|_| outage(rng, victim)))
@@ -72,9 +75,9 @@ pub(in crate::full) fn draw_faults(
 
 /// Returns whether `faults` need a recovery. The operator has no token for that, so such a cluster is not secured.
 pub(in crate::full) fn needs_recovery(faults: &FaultSchedule) -> bool {
-    faults.faults().iter().any(|it| {
+    faults.faults().iter().any(|scheduled| {
         matches!(
-            it.fault,
+            scheduled.fault,
             Fault::RestoreDirectory { node: 0, .. } | Fault::CopyDirectory { node: 0, .. }
         )
     })

@@ -127,7 +127,7 @@ impl State {
     fn txn(&mut self, txn: TxnRequest) -> Result<TxnResponse, Status> {
         self.check_leader()?;
         let mut operations = txn.success.iter().chain(&txn.failure);
-        if self.is_full && operations.any(|it| it.put.is_some()) {
+        if self.is_full && operations.any(|operation| operation.put.is_some()) {
             let message = "etcdserver: mvcc: database space exceeded";
             return Err(Status::resource_exhausted(message));
         }
@@ -150,7 +150,8 @@ impl UnaryService<TxnRequest> for Server {
     fn call(&mut self, request: Request<TxnRequest>) -> Self::Future {
         let server = self.clone();
         let takes = self.lock().rng.duration(Duration::ZERO..=COMMIT_MAX);
-        let commit = move |()| server.change(|it| it.txn(request.into_inner()).map(Response::new));
+        let commit =
+            move |()| server.change(|state| state.txn(request.into_inner()).map(Response::new));
         tokio::time::sleep(takes).map(commit).boxed()
     }
 }
@@ -164,7 +165,10 @@ impl StreamingService<WatchRequest> for Server {
     fn call(&mut self, request: Request<Streaming<WatchRequest>>) -> Self::Future {
         let (server, mut requests) = (self.clone(), request.into_inner());
         Box::pin(async move {
-            let watch = requests.message().await?.and_then(|it| it.create_request);
+            let watch = requests
+                .message()
+                .await?
+                .and_then(|message| message.create_request);
             let watch =
                 watch.ok_or_else(|| Status::unimplemented("only the creation of a watch"))?;
             server.lock().check_leader()?;
@@ -186,7 +190,7 @@ impl StreamingService<WatchRequest> for Server {
                     loop {
                         server.lock().check_leader()?;
                         let response = server.lock().store.changes(watch, from);
-                        from = from.max(response.header.map_or(0, |it| it.revision + 1));
+                        from = from.max(response.header.map_or(0, |header| header.revision + 1));
                         if response.canceled || !response.events.is_empty() {
                             return Ok(Some((response, (watching, from))));
                         }

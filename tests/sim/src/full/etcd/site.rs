@@ -83,16 +83,21 @@ impl Site {
         match fault {
             Fault::Pause { .. } if is_on => self.machine.pause(),
             Fault::Pause { .. } => self.machine.resume(),
-            Fault::FullDisk { .. } => main.change(|it| it.is_full = is_on),
-            Fault::UnhealthyReport { .. } => main.change(|it| it.is_leaderless = is_on),
-            _ => main.change(|it| it.timeouts_permille = TIMEOUTS_PERMILLE * u32::from(is_on)),
+            Fault::FullDisk { .. } => main.change(|state| state.is_full = is_on),
+            Fault::UnhealthyReport { .. } => main.change(|state| state.is_leaderless = is_on),
+            _ => {
+                main.change(|state| state.timeouts_permille = TIMEOUTS_PERMILLE * u32::from(is_on))
+            }
         }
     }
 }
 
 impl Routes {
     fn of(&self, client: IpAddr) -> &Server {
-        let fork = self.fork.as_ref().filter(|(_, it)| it.contains(&client));
+        let fork = self
+            .fork
+            .as_ref()
+            .filter(|(_, hosts)| hosts.contains(&client));
         fork.map_or(&self.main, |(server, _)| server)
     }
 }
@@ -114,7 +119,7 @@ pub(super) async fn listen(listener: Box<dyn Listener>, routes: watch::Receiver<
             let server = routes.borrow().of(client).clone();
             tokio::select! {
                 biased;
-                _ = routes.wait_for(|it| !it.of(client).is(&server)) => {}
+                _ = routes.wait_for(|current| !current.of(client).is(&server)) => {}
                 () = server.clone().serve(stream) => {}
             }
         });

@@ -42,14 +42,17 @@ impl Store {
 
     /// Executes `txn`. All its changes have one revision, and without a change it adds none.
     pub(super) fn txn(&mut self, txn: &TxnRequest) -> TxnResponse {
-        let succeeded = txn.compare.iter().all(|it| self.holds(it));
+        let succeeded = txn.compare.iter().all(|compare| self.holds(compare));
         let operations = if succeeded {
             &txn.success
         } else {
             &txn.failure
         };
         let next = self.revision + 1;
-        let responses = operations.iter().map(|it| self.execute(it, next)).collect();
+        let responses = operations
+            .iter()
+            .map(|operation| self.execute(operation, next))
+            .collect();
         TxnResponse {
             header: Some(self.header()),
             succeeded,
@@ -60,7 +63,8 @@ impl Store {
     /// Discards the history before the current revision.
     pub(super) fn compact(&mut self) {
         self.compacted = self.revision;
-        self.history.retain(|it| it.mod_revision >= self.compacted);
+        self.history
+            .retain(|change| change.mod_revision >= self.compacted);
     }
 
     /// Returns what `watch` gets for the revisions from `from` on.
@@ -73,10 +77,12 @@ impl Store {
             (response.canceled, response.compact_revision) = (true, self.compacted);
             return response;
         }
-        let first = self.history.partition_point(|it| it.mod_revision < from);
-        let changes = self.history[first..].iter().filter(|it| {
-            is_within(&it.key, &watch.key, &watch.range_end)
-                && (it.version > 0 || !watch.filters.contains(&NO_DELETE))
+        let first = self
+            .history
+            .partition_point(|change| change.mod_revision < from);
+        let changes = self.history[first..].iter().filter(|change| {
+            is_within(&change.key, &watch.key, &watch.range_end)
+                && (change.version > 0 || !watch.filters.contains(&NO_DELETE))
         });
         let events = changes.cloned().map(|kv| Event { kv: Some(kv) });
         response.events = events.collect();
@@ -89,7 +95,7 @@ impl Store {
             (COMPARE_VALUE, None) => return false,
             (COMPARE_VALUE, Some(found)) => Some(&found.value).cmp(&compare.value.as_ref()),
             (COMPARE_MOD, _) => {
-                Some(found.map_or(0, |it| it.mod_revision)).cmp(&compare.mod_revision)
+                Some(found.map_or(0, |entry| entry.mod_revision)).cmp(&compare.mod_revision)
             }
             (target, _) => panic!("the model of etcd has no comparison of the target {target}"),
         };
@@ -110,7 +116,7 @@ impl Store {
             self.change(KeyValue {
                 key: put.key.clone(),
                 mod_revision: revision,
-                version: self.keys.get(&put.key).map_or(0, |it| it.version) + 1,
+                version: self.keys.get(&put.key).map_or(0, |entry| entry.version) + 1,
                 value: put.value.clone(),
             });
         } else if let Some(delete) = &operation.delete_range {
@@ -139,9 +145,9 @@ impl Store {
 
     fn range(&self, range: &RangeRequest) -> Vec<KeyValue> {
         let mut kvs = self.within(&range.key, &range.range_end);
-        kvs.retain(|it| it.mod_revision >= range.min_mod_revision);
+        kvs.retain(|entry| entry.mod_revision >= range.min_mod_revision);
         if range.sort_target == SORT_BY_MOD {
-            kvs.order_by_key(|it| it.mod_revision);
+            kvs.order_by_key(|entry| entry.mod_revision);
         }
         if let Ok(limit @ 1..) = usize::try_from(range.limit) {
             kvs.truncate(limit);
@@ -151,7 +157,7 @@ impl Store {
 
     fn within(&self, start: &Bytes, end: &Bytes) -> Vec<KeyValue> {
         let kvs = self.keys.range(start.clone()..).map(|(_, kv)| kv);
-        let kvs = kvs.take_while(|it| is_within(&it.key, start, end));
+        let kvs = kvs.take_while(|entry| is_within(&entry.key, start, end));
         kvs.cloned().collect()
     }
 }

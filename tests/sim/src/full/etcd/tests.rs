@@ -48,7 +48,7 @@ impl Client {
         let response = self
             .0
             .unary(request(txn.clone()), path, ProstCodec::default());
-        let refusal = |it: Status| (it.code(), it.message().to_owned());
+        let refusal = |status: Status| (status.code(), status.message().to_owned());
         response
             .await
             .map(tonic::Response::into_inner)
@@ -147,8 +147,8 @@ async fn events(mut responses: Streaming<WatchResponse>, revision: i64) -> Resul
     let mut events = Vec::<Event>::new();
     while events
         .last()
-        .and_then(|it| it.kv.as_ref())
-        .is_none_or(|it| it.mod_revision < revision)
+        .and_then(|event| event.kv.as_ref())
+        .is_none_or(|entry| entry.mod_revision < revision)
     {
         let response = responses.message().await.unwrap().unwrap();
         if response.canceled {
@@ -183,7 +183,7 @@ impl Pair {
         let mut watches = Vec::new();
         for (&start_revision, filters) in starts
             .iter()
-            .flat_map(|it| [(it, vec![]), (it, vec![NO_DELETE])])
+            .flat_map(|start| [(start, vec![]), (start, vec![NO_DELETE])])
         {
             let watch = WatchCreateRequest {
                 key: "/a/".into(),
@@ -231,14 +231,14 @@ async fn compare() {
     tasks.spawn(listen(listener, routes.subscribe()));
     let restore = |store: Store| {
         let server = Server::new(store, Rng::new(2));
-        routes.send_modify(|it| it.main = server.clone());
+        routes.send_modify(|current| current.main = server.clone());
         server
     };
 
     let mut pair = Pair::connect(port, &etcd).await;
     let compacted = pair.exercise(rng, &[0, 1, 20]).await;
     etcd.compact().unwrap();
-    main.change(|it| it.store.compact());
+    main.change(|state| state.store.compact());
     let starts = [compacted - 1, compacted, compacted + 1];
     pair.exercise(rng, &starts).await;
     let (file, backup) = (etcd.snapshot().unwrap(), main.backup());
@@ -268,7 +268,7 @@ async fn compare() {
         .await
         .is_ok()
     {}
-    main.change(|it| it.is_full = true);
+    main.change(|state| state.is_full = true);
     let untaken = TxnRequest {
         failure: vec![put("/a", "")],
         ..TxnRequest::default()
@@ -276,7 +276,7 @@ async fn compare() {
     assert_eq!(pair.txn(&untaken).await, None);
 
     fork.kill(1);
-    main.change(|it| it.is_leaderless = true);
+    main.change(|state| state.is_leaderless = true);
     let mut ticks = tokio::time::interval(Duration::from_millis(20));
     while pair.0[1].txn(&TxnRequest::default()).await.is_ok() {
         ticks.tick().await;

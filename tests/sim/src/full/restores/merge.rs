@@ -47,8 +47,8 @@ pub(super) fn merge(
         (String::from("custom-data"), read("custom-data")?),
     ];
     for parent in 0..PARENTS {
-        let children = (0..count).filter(|it| parent_of(*it) == parent);
-        let children: Result<Vec<_>, _> = children.map(|it| read(&file(it))).collect();
+        let children = (0..count).filter(|child| parent_of(*child) == parent);
+        let children: Result<Vec<_>, _> = children.map(|child| read(&file(child))).collect();
         files.push((file(parent), merged(&children?, medium, parent == 0)?));
     }
     let mut checksums = String::new();
@@ -70,8 +70,8 @@ fn merged(
 ) -> Result<Vec<u8>, Box<dyn Error>> {
     let is_tagged = |page: &Vec<u8>| page.starts_with(TAG);
     let mut all: Vec<_> = pages(&children[0]).into_iter().filter(is_tagged).collect();
-    let records = children.iter().flat_map(|it| pages(it));
-    let records = records.filter(|it| !is_tagged(it));
+    let records = children.iter().flat_map(|child| pages(child));
+    let records = records.filter(|page| !is_tagged(page));
     if medium == Medium::Database {
         match text_records(records.clone()).filter(|_| may_convert) {
             Some(values) => all.push(codec::encode("state", &values)?),

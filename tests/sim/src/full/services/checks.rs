@@ -103,7 +103,7 @@ impl Subscription {
         let last: BTreeMap<_, _> = self
             .events
             .iter()
-            .map(|it| (it.text("key"), it))
+            .map(|event| (event.text("key"), event))
             .collect_tree();
         last.into_iter().find_map(|(key, event)| {
             let checker = match event.text("op") {
@@ -175,7 +175,10 @@ impl Seen {
     /// Returns the current subscription of `subscriber`.
     pub(super) fn subscription(&mut self, subscriber: usize) -> &mut Subscription {
         let all = &mut self.subscribers[subscriber];
-        if all.last().is_none_or(|it| it.expired_at.is_some()) {
+        if all
+            .last()
+            .is_none_or(|subscription| subscription.expired_at.is_some())
+        {
             all.push(Subscription::default());
         }
         all.last_mut().expect("invariant: one was just added")
@@ -184,13 +187,15 @@ impl Seen {
     /// Forgets the responses and events that have arrived at `time` or later.
     pub(super) fn forget_from(&mut self, time: Duration) {
         for increment in &mut self.increments {
-            increment.answers.retain(|it| it.0 < time);
+            increment.answers.retain(|answer| answer.0 < time);
         }
         for subscription in self.subscribers.iter_mut().flatten() {
-            subscription.events.retain(|it| it.arrived_at < time);
-            subscription.expired_at.take_if(|it| *it >= time);
+            subscription.events.retain(|event| event.arrived_at < time);
+            subscription
+                .expired_at
+                .take_if(|expired_at| *expired_at >= time);
         }
-        self.acknowledged.retain(|it| it.0 < time);
+        self.acknowledged.retain(|write| write.0 < time);
         self.rounds.retain(|round| round.ended_at < time);
     }
 
@@ -219,7 +224,7 @@ impl Seen {
                     let detail = format!("increment {id} of `{key}` was answered with {answers:?}");
                     return Err(("applied-twice", detail));
                 }
-                if let Some(other) = owners.insert(value, id).filter(|it| *it != id) {
+                if let Some(other) = owners.insert(value, id).filter(|other| *other != id) {
                     let detail = format!("increments {other} and {id} both made `{key}` {value}");
                     return Err(("increment-lost", detail));
                 }
@@ -231,8 +236,14 @@ impl Seen {
     /// Checks that each counter has ended at the number of its ids, all of which have an answer.
     pub(super) fn check_totals(&self, me: &SimClient, totals: &BTreeMap<&str, u64>) -> Verdict {
         for (key, ids) in totals {
-            let own = self.increments.iter().filter(|it| it.key == *key);
-            let value = own.flat_map(|it| &it.answers).map(|it| it.1).max();
+            let own = self
+                .increments
+                .iter()
+                .filter(|increment| increment.key == *key);
+            let value = own
+                .flat_map(|increment| &increment.answers)
+                .map(|answer| answer.1)
+                .max();
             let verdict = if value == Some(*ids) {
                 Ok(())
             } else {

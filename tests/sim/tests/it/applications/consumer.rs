@@ -67,13 +67,14 @@ impl Seen {
     /// Returns an acknowledged message that was not handled.
     fn missing(&self) -> Option<String> {
         let mut messages = self.messages.iter();
-        let missing = messages.find(|(_, it)| {
-            it.handled.is_none()
-                && it
+        let missing = messages.find(|(_, message)| {
+            message.handled.is_none()
+                && message
                     .ended
                     .is_some_and(|(_, outcome)| outcome == Outcome::Done)
         });
-        missing.map(|(name, it)| format!("message {name} of q{} is not handled", it.queue))
+        missing
+            .map(|(name, message)| format!("message {name} of q{} is not handled", message.queue))
     }
 
     /// Returns a message that was handled although it was refused, or two in the wrong order.
@@ -85,12 +86,12 @@ impl Seen {
             if let Some((_, Outcome::Refused)) = message.ended {
                 return Some(format!("message {name} was refused, and is handled"));
             }
-            let before = self.messages.iter().find(|(_, it)| {
-                let is_before = it
+            let before = self.messages.iter().find(|(_, other)| {
+                let is_before = other
                     .ended
                     .is_some_and(|(at, outcome)| outcome == Outcome::Done && at < message.begun);
-                let is_later = it.handled.is_some_and(|(_, last)| last > first);
-                it.queue == message.queue && is_before && is_later
+                let is_later = other.handled.is_some_and(|(_, last)| last > first);
+                other.queue == message.queue && is_before && is_later
             });
             if let Some((before, _)) = before {
                 let queue = message.queue;

@@ -106,9 +106,13 @@ impl Service {
 
     /// Checks that a primary reads the write that it has acknowledged alone, as long as it stays the primary.
     async fn read_back(&self, node: &Node, partition: PartitionId, written: Position) {
-        let last = node.read(partition, Fresh::Latest, |it| it.1).await;
+        let last = node
+            .read(partition, Fresh::Latest, |registers| registers.1)
+            .await;
         let token = node.cluster().ownership(partition);
-        if last.is_ok_and(|it| it < written) && token.is_ok_and(|it| it.epoch() == written.epoch) {
+        if last.is_ok_and(|last| last < written)
+            && token.is_ok_and(|token| token.epoch() == written.epoch)
+        {
             self.seen().unseen = Some((partition, written));
         }
     }
@@ -119,7 +123,7 @@ impl Service {
         let copies = topology
             .members(written.0)
             .chain(topology.joining(written.0));
-        let processes = copies.filter_map(|it| seen.processes.get(it.id.as_str()));
+        let processes = copies.filter_map(|member| seen.processes.get(member.id.as_str()));
         let running = processes.filter(|(count, ended)| *count > 0 || *ended >= began);
         if running.count() < topology.members(written.0).count().min(2) {
             seen.lone = Some(written);
@@ -128,7 +132,9 @@ impl Service {
 
     /// Checks that the replica on `node` has applied as many writes as every other one at the same position.
     fn count_writes(&self, node: &Node, partition: PartitionId) {
-        let read = node.read(partition, Fresh::After(Position::START), |it| (it.1, it.2));
+        let read = node.read(partition, Fresh::After(Position::START), |registers| {
+            (registers.1, registers.2)
+        });
         if let Some(Ok((position, count))) = read.now_or_never() {
             let mut seen = self.seen();
             if *seen.counts.entry((partition, position)).or_insert(count) != count {
@@ -155,7 +161,7 @@ impl Service {
                 true => Fresh::Within(age),
                 false => Fresh::After(written),
             };
-            if let Ok(last) = node.read(partition, fresh, |it| it.1).await
+            if let Ok(last) = node.read(partition, fresh, |registers| registers.1).await
                 && last < written
             {
                 let id = process.id();
@@ -348,7 +354,10 @@ impl Program for Service {
         for (id, all) in &self.seen().acknowledged {
             // A later write hides the loss of an earlier one from all reads, but it takes the same number.
             let mut numbers = BTreeSet::new();
-            if let Some((at, position)) = all.iter().find(|(_, it)| !numbers.insert(it.seq)) {
+            if let Some((at, position)) = all
+                .iter()
+                .find(|(_, position)| !numbers.insert(position.seq))
+            {
                 let detail = format!("{position} of partition {id} replaces an acknowledged write");
                 return Err(Violation::new("no-write-is-lost", detail, *at));
             }
@@ -365,7 +374,7 @@ impl Program for Service {
         let seen = self.seen();
         let done = seen.history.operations().iter();
         let done = done
-            .filter(|it| matches!(it.outcome, Outcome::Done(_)))
+            .filter(|operation| matches!(operation.outcome, Outcome::Done(_)))
             .count();
         if done < 50 {
             let detail = format!("only {done} answers");
