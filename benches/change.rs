@@ -120,7 +120,8 @@ fn cases(partitions: u32) -> (ClusterState, Vec<Case>) {
         at: AT,
     };
     apply(&mut state, &bootstrap);
-    let (node, replaces) = (spec(2), None);
+    let node = spec(2);
+    let replaces = None;
     apply(
         &mut state,
         &Command::Join {

@@ -38,12 +38,14 @@ fn spec(number: u8) -> NodeSpec {
 
 /// Returns a cluster whose partitions have just been placed.
 fn placed() -> ClusterState {
-    let (mut state, at) = (ClusterState::new(), AT);
+    let mut state = ClusterState::new();
+    let at = AT;
     let config = ClusterConfig {
         partition_count: PARTITIONS,
         ..ClusterConfig::default()
     };
-    let (cluster, node) = (ClusterId::from_bytes([7; 16]), spec(1));
+    let cluster = ClusterId::from_bytes([7; 16]);
+    let node = spec(1);
     let formed = Command::Bootstrap {
         cluster,
         config,
@@ -52,7 +54,8 @@ fn placed() -> ClusterState {
     };
     apply(&mut state, &formed);
     for number in 2..=NODES {
-        let (node, replaces) = (spec(number), None);
+        let node = spec(number);
+        let replaces = None;
         let joined = apply(&mut state, &Command::Join { node, replaces, at });
         let node = joined.node.expect("an id");
         apply(&mut state, &Command::Activate { node, at });

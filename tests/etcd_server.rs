@@ -219,7 +219,8 @@ impl EtcdServer {
         (0..self.size()).for_each(|member| self.kill(member));
         for member in 0..self.size() {
             fs::remove_dir_all(self.data(member))?;
-            let (snapshot, identity) = (snapshot.to_string_lossy(), self.identity(member));
+            let snapshot = snapshot.to_string_lossy();
+            let identity = self.identity(member);
             let mut arguments = vec!["snapshot", "restore", &snapshot];
             arguments.extend(identity.iter().map(String::as_str));
             self.etcdctl_at(&self.endpoint(member), &arguments, b"")?;
@@ -427,7 +428,8 @@ impl Process {
         use nix::sys::signal::{Signal, kill};
         use nix::sys::wait::{WaitPidFlag, waitpid};
         let pid = i32::try_from(self.etcd.id()).map_err(io::Error::other)?;
-        let (pid, signal) = (nix::unistd::Pid::from_raw(pid), name.parse::<Signal>()?);
+        let pid = nix::unistd::Pid::from_raw(pid);
+        let signal = name.parse::<Signal>()?;
         kill(pid, signal)?;
         if signal == Signal::SIGSTOP {
             waitpid(pid, Some(WaitPidFlag::WUNTRACED))?;

@@ -58,7 +58,8 @@ impl<S: Storage> Storage for FaultyStorage<S> {
         }
         let appends = batch.iter().any(|op| matches!(op, WriteOp::Append(_)));
         if appends && self.is_full.load(Ordering::SeqCst) {
-            let (path, source) = (self.location(), io::ErrorKind::StorageFull.into());
+            let path = self.location();
+            let source = io::ErrorKind::StorageFull.into();
             return Err(StorageError::Io { path, source });
         }
         self.inner.write(batch)

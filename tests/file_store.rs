@@ -29,7 +29,8 @@ impl<T: State> Files<T> {
         partitions: u32,
         every: u64,
     ) -> Result<Self, StoreError> {
-        let (data, mut kept) = (InMemory::default(), BTreeMap::new());
+        let data = InMemory::default();
+        let mut kept = BTreeMap::new();
         for partition in (0..partitions).map(PartitionId).filter(|_| every > 0) {
             directory.make()?;
             if let Some(file) = directory.read(&name(partition))? {

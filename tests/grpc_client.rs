@@ -27,7 +27,8 @@ pub(crate) struct GrpcClient {
 impl GrpcClient {
     pub(crate) async fn connect(network: &dyn Network, address: &str) -> Self {
         let (host, port) = address.rsplit_once(':').unwrap();
-        let (port, expect) = (port.parse().unwrap(), Expect::Any);
+        let port = port.parse().unwrap();
+        let expect = Expect::Any;
         let to = Destination { host, port, expect };
         Self {
             connection: Http2Connection::open(network, &to).await.unwrap(),

@@ -100,8 +100,8 @@ impl Flags {
                     }
                     self.check(&recorded, &remedy)?;
                 }
-                let (version, value) =
-                    (found.map(|entry| entry.version), serde_json::to_vec(self)?);
+                let version = found.map(|entry| entry.version);
+                let value = serde_json::to_vec(self)?;
                 let recording = async {
                     if self.has_state() && version.is_none() {
                         // An agent without the flag may have bootstrapped the cluster, with a lower default.

@@ -92,7 +92,8 @@ impl AlarmHook for Hook {
         let Err((end, error)) = self.attempt(ring).await else {
             return HookEnd::Succeeded;
         };
-        let (key, name) = (ring.object.key(), ring.object.name());
+        let key = ring.object.key();
+        let name = ring.object.name();
         let alarm = format!("the alarm of the key {key:?} and the name {name:?}");
         if end == HookEnd::Crashed {
             tracing::error!("the application has died or hung during {alarm}: {error:#}");
@@ -183,7 +184,8 @@ async fn report(
     );
     node.register_metrics([objects.clone(), alarms.clone()].map(Metric::Gauges));
     loop {
-        let (census, is_paused) = (clock.census(), node.get_data(ALARMS_PAUSED_KEY).is_some());
+        let census = clock.census();
+        let is_paused = node.get_data(ALARMS_PAUSED_KEY).is_some();
         objects.set(&[], census.objects.cast_signed());
         for (state, count) in [
             ("late", census.late),

@@ -248,7 +248,8 @@ fn address(text: &str) -> anyhow::Result<String> {
 
 /// Like [`address`], but keeps `:port`, which means IPv6 too.
 fn listen_address(text: &str) -> anyhow::Result<String> {
-    let (typed, complete) = (input::address(text), address(text)?);
+    let typed = input::address(text);
+    let complete = address(text)?;
     Ok(if typed.starts_with(':') {
         typed
     } else {

@@ -66,7 +66,8 @@ pub(crate) async fn watch(node: ClusterKit, application: Arc<Application>, stora
 /// Reports the health of `run` again and again.
 async fn check(node: &ClusterKit, application: &Application, run: &Run, storage: Storage) {
     // The sum of the timeouts in a row. Unlike the time, it does not grow while this process is paused too.
-    let (check, mut silence) = (&application.check, Duration::ZERO);
+    let check = &application.check;
+    let mut silence = Duration::ZERO;
     let interval = CHECK_INTERVAL.min(check.timeout / 2);
     loop {
         let earlier_silence = std::mem::take(&mut silence);

@@ -178,7 +178,8 @@ impl HttpHooks {
         body: &Value,
         give_up: GiveUp<'_>,
     ) -> Option<Outcome> {
-        let (mut backoff, mut failing) = (BACKOFF.0, None);
+        let mut backoff = BACKOFF.0;
+        let mut failing = None;
         loop {
             let permit = self.running.acquire().await;
             let error = tokio::select! {

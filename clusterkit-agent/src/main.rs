@@ -114,7 +114,8 @@ async fn run(args: Args) -> anyhow::Result<ExitCode> {
         None if args.state => options,
         None => options.store(Volatile),
     };
-    let (flags, directory) = (Flags::of(&args), settings.directory());
+    let flags = Flags::of(&args);
+    let directory = settings.directory();
     flags.check_directory(&*directory)?;
     let stop_signal = child::stop_signal()?;
     let mut agent = Agent::bind(args, settings).await?;
@@ -122,7 +123,8 @@ async fn run(args: Args) -> anyhow::Result<ExitCode> {
     let node = tokio::select! {
         node = agent.start(options) => Some(node?),
         status = child::exit(&mut child) => {
-            let (status, upstream) = (status?, agent.application.address());
+            let status = status?;
+            let upstream = agent.application.address();
             tracing::error!("the application has ended before it served at {upstream} ({status})");
             None
         }
@@ -270,7 +272,8 @@ impl Agent {
     async fn supervise(&self, child: &mut Option<Child>) -> io::Result<ExitStatus> {
         let mut backoff = RESTART_BACKOFF_MIN;
         loop {
-            let (started, may_kill) = (clock::now().into_std(), self.args.state && child.is_some());
+            let started = clock::now().into_std();
+            let may_kill = self.args.state && child.is_some();
             let status = tokio::select! {
                 status = child::exit(child) => status?,
                 () = self.application.hung.notified(), if may_kill => {
@@ -302,19 +305,20 @@ impl Agent {
 
     /// Waits for the application, starts the node, and connects the two.
     async fn start(&mut self, options: Options) -> anyhow::Result<ClusterKit> {
-        let (args, application) = (&self.args, &self.application);
+        let args = &self.args;
+        let application = &self.application;
         let run = application.wait_for_start(args.start_timeout).await?;
         application.adopt(run);
 
         // Hooks and messages can arrive before the start returns.
         let started = Arc::new(SetOnce::<Arc<Partitions>>::new());
-        let (hooked, agreed, refused) = (
-            Arc::clone(&started),
-            self.agreed.clone(),
-            self.refused.clone(),
-        );
+        let hooked = Arc::clone(&started);
+        let agreed = self.agreed.clone();
+        let refused = self.refused.clone();
         let hooks = Hooks::new().on_partition_change(move |change| {
-            let (started, agreed, refused) = (Arc::clone(&hooked), agreed.clone(), refused.clone());
+            let started = Arc::clone(&hooked);
+            let agreed = agreed.clone();
+            let refused = refused.clone();
             async move {
                 tokio::select! {
                     () = agreed.cancelled() => started.wait().await.on_change(change).await,
@@ -379,7 +383,8 @@ impl Agent {
                 open();
             }
         }
-        let (listen, upstream) = (self.proxy.address(), application.address());
+        let listen = self.proxy.address();
+        let upstream = application.address();
         tracing::info!(%listen, %upstream, "the agent serves");
         Ok(node)
     }

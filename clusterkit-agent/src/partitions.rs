@@ -120,8 +120,10 @@ impl Partitions {
 
     /// Lets `run` own a partition, until the ownership or the run ends.
     async fn lend(&self, delegation: Arc<Delegation>, run: Arc<Run>) {
-        let (partition, token) = (delegation.partition(), delegation.epoch());
-        let (slot, mut turn) = (&self.slots[partition.index()], None);
+        let partition = delegation.partition();
+        let token = delegation.epoch();
+        let slot = &self.slots[partition.index()];
+        let mut turn = None;
         let loan = self
             .objects
             .as_ref()
@@ -229,7 +231,8 @@ impl Partitions {
 
     /// Returns the fencing token of each acquired partition, and a time before which no other node will own any of them.
     pub(crate) fn promise(&self) -> (BTreeMap<usize, Epoch>, Option<Instant>) {
-        let (mut tokens, mut earliest) = (BTreeMap::new(), None);
+        let mut tokens = BTreeMap::new();
+        let mut earliest = None;
         for (partition, slot) in self.slots.iter().enumerate() {
             // Under the lock of the channel, so that `lend` sees the promise.
             if let Some((delegation, _)) = &*slot.acquired.borrow()

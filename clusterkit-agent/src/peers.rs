@@ -109,7 +109,8 @@ async fn deliver(
     head: RequestHead,
     body: Bytes,
 ) -> Result<Response, Problem> {
-    let (node, id) = (&partitions.node, partitions.node.node_id());
+    let node = &partitions.node;
+    let id = partitions.node.node_id();
     let Some(prefix) = &partitions.hooks.prefix else {
         return Err(Problem::invalid(format!(
             "the agent of {id} runs without --hooks"

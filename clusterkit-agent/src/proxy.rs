@@ -222,8 +222,8 @@ impl Proxy {
             let application = hyper::upgrade::on(&mut response);
             self.tunnels.spawn(async move {
                 let (client, application) = tokio::try_join!(client, application).ok()?;
-                let (mut client, mut application) =
-                    (TokioIo::new(client), TokioIo::new(application));
+                let mut client = TokioIo::new(client);
+                let mut application = TokioIo::new(application);
                 copy_bidirectional(&mut client, &mut application).await.ok()
             });
         }

@@ -17,7 +17,8 @@ pub(crate) struct Label {
 
 impl Label {
     pub(crate) fn new(path: &Path) -> anyhow::Result<Self> {
-        let (directory, path) = (OsDirectory::new(path), path.display());
+        let directory = OsDirectory::new(path);
+        let path = path.display();
         let lock = directory.make().and_then(|()| directory.lock(LOCK_FILE));
         let lock =
             lock.with_context(|| format!("--store is `{path}`, must be a writable directory"))?;

@@ -216,7 +216,8 @@ mod tests {
 
     #[test]
     fn an_age_counts_a_suspend_and_ignores_a_step_back() {
-        let (mut stamp, hour) = (Stamp::now(), Duration::from_secs(3_600));
+        let mut stamp = Stamp::now();
+        let hour = Duration::from_secs(3_600);
         stamp.wall -= 2 * hour;
         assert!(stamp.age() > hour);
         stamp.wall += 4 * hour;

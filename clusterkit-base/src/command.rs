@@ -34,7 +34,8 @@ const QUIET_VALUE_BYTES: usize = 4 << 10;
 pub fn encode(command: &Command, state: &ClusterState) -> Result<Bytes, ProposeError> {
     // The feature level never falls, so a command that an old state allows is allowed. Every running build knows
     // the commands of the floor.
-    let (needed, current) = (command.needs_level(), state.feature_level().max(FLOOR));
+    let needed = command.needs_level();
+    let current = state.feature_level().max(FLOOR);
     if needed > current {
         return Err(ProposeError::NeedsLevel { needed, current });
     }

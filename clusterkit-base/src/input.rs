@@ -18,7 +18,8 @@ use jiff::{Span, SpanRelativeTo};
 /// is a `*PORT` that Kubernetes has injected for a Service; the latter logs a warning.
 #[must_use]
 pub fn is_set(name: &OsStr, value: &OsStr) -> bool {
-    let (name, value) = (name.to_string_lossy(), value.to_string_lossy());
+    let name = name.to_string_lossy();
+    let value = value.to_string_lossy();
     let is_injected = name.ends_with("PORT")
         && ["tcp://", "udp://", "sctp://"]
             .iter()

@@ -232,7 +232,8 @@ impl ViewCell {
         self.sender.send_if_modified(|current| {
             let mut next = View::clone(current);
             let changed = change(&mut next);
-            let (role, early) = (*self.lock_role(), *self.lock_early());
+            let role = *self.lock_role();
+            let early = *self.lock_early();
             let is_ahead =
                 (early.term, early.leader.is_some()) > (role.term, role.leader.is_some());
             let role = if is_ahead { early } else { role };

@@ -175,7 +175,8 @@ impl Cluster {
 
     /// Sends all further requests to the node with the most up-to-date Raft log. All named nodes must respond.
     pub(crate) async fn select_most_up_to_date(&self) -> Result<(), Failure> {
-        let (http, nodes) = (self.http(), self.nodes.borrow().clone());
+        let http = self.http();
+        let nodes = self.nodes.borrow().clone();
         let mut newest = None;
         for node in nodes {
             let request = HttpRequest::get("/consensus/stats").timeout(self.request_timeout);
@@ -192,7 +193,8 @@ impl Cluster {
 
     /// Returns the first of the nodes whose external control plane works, with the name of that.
     pub(crate) async fn node_without_outage(&self) -> Option<(String, String)> {
-        let (http, nodes) = (self.http(), self.nodes.borrow().clone());
+        let http = self.http();
+        let nodes = self.nodes.borrow().clone();
         for node in nodes {
             let request = HttpRequest::get("/v1/status").timeout(self.request_timeout);
             let status = http.json::<StatusDocument>(&node, request).await;
@@ -304,7 +306,8 @@ impl Cluster {
         left: impl AsyncFn() -> Result<Option<String>, Failure>,
     ) -> Result<(), Failure> {
         let waited = Stopwatch::start();
-        let (mut printed, mut printed_at) = (String::new(), Stopwatch::start());
+        let mut printed = String::new();
+        let mut printed_at = Stopwatch::start();
         let words = |text: &str| text.replace(|c: char| c.is_ascii_digit(), "");
         loop {
             let left = match left().await {
@@ -361,7 +364,8 @@ impl Cluster {
 
     /// Prefers the first node with a quorum. Another one may take the whole timeout, and leave the outcome of a change unknown.
     async fn prefer_quorum(&self) {
-        let (http, nodes) = (self.http(), self.nodes.borrow().clone());
+        let http = self.http();
+        let nodes = self.nodes.borrow().clone();
         for node in nodes.iter().filter(|_| nodes.len() > 1) {
             let request = HttpRequest::get("/v1/status").timeout(PROBE_TIMEOUT);
             let response = http.send(node, request).await;
@@ -382,8 +386,10 @@ impl Cluster {
         if !self.has_sent.replace(true) || method != Method::Get {
             self.prefer_quorum().await;
         }
-        let (mut failed, mut stale) = (None, None);
-        let (http, nodes) = (self.http(), self.nodes.borrow().clone());
+        let mut failed = None;
+        let mut stale = None;
+        let http = self.http();
+        let nodes = self.nodes.borrow().clone();
         for node in &nodes {
             let mut request = build(HttpRequest::new(method, path).timeout(self.request_timeout));
             if let Some(operator) = &self.operator {

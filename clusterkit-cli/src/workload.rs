@@ -103,10 +103,8 @@ impl Workload {
             std::fs::read_to_string(&path).map_err(|error| format!("{}: {error}", path.display()))
         };
         let variable = |name| std::env::var(name).map_err(|error| format!("{name}: {error}"));
-        let (host, port) = (
-            variable("KUBERNETES_SERVICE_HOST")?,
-            variable("KUBERNETES_SERVICE_PORT")?,
-        );
+        let host = variable("KUBERNETES_SERVICE_HOST")?;
+        let port = variable("KUBERNETES_SERVICE_PORT")?;
         let address = if host.contains(':') {
             format!("[{host}]:{port}")
         } else {

@@ -152,7 +152,8 @@ impl<'a> Call<'a> {
         http: &HttpClient,
         request: impl Fn() -> HttpRequest,
     ) -> Result<HttpResponse, CallError<HttpError>> {
-        let (service, request) = (self.service, &request);
+        let service = self.service;
+        let request = &request;
         self.send(|target| async move {
             let address = match service {
                 None => target.address(),
@@ -426,8 +427,10 @@ impl<'a> Run<'a> {
         E: CallFailure,
         A: Future<Output = Result<T, E>>,
     {
-        let (client, node) = (self.call.client, target.node().raft_id);
-        let (sent, until) = (clock::now(), self.attempt_until());
+        let client = self.call.client;
+        let node = target.node().raft_id;
+        let sent = clock::now();
+        let until = self.attempt_until();
         async move {
             let done = match timeout_at(until, attempt).await {
                 Ok(done) => done.map_err(Some),
@@ -579,7 +582,8 @@ impl<'a> Run<'a> {
     }
 
     fn end<E: CallFailure>(&self, source: Option<E>) -> CallError<E> {
-        let (partition, attempts) = (self.partition, self.attempts);
+        let partition = self.partition;
+        let attempts = self.attempts;
         let after = clock::now().saturating_duration_since(self.started);
         match &self.last {
             Some(last) if self.maybe_applied => CallError::Unknown {

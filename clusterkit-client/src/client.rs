@@ -99,7 +99,8 @@ impl Client {
     pub fn locate(&self, key: &[u8]) -> Result<Target, LookupError> {
         let topology = self.topology();
         let found = topology.locate(key)?;
-        let (member, partition) = (found.primary.raft_id, found.partition);
+        let member = found.primary.raft_id;
+        let partition = found.partition;
         Target::of(&topology, member, partition, TargetRole::Primary).ok_or_else(|| {
             LookupError::NoPrimary {
                 partition,

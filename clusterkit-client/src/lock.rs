@@ -116,9 +116,11 @@ impl Lock {
             let ttl = format_args!("{:?}", self.ttl);
             return Err(ConfigError::new("ttl", ttl, "100 ms to 24 h").into());
         }
-        let (holder, until) = (request_id(), clock::deadline(self.wait));
+        let holder = request_id();
+        let until = clock::deadline(self.wait);
         let holder = format!("holder={holder:032x}&ttl_ms={}", self.ttl.as_millis());
-        let (begun, mut was_granted) = (clock::now(), false);
+        let begun = clock::now();
+        let mut was_granted = false;
         loop {
             let sent = Stamp::now();
             let wait = until.saturating_duration_since(sent.at).min(POLL);
@@ -226,7 +228,8 @@ impl Lock {
             {
                 sleep(pause.min(SLEEP_MAX)).await;
             }
-            let (sent, left) = (Stamp::now(), self.validity().saturating_sub(renewed.age()));
+            let sent = Stamp::now();
+            let left = self.validity().saturating_sub(renewed.age());
             match timeout(left, self.send(http, "renew", &query, Duration::ZERO)).await {
                 Ok(Ok(Some(_))) if renewed.age() < self.validity() => {
                     renewed = sent;

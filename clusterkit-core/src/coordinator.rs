@@ -310,7 +310,8 @@ impl Coordinator {
     /// Records a progress report of a copying node. The next decision drops reports about transfers
     /// that the cluster does not wait for.
     pub(crate) fn handle_copy(&mut self, report: CopyReport, now: Instant, wall: UnixMillis) {
-        let (partition, stage) = (report.partition, report.stage);
+        let partition = report.partition;
+        let stage = report.stage;
         if Arc::make_mut(&mut self.copies).heed(report, wall) {
             self.deadlines.advanced(partition, stage, now);
         }
@@ -436,7 +437,8 @@ impl Coordinator {
     /// nothing else before that.
     #[must_use]
     pub(crate) fn unnamed(&self, state: &ClusterState, at: UnixMillis) -> Option<Command> {
-        let (node, term) = (self.detector.leading()?, self.leases.term()?);
+        let node = self.detector.leading()?;
+        let term = self.leases.term()?;
         let lead = Command::Lead { node, term, at };
         (term > state.term() && state.node(node).is_some()).then_some(lead)
     }
@@ -564,7 +566,8 @@ impl Coordinator {
         now: Instant,
     ) -> Option<Instant> {
         let since = *self.first_waited_at.get_or_insert(now);
-        let (config, activated) = (state.config(), activated(state));
+        let config = state.config();
+        let activated = activated(state);
         let joins = state.nodes().any(|node| node.status == NodeStatus::Joining);
         let wait = if joins || activated < self.hoped {
             GATHER

@@ -577,7 +577,8 @@ impl Detector {
     }
 
     fn mark_up(&mut self, now: Instant, verdicts: &mut Verdicts) {
-        let (leading, config) = (self.leading, self.config);
+        let leading = self.leading;
+        let config = self.config;
         for (id, node) in &mut self.nodes {
             if !node.down_in_log {
                 continue;

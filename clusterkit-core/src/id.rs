@@ -369,7 +369,8 @@ mod tests {
     #[test]
     fn processes_on_copies_of_one_directory_are_told_apart() {
         let copied = Incarnation::first(7);
-        let (original, copy) = (copied.next(1), copied.next(2));
+        let original = copied.next(1);
+        let copy = copied.next(2);
         assert!(copied < original && original < copy && copy < original.next(0));
         assert_eq!(
             (original.to_string(), copy.to_string()),

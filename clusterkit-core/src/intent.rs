@@ -52,7 +52,8 @@ impl Intent {
         if range.contains(&Duration::from_millis(ttl_ms)) {
             return Ok(());
         }
-        let (least, most) = (RESTART_TTL_MIN.as_millis(), RESTART_TTL_MAX.as_millis());
+        let least = RESTART_TTL_MIN.as_millis();
+        let most = RESTART_TTL_MAX.as_millis();
         let limit = format_args!("{least} to {most}");
         Err(ConfigError::new("ttl_ms", ttl_ms, limit))
     }

@@ -76,7 +76,9 @@ impl fmt::Display for ConfigError {
             value,
             limit,
         } = self;
-        let (field, value, limit) = (escaped(field), escaped(value), escaped(limit));
+        let field = escaped(field);
+        let value = escaped(value);
+        let limit = escaped(limit);
         match value.is_empty() {
             true => write!(f, "{field} is empty, must be {limit}"),
             false => write!(f, "{field} is `{value}`, must be {limit}"),

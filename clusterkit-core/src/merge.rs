@@ -257,7 +257,8 @@ mod tests {
 
     #[test]
     fn deleted_keys_are_forgotten_after_their_time() {
-        let (mut clock, mut map) = (HybridClock::new(1), Merged::new(last_write));
+        let mut clock = HybridClock::new(1);
+        let mut map = Merged::new(last_write);
         map.merge("a", clock.write(WALL, 1));
         map.merge("a", clock.delete(WALL));
         assert_eq!(map.get("a"), None);

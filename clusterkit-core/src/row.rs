@@ -124,8 +124,10 @@ mod tests {
 
     #[test]
     fn builds_before_and_after_a_new_field_read_each_other() {
-        let (number, text) = (7, String::from("seven"));
-        let (more, least) = (alloc::vec![1, 2], Some(3));
+        let number = 7;
+        let text = String::from("seven");
+        let more = alloc::vec![1, 2];
+        let least = Some(3);
         let old = Old {
             number,
             text: text.clone(),

@@ -181,7 +181,8 @@ impl Etcd {
             };
             Endpoint::new(url.to_string(), url.host, url.port)
         });
-        let (network, credentials) = (self.secured_network()?, self.credentials.clone());
+        let network = self.secured_network()?;
+        let credentials = self.credentials.clone();
         Ok(EtcdClient::new(endpoints.collect(), network, credentials))
     }
 

@@ -242,7 +242,8 @@ async fn stats<S: KvStore>(replica: extract::State<Replica<S>>) -> Result<Json<V
             continue;
         }
         let count = |view: &S::View| {
-            let (mut keys, mut bytes) = (0, 0);
+            let mut keys = 0;
+            let mut bytes = 0;
             S::for_each(view, |key, value| {
                 keys += 1;
                 bytes += key.len() + value.len();

@@ -152,10 +152,8 @@ where
             .authority(self.authority.clone())
             .path_and_query(path.unwrap_or_else(|| PathAndQuery::from_static("/")));
         *request.uri_mut() = uri.build().expect("invariant: every part is valid");
-        let (sent, task) = (
-            self.sender.try_send_request(request),
-            Arc::clone(&self.task),
-        );
+        let sent = self.sender.try_send_request(request);
+        let task = Arc::clone(&self.task);
         Box::pin(async move {
             let _task = task;
             let broken = |error: hyper::Error| Http2Error::Interrupted(error.into());

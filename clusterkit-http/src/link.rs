@@ -137,7 +137,8 @@ impl Frames {
 
     /// Adds a response that [`fits`].
     pub(crate) fn response(&mut self, id: u32, response: &Response<Bytes>) {
-        let (headers, body) = (response.headers(), response.body());
+        let headers = response.headers();
+        let body = response.body();
         self.begin(Kind::Response, id, 2 + fields_bytes(headers) + body.len());
         self.0.put_u16(response.status().as_u16());
         self.put_fields(headers);
@@ -307,7 +308,9 @@ pub(crate) fn take_frame(
     let Some((mut header, rest)) = input.split_at_checked(HEADER_BYTES) else {
         return Ok(None);
     };
-    let (code, id, length) = (header.get_u8(), header.get_u32(), header.get_u32() as usize);
+    let code = header.get_u8();
+    let id = header.get_u32();
+    let length = header.get_u32() as usize;
     let kind = Kind::ALL.into_iter().find(|kind| *kind as u8 == code);
     let kind = kind.ok_or_else(invalid)?;
     if length > limit {

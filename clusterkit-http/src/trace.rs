@@ -70,7 +70,8 @@ pub(crate) const fn adopt(_: &tracing::Span, _: &HeaderMap) {}
 
 /// Returns the context of the current span as lines of `name:value`.
 pub(crate) fn context_as_text() -> Vec<u8> {
-    let (mut headers, mut text) = (HeaderMap::new(), Vec::new());
+    let mut headers = HeaderMap::new();
+    let mut text = Vec::new();
     inject(&mut headers);
     for (name, value) in &headers {
         text.extend([name.as_str().as_bytes(), b":", value.as_bytes(), b"\n"].concat());

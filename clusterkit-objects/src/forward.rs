@@ -54,7 +54,8 @@ impl Forwarder {
         partition: PartitionId,
         request: &Request,
     ) -> Result<Response, ObjectError> {
-        let (id, mut is_sent) = (&primary.id, false);
+        let id = &primary.id;
+        let mut is_sent = false;
         let admitting = async {
             let turn = match request.awaited_lock() {
                 Some((object, lock)) => {

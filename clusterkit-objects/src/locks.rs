@@ -75,11 +75,13 @@ impl Locks {
         id: &'a str,
         now: impl Fn() -> Instant,
     ) -> Option<Turn<'a>> {
-        let (me, turn) = (self.enqueue(object, id, now()), self.resume(object, id));
+        let me = self.enqueue(object, id, now());
+        let turn = self.resume(object, id);
         loop {
             let woken = me.wake.notified();
             let left = {
-                let (mut queues, now) = (self.queues(), now());
+                let mut queues = self.queues();
+                let now = now();
                 let queue = queues.get_mut(object)?;
                 if queue.position(id)? > 0 && queue.has_expired(now) {
                     queue.remove(0);
@@ -192,11 +194,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn callers_take_turns_past_those_that_leave_or_die() {
-        let (locks, object, time) = (
-            Locks::default(),
-            ObjectId::new("ann", "").unwrap(),
-            Cell::new(Instant::ZERO),
-        );
+        let locks = Locks::default();
+        let object = ObjectId::new("ann", "").unwrap();
+        let time = Cell::new(Instant::ZERO);
         let acquire = |id| {
             locks
                 .acquire(&object, id, || time.get())

@@ -230,10 +230,8 @@ impl Objects {
         response: Bytes,
         lock: Option<String>,
     ) -> Result<(), ObjectError> {
-        let (partition, unlock) = (
-            self.partition(&request),
-            lock.map(|lock| (request.clone(), lock)),
-        );
+        let partition = self.partition(&request);
+        let unlock = lock.map(|lock| (request.clone(), lock));
         let op = Op::Respond { request, response };
         self.send(partition, Request::Apply { op, unlock })
             .await
@@ -253,7 +251,8 @@ impl Objects {
         let Some(alarm) = found.and_then(|found| found.alarm) else {
             return Ok(false);
         };
-        let (partition, due) = (self.partition(&object), alarm.at.max(self.cluster().wall()));
+        let partition = self.partition(&object);
+        let due = alarm.at.max(self.cluster().wall());
         let op = match repair {
             AlarmRepair::Retry => Op::Reschedule {
                 object,
@@ -333,7 +332,8 @@ impl Objects {
         partition: PartitionId,
         request: Request,
     ) -> Result<Response, ObjectError> {
-        let (node, mut deadline) = (self.cluster(), None);
+        let node = self.cluster();
+        let mut deadline = None;
         loop {
             let epoch = node.topology().epoch();
             let result = match node.primary(partition) {
@@ -367,7 +367,8 @@ pub struct Loan<'a> {
 impl Loan<'_> {
     /// Ends the loan, and gives the locks to the next owner, so that their holders can finish. Returns whether all have arrived.
     pub async fn hand_over(self) -> bool {
-        let (Objects { primary, forwarder }, partition) = (self.objects, self.partition);
+        let Objects { primary, forwarder } = self.objects;
+        let partition = self.partition;
         let handing_over = async {
             let holders = primary.finish_loan(partition).await;
             planted!(HandoverDropsLocks => return Some(()));

@@ -100,7 +100,8 @@ impl<'a> RecordKey<'a> {
             _ => return None,
         };
         let mut parts = str::from_utf8(rest).ok()?.splitn(3, '\0');
-        let (key, name) = (parts.next()?.to_owned(), parts.next()?.to_owned());
+        let key = parts.next()?.to_owned();
+        let name = parts.next()?.to_owned();
         Some(Self {
             kind,
             time: UnixMillis(u64::from_be_bytes(*time)),
@@ -115,7 +116,8 @@ impl<'a> RecordKey<'a> {
 }
 
 fn key(kind: u8, time: &[u8], object: &ObjectId, request_id: &str) -> Vec<u8> {
-    let (key, name) = (object.key.as_bytes(), object.name.as_bytes());
+    let key = object.key.as_bytes();
+    let name = object.name.as_bytes();
     [&[kind], time, key, &[0], name, &[0], request_id.as_bytes()].concat()
 }
 

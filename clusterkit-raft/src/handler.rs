@@ -32,7 +32,8 @@ impl Local {
         body: Bytes,
     ) -> Result<Bytes, PeerError> {
         let message = (proof, &body[..]);
-        let (raft, peers) = (&self.raft, &self.peers);
+        let raft = &self.raft;
+        let peers = &self.peers;
         // A node that was removed from the cluster state remains a Raft member until the leader
         // removes it there. Until then this member accepts its requests: the removed node may be that
         // leader, or its vote may be needed to commit the change.

@@ -99,7 +99,8 @@ impl Tenure {
     /// Returns the tenure for `metrics`. Keeps the times in `before` that are still valid.
     fn at(before: Option<Self>, metrics: &Metrics) -> Self {
         let now = clock::now();
-        let (term, membership) = (metrics.current_term, *metrics.membership_config.log_id());
+        let term = metrics.current_term;
+        let membership = *metrics.membership_config.log_id();
         let before = before.filter(|before| before.term == term);
         let same = before.filter(|before| before.membership == membership);
         Self {

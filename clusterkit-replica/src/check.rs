@@ -316,7 +316,8 @@ impl<S: Store<Answer: PartialEq + Debug>, V: PartialEq + Debug> Check<'_, S, V> 
 
     fn retain(&mut self) -> Result<(), StoreDefect> {
         const RULE: &str = "retain";
-        let (store, count) = (self.open("retain")?, self.operations.len());
+        let store = self.open("retain")?;
+        let count = self.operations.len();
         self.advance("determinism", &store, 0, count)?;
         let pages = read_pages(store.snapshot(TESTED), PAGE_BYTES)?;
         // Returns the pages of the keys that `belongs` chooses, and all keys that it was asked about.
@@ -407,7 +408,8 @@ impl<S: Store<Answer: PartialEq + Debug>, V: PartialEq + Debug> Check<'_, S, V> 
 
     fn clear(&mut self) -> Result<(), StoreDefect> {
         const RULE: &str = "clear";
-        let (store, count) = (self.open("cleared")?, self.operations.len());
+        let store = self.open("cleared")?;
+        let count = self.operations.len();
         // Each start clears partitions that were never written.
         called(RULE, "clear of an empty partition", store.clear(TESTED))?;
         for _ in 0..2 {

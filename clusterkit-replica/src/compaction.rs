@@ -62,7 +62,8 @@ impl Compactor {
 
     /// Runs each compaction that the writer asks for.
     pub(crate) async fn compact_when_due(self: Arc<Self>) {
-        let (execution, disk) = (self.host.execution, Arc::clone(&self.disk));
+        let execution = self.host.execution;
+        let disk = Arc::clone(&self.disk);
         let compacting = async move {
             loop {
                 self.disk.compaction_due().await;
@@ -93,7 +94,9 @@ impl Compactor {
     }
 
     async fn fill_compacted(&self) -> Result<(), StoreError> {
-        let (mut starts, mut unsynced, mut staged) = (Vec::new(), 0, 0);
+        let mut starts = Vec::new();
+        let mut unsynced = 0;
+        let mut staged = 0;
         let mut rested_at = self.host.now();
         for partition in self.partitions.ids() {
             if self.host.now() >= rested_at + WORK_PERIOD
@@ -220,7 +223,9 @@ impl Compactor {
             Some(false) => return Err("the store has failed".into()),
             Some(true) => {}
         }
-        let (mut kept, mut states, mut starts) = (Vec::new(), Vec::new(), Vec::new());
+        let mut kept = Vec::new();
+        let mut states = Vec::new();
+        let mut starts = Vec::new();
         for (index, state) in self.machine.used_in(partition) {
             if let Some((position, start)) = self.find_kept(&*state.store, partition)? {
                 kept.push((state.name.clone(), position));

@@ -216,7 +216,8 @@ impl<S: Store> Replica<S> {
             .engine
             .require_version(self.0.state, S::needs_version(op))
             .and_then(|()| Adapter::<S>::encode(op).map_err(Error::Encode));
-        let (machine, state) = (self.0.engine.machine(), self.0.state);
+        let machine = self.0.engine.machine();
+        let state = self.0.state;
         let dedup = id.map_or(Dedup::None, |(partition, key)| {
             let id = key.id_in(&self.0.engine, partition);
             Dedup::RequestId(id, InputHash::new(key.sent, op))

@@ -154,7 +154,9 @@ impl SeedOutcome {
 
 impl fmt::Display for SeedOutcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (seed, level, hash) = (self.seed, self.level, self.trace_hash);
+        let seed = self.seed;
+        let level = self.level;
+        let hash = self.trace_hash;
         let micros = self.virtual_time.as_micros();
         write!(f, "outcome {level} {seed} {micros} {hash:016x}")?;
         let open = self.open_checks;

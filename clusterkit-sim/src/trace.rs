@@ -128,7 +128,8 @@ mod tests {
 
     #[test]
     fn the_hash_is_the_same_with_and_without_lines() {
-        let (mut read, mut unread) = (Trace::new(true), Trace::new(false));
+        let mut read = Trace::new(true);
+        let mut unread = Trace::new(false);
         for trace in [&mut read, &mut unread] {
             trace.step(AT, "crash", &[3], || String::from("node-3"));
             trace.line(AT, format_args!("node-{} restarts", 3));

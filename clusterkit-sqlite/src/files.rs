@@ -119,7 +119,8 @@ impl Files {
     ) -> Handle<'a> {
         let mut may_exceed = false;
         loop {
-            let (file, mut open) = (lock(file), lock(&self.open));
+            let file = lock(file);
+            let mut open = lock(&self.open);
             if may_exceed || open.len() < self.open_max || open.contains_key(&partition) {
                 open.insert(partition, self.uses.fetch_add(1, Ordering::Relaxed));
                 return Handle {
@@ -280,7 +281,8 @@ impl Handle<'_> {
 
     /// Returns the connection. Creates the file if the partition has none.
     pub(crate) fn database(&mut self) -> Result<&mut Database, StoreError> {
-        let (files, file) = (self.files, &mut *self.file);
+        let files = self.files;
+        let file = &mut *self.file;
         let database = match file.database.take() {
             Some(database) => database,
             None => {

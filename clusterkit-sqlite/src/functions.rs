@@ -36,10 +36,8 @@ thread_local! {
 pub(crate) fn install(sql: &Connection, sandbox: &Sandbox) -> rusqlite::Result<()> {
     let varying = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_INNOCUOUS;
     for (name, times) in TIME_FUNCTIONS {
-        let (sandbox, flags) = (
-            sandbox.clone(),
-            varying | FunctionFlags::SQLITE_DETERMINISTIC,
-        );
+        let sandbox = sandbox.clone();
+        let flags = varying | FunctionFlags::SQLITE_DETERMINISTIC;
         sql.create_scalar_function(name, -1, flags, move |call| {
             compute_time(name, times, call, &sandbox)
         })?;

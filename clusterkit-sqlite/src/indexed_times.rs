@@ -19,7 +19,8 @@ struct Computed {
 }
 
 pub(crate) fn install(sql: &Connection, sandbox: &Sandbox) -> rusqlite::Result<()> {
-    let (flags, own) = (FunctionFlags::SQLITE_UTF8, sandbox.clone());
+    let flags = FunctionFlags::SQLITE_UTF8;
+    let own = sandbox.clone();
     sql.create_scalar_function("_clusterkit_has_used_now", 0, flags, move |_| {
         Ok(own.with_run(|run| run.has_used_now))
     })?;
@@ -39,14 +40,12 @@ pub(crate) fn guard_rows(sql: &Connection) -> rusqlite::Result<()> {
             Ok(format!("NEW.{column} AS {column}"))
         })?;
         let row = columns.collect::<rusqlite::Result<Vec<_>>>()?.join(", ");
-        let (
-            table,
-            Computed {
-                expressions,
-                filter,
-                ..
-            },
-        ) = (quoted(&computed.table), computed);
+        let table = quoted(&computed.table);
+        let Computed {
+            expressions,
+            filter,
+            ..
+        } = computed;
         for change in ["INSERT", "UPDATE"] {
             sql.execute_batch(&format!(
                 "CREATE TEMP TRIGGER {OWN_PREFIX}_{change}_{number} AFTER {change} ON main.{table}
@@ -100,7 +99,8 @@ fn find(sql: &Connection) -> rusqlite::Result<Vec<Computed>> {
             (generated_expressions(&text), "")
         };
         // A line break ends a comment.
-        let (expressions, filter) = (expressions.join("\n, ") + "\n", format!("{filter}\n"));
+        let expressions = expressions.join("\n, ") + "\n";
+        let filter = format!("{filter}\n");
         let calls = masked(&format!("{expressions}{filter}")).replace(char::is_whitespace, "");
         let is_called = |(name, _): &(&str, _)| calls.contains(&format!("{name}("));
         let has_time = TIME_FUNCTIONS.iter().any(is_called);
@@ -116,7 +116,8 @@ fn find(sql: &Connection) -> rusqlite::Result<Vec<Computed>> {
 /// Returns the terms of a `CREATE INDEX`, and what follows them.
 fn index_expressions(text: &str) -> (Vec<&str>, &str) {
     let mask = masked(text);
-    let (mut terms, mut start) = (Vec::new(), mask.find('(').map_or(0, |open| open + 1));
+    let mut terms = Vec::new();
+    let mut start = mask.find('(').map_or(0, |open| open + 1);
     loop {
         let end = end_of_term(&mask, start);
         let term = mask[start..end].trim_end();

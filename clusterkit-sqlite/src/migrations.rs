@@ -97,7 +97,8 @@ impl Migrations {
         let mut select = sql.prepare(
             "SELECT number, hash, error, attempts, retry_at FROM _clusterkit_migrations ORDER BY 1",
         )?;
-        let (mut rows, mut progress) = (select.query([])?, Progress::default());
+        let mut rows = select.query([])?;
+        let mut progress = Progress::default();
         while let Some(row) = rows.next()? {
             let (number, hash, error, attempts, retry_at): (_, _, Option<String>, _, _) =
                 row.try_into()?;
@@ -122,7 +123,8 @@ impl Migrations {
         progress: &mut Progress,
         moment: Moment,
     ) -> rusqlite::Result<()> {
-        let (sql, number) = (&database.sql, progress.applied + 1);
+        let sql = &database.sql;
+        let number = progress.applied + 1;
         let record = |failure: Option<&Failure>| {
             let row = params![
                 number,

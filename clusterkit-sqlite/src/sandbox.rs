@@ -87,7 +87,8 @@ pub(crate) struct BusyThreads(Mutex<Vec<ThreadId>>);
 
 impl BusyThreads {
     fn add_current(&self) {
-        let (mut threads, current) = (lock(&self.0), thread::current().id());
+        let mut threads = lock(&self.0);
+        let current = thread::current().id();
         if !threads.contains(&current) {
             threads.push(current);
         }
@@ -144,7 +145,8 @@ impl Sandbox {
             });
             authorized.unwrap_or(Authorization::Allow)
         }));
-        let (own, busy) = (sandbox.clone(), Arc::clone(busy));
+        let own = sandbox.clone();
+        let busy = Arc::clone(busy);
         let must_stop = move || {
             busy.add_current();
             let stops = own.with_run(|run| {

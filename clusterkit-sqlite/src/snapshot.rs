@@ -40,7 +40,8 @@ impl Dump {
         purpose: Purpose,
         explain: impl FnOnce(rusqlite::Error) -> StoreError + Send + 'static,
     ) -> Result<Self, StoreError> {
-        let ((requests, requested), (sender, pages)) = (channel(), channel());
+        let (requests, requested) = channel();
+        let (sender, pages) = channel();
         let dumping = move || {
             let Ok(room) = requested.recv() else { return };
             let mut writer = Writer {
@@ -111,7 +112,8 @@ struct Table {
 
 impl Writer {
     fn write_all(&mut self, sql: &Connection, purpose: Purpose) -> Result<(), StoreError> {
-        let (mut objects, mut tables) = (objects(sql)?, tables(sql)?);
+        let mut objects = objects(sql)?;
+        let mut tables = tables(sql)?;
         if purpose == Purpose::Compare {
             objects.retain(|object| {
                 !tables
@@ -139,7 +141,8 @@ impl Writer {
             columns: columns.clone(),
             rows: Vec::new(),
         };
-        let (mut select, mut part) = (sql.prepare(&select)?, begin(true));
+        let mut select = sql.prepare(&select)?;
+        let mut part = begin(true);
         let mut rows = select.query([])?;
         while let Some(row) = rows.next()? {
             let cells = (0..columns.len()).map(|index| row.get_ref(index).map(Cell::from));

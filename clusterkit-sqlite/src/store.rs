@@ -113,24 +113,20 @@ fn prepare(
         return Err(ConfigError::new("MIGRATIONS", "[]", "at least one migration").into());
     }
     let settings = options.validate()?;
-    let (memory, descriptors) = (
-        settings.store_memory(),
-        settings.network().open_file_limit(),
-    );
+    let memory = settings.store_memory();
+    let descriptors = settings.network().open_file_limit();
     let open_max = (memory / (CONNECTION_BYTES + CACHE_MIN_BYTES))
         .min(descriptors.unwrap_or(usize::MAX) / DESCRIPTORS_PER_FILE)
         .max(OPEN_MIN);
     let cache_bytes = (memory / open_max)
         .saturating_sub(CONNECTION_BYTES)
         .max(CACHE_MIN_BYTES);
-    let (setup, migrations) = (
-        Setup {
-            configure,
-            cache_bytes,
-            busy: Arc::default(),
-        },
-        Migrations::new(texts),
-    );
+    let setup = Setup {
+        configure,
+        cache_bytes,
+        busy: Arc::default(),
+    };
+    let migrations = Migrations::new(texts);
 
     let empty = Database::open(
         Path::new(":memory:"),

@@ -185,7 +185,8 @@ impl CaKey {
     /// # Errors
     /// [`KeyError::Damaged`].
     pub fn read(secret: &[u8], certificate: &[u8]) -> Result<Self, KeyError> {
-        let (key, name) = (NodeKey::read(secret)?, common_name(certificate));
+        let key = NodeKey::read(secret)?;
+        let name = common_name(certificate);
         let name = name.ok_or_else(invalid_ca_certificate)?;
         Ok(Self { key, name })
     }

@@ -51,7 +51,8 @@ pub(crate) fn verify(
     let claim = leaf.valid_uri_names().find_map(claim);
     let time = UnixTime::since_unix_epoch(Duration::from_millis(now.0));
     let chains_to = |anchor: TrustAnchor<'_>, intermediates: &[CertificateDer<'_>]| {
-        let (anchors, usage) = ([anchor], KeyUsage::client_auth());
+        let anchors = [anchor];
+        let usage = KeyUsage::client_auth();
         leaf.verify_for_usage(ALGORITHMS, &anchors, intermediates, time, usage, None, None)
             .is_ok()
     };
@@ -151,7 +152,8 @@ pub fn needs_reissue(certificate: &[u8], now: UnixMillis) -> bool {
 pub(crate) fn common_name(certificate: &[u8]) -> Option<String> {
     let certificate = CertificateDer::from(certificate);
     let read = EndEntityCert::try_from(&certificate).ok()?;
-    let (subject, head) = (read.subject(), b"\x06\x03\x55\x04\x03\x0c");
+    let subject = read.subject();
+    let head = b"\x06\x03\x55\x04\x03\x0c";
     let at = subject
         .windows(head.len())
         .position(|window| window == head)?;

@@ -42,11 +42,13 @@ fn parse(text: &str) {
 }
 
 fn write(input: &[u8]) {
-    let (mut cursor, mut expected) = (Cursor::default(), BTreeMap::new());
+    let mut cursor = Cursor::default();
+    let mut expected = BTreeMap::new();
     let number = |byte: u8, shift: u8| u64::from(byte).rotate_left(shift.into());
     for &[high, low, epoch, epoch_shift, seq, seq_shift] in input.as_chunks().0 {
         let partition = PartitionId(u16::from_be_bytes([high, low]).into());
-        let (epoch, seq) = (Epoch(number(epoch, epoch_shift)), number(seq, seq_shift));
+        let epoch = Epoch(number(epoch, epoch_shift));
+        let seq = number(seq, seq_shift);
         cursor.set(partition, Position { epoch, seq });
         expected.insert(partition, Position { epoch, seq });
     }

@@ -22,7 +22,8 @@ const LIMIT: usize = 2_000;
 
 /// Returns the frames before the first invalid one.
 fn frames<'a>(pieces: impl IntoIterator<Item = &'a [u8]>) -> Vec<(Kind, u32, Bytes)> {
-    let (mut input, mut frames) = (BytesMut::new(), Vec::new());
+    let mut input = BytesMut::new();
+    let mut frames = Vec::new();
     for piece in pieces {
         input.extend_from_slice(piece);
         while let Some(taken) = take_frame(&mut input, LIMIT, |_| true).transpose() {
@@ -49,7 +50,8 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
             && request.uri().path().starts_with('/')
             && let Some(target) = request.uri().path_and_query().map(ToString::to_string)
         {
-            let (mut encoded, line) = (Frames::default(), (request.method().as_str(), &*target));
+            let mut encoded = Frames::default();
+            let line = (request.method().as_str(), &*target);
             assert!(encoded.request(id, line, request.headers(), request.body(), LIMIT));
             let again = decode_request(only_payload(&encoded)).expect("a request");
             assert_eq!((again.method().as_str(), &*again.uri().to_string()), line);

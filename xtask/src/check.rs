@@ -325,7 +325,8 @@ pub(crate) fn run(args: &TestArgs, cli: &clap::Command) -> anyhow::Result<()> {
         steps.extend(all.filter(|step| args.full || **step < Step::Integration));
     }
     let whole = Stopwatch::start();
-    let (mut results, mut left) = (Vec::new(), steps.len());
+    let mut results = Vec::new();
+    let mut left = steps.len();
     for (index, &step) in steps.iter().enumerate() {
         let title = format!("[{}/{}] {}", index + 1, steps.len(), step.name());
         println!("\n{}", style(format!("=== {title}")).bold().cyan());

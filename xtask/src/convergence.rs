@@ -127,7 +127,8 @@ pub fn moved_the_minimum(
     after: &View,
     movement: &Movement,
 ) -> anyhow::Result<usize> {
-    let (moved, proven) = (movement.copied, movement.minimum()?);
+    let moved = movement.copied;
+    let proven = movement.minimum()?;
     let reasons = movement.plans.iter().map(|plan| plan.trigger);
     ensure!(
         moved <= proven,

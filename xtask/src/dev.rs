@@ -46,7 +46,8 @@ impl DevArgs {
     /// Returns the control plane, and the options of `clusterkit dev`. After the first of these, clap takes
     /// `--control-plane` for another one.
     fn split(&self) -> anyhow::Result<(ControlPlane, Vec<&str>)> {
-        let (mut control_plane, mut options) = (self.control_plane, Vec::new());
+        let mut control_plane = self.control_plane;
+        let mut options = Vec::new();
         let mut words = self.options.iter().map(String::as_str);
         while let Some(word) = words.next() {
             let value = match word.split_once('=') {
@@ -86,7 +87,8 @@ pub(crate) fn run(args: &DevArgs) -> anyhow::Result<()> {
             "--keep needs an etcd that outlives the cluster: set CLUSTERKIT_ETCD instead of --control-plane etcd"
         );
     }
-    let (cli, kv) = (build("clusterkit")?, build("kv")?);
+    let cli = build("clusterkit")?;
+    let kv = build("kv")?;
     let mut dev = Command::new(&cli);
     dev.arg("dev").args(options).arg("--").arg(kv);
     let loaded = args.loaded();
@@ -100,7 +102,8 @@ pub(crate) fn run(args: &DevArgs) -> anyhow::Result<()> {
             .with_context(|| format!("cannot run {}", cli.display()));
     }
     let etcd = (control_plane == ControlPlane::Etcd).then(|| start_etcd(&mut dev));
-    let (etcd, status) = (etcd.transpose()?, supervise(dev, loaded.as_deref()));
+    let etcd = etcd.transpose()?;
+    let status = supervise(dev, loaded.as_deref());
     drop(etcd);
     std::process::exit(status?.code().unwrap_or(1))
 }

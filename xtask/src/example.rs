@@ -102,7 +102,8 @@ async fn show(cluster: &mut Cluster, args: &ExampleArgs) -> anyhow::Result<()> {
     let service = Service::connect(cluster, args.strategy).await?;
     let count = args.operations;
     ui::headline(&format!("{count} writes, {} at a time", args.writers));
-    let (killed, joins) = ("node-2", format!("node-{}", ids.len() + 1));
+    let killed = "node-2";
+    let joins = format!("node-{}", ids.len() + 1);
     let phases = [
         "all nodes run".to_owned(),
         format!("after kill -9 of {killed}"),
@@ -244,7 +245,8 @@ impl Service {
     }
 
     async fn try_write(&self, number: u32) -> anyhow::Result<()> {
-        let (key, value) = (key(number), value(number));
+        let key = key(number);
+        let value = value(number);
         match self {
             Self::Copies(client) => client.write(&key, value, wall()).await,
             Self::Any { client, http } => {

@@ -27,8 +27,10 @@ const DEPENDENCIES: [(&str, &[&str]); 5] = [
 ];
 
 pub(crate) fn check() -> anyhow::Result<()> {
-    let (root, outside) = (root()?, tempfile::tempdir()?);
-    let (unpacked, git) = (outside.path().join("crates"), outside.path().join("git"));
+    let root = root()?;
+    let outside = tempfile::tempdir()?;
+    let unpacked = outside.path().join("crates");
+    let git = outside.path().join("git");
 
     let patches = unpack(&root, &unpacked)?;
     let cli = unpacked.join(format!("{CLI}-{VERSION}"));
@@ -54,7 +56,8 @@ fn cargo(root: &Path, subcommand: &str) -> Command {
 
 /// Runs `clusterkit new` with the CLI that is installed in `directory`, and the test of the package that it writes.
 fn test_new_service(directory: &Path) -> anyhow::Result<()> {
-    let (root, service) = (root()?, directory.join("my-service"));
+    let root = root()?;
+    let service = directory.join("my-service");
     run_command(
         Command::new(directory.join("bin/clusterkit"))
             .arg("new")
@@ -103,7 +106,8 @@ fn use_from(
     build_args: &[&str],
     install_args: &[&str],
 ) -> anyhow::Result<()> {
-    let (root, app) = (root()?, directory.join("app"));
+    let root = root()?;
+    let app = directory.join("app");
     let ours = DEPENDENCIES
         .map(|(name, features)| format!("{name} = {{ {source}, features = {features:?} }}\n"));
     let manifest = format!(

@@ -145,7 +145,8 @@ pub fn balance(before: &View, after: &View, pretty: bool) -> String {
     let width = BAR + 9;
     let mut out = format!("  {:names$} {:width$}    after\n", "", "before");
     for (index, id) in ids.into_iter().enumerate() {
-        let (then, now) = (side(before, id, index), side(after, id, index));
+        let then = side(before, id, index);
+        let now = side(after, id, index);
         let weight = after.nodes.get(id).map_or(1, |node| node.weight);
         let weight = match weight {
             1 => String::new(),
@@ -165,7 +166,8 @@ fn paint(text: &str, index: usize, pretty: bool) -> String {
 }
 
 fn counts(view: &View, id: &str) -> String {
-    let (primaries, replicas) = (view.primaries_of(id), view.replicas_of(id));
+    let primaries = view.primaries_of(id);
+    let replicas = view.replicas_of(id);
     let status = view.nodes.get(id).map(|node| node.status.as_str());
     let status = status
         .filter(|status| *status != "active")

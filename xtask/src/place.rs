@@ -132,7 +132,8 @@ struct Answer {
 pub(crate) fn run(args: &PlaceArgs) -> anyhow::Result<()> {
     let mut output = std::io::stdout().lock();
     for (at, text) in std::io::stdin().lock().lines().enumerate() {
-        let (line, text) = (at + 1, text?);
+        let line = at + 1;
+        let text = text?;
         if text.trim().is_empty() {
             continue;
         }
@@ -165,7 +166,8 @@ fn strategy(strategy: Strategy) -> Box<dyn PlacementStrategy> {
 }
 
 fn input(scenario: Scenario) -> Result<PlacementInput, String> {
-    let (count, partitions) = (scenario.nodes.len(), scenario.partitions);
+    let count = scenario.nodes.len();
+    let partitions = scenario.partitions;
     let mut nodes = Vec::with_capacity(count);
     for (at, node) in scenario.nodes.into_iter().enumerate() {
         nodes.push(record(at, node)?);
@@ -260,7 +262,8 @@ fn answer(placement: &Placement) -> Answer {
 }
 
 fn explain(line: usize, placement: &Placement) {
-    let (flags, stats) = (&placement.flags, &placement.stats);
+    let flags = &placement.flags;
+    let stats = &placement.stats;
     eprintln!(
         "line {line}: {} replicas move, at least {} by counting; {} primaries change, at least {} by counting; \
          {} primaries above or below the share; {stats:?} {flags:?}",

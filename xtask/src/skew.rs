@@ -47,12 +47,15 @@ impl Skew {
         };
         let keys = (0..100_000).map(|number| format!("tenant-{number}"));
         let keys: Vec<String> = keys.filter(is_new_there).take(KEYS).collect();
-        let (is_over, mut writers) = (Arc::<AtomicBool>::default(), JoinSet::new());
+        let is_over = Arc::<AtomicBool>::default();
+        let mut writers = JoinSet::new();
         for key in keys.clone() {
-            let (records, is_over) = (Arc::clone(records), Arc::clone(&is_over));
+            let records = Arc::clone(records);
+            let is_over = Arc::clone(&is_over);
             writers.spawn(async move {
                 tokio::time::sleep(WRITE_INTERVAL.mul_f64(fastrand::f64())).await;
-                let (mut ticks, mut written) = (tokio::time::interval(WRITE_INTERVAL), 0_u64);
+                let mut ticks = tokio::time::interval(WRITE_INTERVAL);
+                let mut written = 0_u64;
                 ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
                 while !is_over.load(Ordering::Relaxed) {
                     ticks.tick().await;

@@ -106,7 +106,8 @@ async fn partition(State(agent): Agent, Path(given): Path<String>) -> Result<Jso
 }
 
 fn placement(agent: &Partitions, partition: PartitionId) -> Json<Value> {
-    let (topology, me) = (agent.node.topology(), agent.node.node_id());
+    let topology = agent.node.topology();
+    let me = agent.node.node_id();
     let in_sync = topology
         .in_sync(partition)
         .filter(|node| node.status.is_live());
@@ -194,7 +195,8 @@ async fn to_node(
 /// The time counts from the arrival of the request. One that counted from the arrival of its line would be too late if
 /// the application was paused in between.
 async fn owned(State(agent): Agent) -> impl IntoResponse {
-    let (asked_at, changes) = (clock::now().into_std(), agent.changes.subscribe());
+    let asked_at = clock::now().into_std();
+    let changes = agent.changes.subscribe();
     let start = (agent, changes, Duration::ZERO);
     let lines = stream::unfold(start, move |(agent, mut changes, pause)| async move {
         let _ = timeout(pause, changes.changed()).await;

@@ -38,10 +38,8 @@ const ALARM_MIN_MS: u64 = 100_000_000_000;
 const ALARM_MAX_MS: u64 = 100_000_000_000_000;
 
 pub(super) async fn get(State(agent): Agent, head: Parts) -> Result<Response, Problem> {
-    let (if_match, if_none_match) = (
-        versions(&head, &IF_MATCH)?,
-        versions(&head, &IF_NONE_MATCH)?,
-    );
+    let if_match = versions(&head, &IF_MATCH)?;
+    let if_none_match = versions(&head, &IF_NONE_MATCH)?;
     let reading = objects(&agent)?.read(
         object_id(&head)?,
         id(&head, &IDEMPOTENCY_KEY)?,
@@ -113,7 +111,9 @@ async fn write(
     head: &Parts,
     value: Option<Bytes>,
 ) -> Result<Response, Problem> {
-    let (objects, alarm, exists) = (objects(agent)?, alarm(head)?, value.is_some());
+    let objects = objects(agent)?;
+    let alarm = alarm(head)?;
+    let exists = value.is_some();
     if matches!(alarm, AlarmChange::At(_) | AlarmChange::After(_)) {
         if !exists {
             return Err(Problem::invalid(
@@ -306,7 +306,8 @@ fn versions(head: &Parts, name: &HeaderName) -> Result<Option<VersionSet>, Probl
     if given.trim().is_empty() {
         return Err(malformed());
     }
-    let (mut listed, mut rest) = (Vec::new(), given.as_str());
+    let mut listed = Vec::new();
+    let mut rest = given.as_str();
     loop {
         rest = rest.trim_start_matches([',', ' ', '\t']);
         if rest.is_empty() {

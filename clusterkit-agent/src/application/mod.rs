@@ -113,7 +113,8 @@ impl Application {
 
     /// Waits until a process responds at the address, and returns its run.
     pub(crate) async fn wait_for_start(&self, limit: Duration) -> anyhow::Result<Arc<Run>> {
-        let (address, mut cause) = (&self.address, String::from("it does not respond"));
+        let address = &self.address;
+        let mut cause = String::from("it does not respond");
         let starting = async {
             loop {
                 let run = Run::new(

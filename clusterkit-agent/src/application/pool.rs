@@ -79,7 +79,8 @@ impl Pool {
     }
 
     fn unexpired(&self) -> MutexGuard<'_, VecDeque<(Connection, Instant)>> {
-        let (mut idle, now) = (self.idle(), clock::now().into_std());
+        let mut idle = self.idle();
+        let now = clock::now().into_std();
         while idle
             .pop_front_if(|entry| now > entry.1 + IDLE_TIMEOUT)
             .is_some()

@@ -217,7 +217,8 @@ impl Run {
     }
 
     fn interrupted(&self, error: &anyhow::Error) -> Problem {
-        let (address, cause) = (&self.process.address, error.root_cause());
+        let address = &self.process.address;
+        let cause = error.root_cause();
         Problem::unknown(format!(
             "the application at {address} did not respond: {cause}"
         ))

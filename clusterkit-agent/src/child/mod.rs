@@ -124,10 +124,8 @@ async fn lock_alone(directory: &dyn Directory, upstream: &str) -> anyhow::Result
             .open(&path)
     };
     let lock = directory.make().and_then(|()| open());
-    let (lock, path) = (
-        lock.with_context(|| format!("cannot open {}", path.display()))?,
-        path.display(),
-    );
+    let lock = lock.with_context(|| format!("cannot open {}", path.display()))?;
+    let path = path.display();
     let mut obstacle = String::new();
     for _ in 0..ORPHAN_TRIES {
         let is_taken = async || {

@@ -89,7 +89,8 @@ pub(crate) const fn run_watchdog_if_asked() {}
 
 /// Starts to catch Ctrl-Break and Ctrl-C, and returns a future that waits for one of them.
 pub(crate) fn stop_signal() -> io::Result<impl Future<Output = ()>> {
-    let (mut terminate, mut interrupt) = (ctrl_break()?, ctrl_c()?);
+    let mut terminate = ctrl_break()?;
+    let mut interrupt = ctrl_c()?;
     Ok(async move {
         tokio::select! {
             _ = terminate.recv() => {}

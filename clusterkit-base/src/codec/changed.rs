@@ -72,7 +72,8 @@ pub fn changed_value(
             && probe(item.bytes.clone(), &[NONSENSE_NAME])
                 .is_some_and(|other| values(&other) == Some(meaning))
     };
-    let (mut tried, mut found) = (BTreeSet::new(), None);
+    let mut tried = BTreeSet::new();
+    let mut found = None;
     visit_items(record, &mut |item| {
         if found.is_some() || !kept.contains(&item.path) {
             return;

@@ -50,7 +50,8 @@ pub fn ignored_field<'a>(
             .next_back()
             .is_some_and(|(_, end)| at < *end)
     };
-    let (mut tried, mut found) = (BTreeSet::new(), None);
+    let mut tried = BTreeSet::new();
+    let mut found = None;
     visit_fields(record, &mut |Field { name, place, value }| {
         let is_suspect = missing[name] > 0
             && !is_exempt(value.start)

@@ -39,7 +39,8 @@ mod tests {
     #[test]
     fn a_file_in_use_is_awaited_for_some_seconds() {
         let run = |failures: u32, error: fn() -> io::Error| {
-            let (mut errors, mut slept) = ((0..failures).map(|_| error()), Duration::ZERO);
+            let mut errors = (0..failures).map(|_| error());
+            let mut slept = Duration::ZERO;
             let result = retry(|| errors.next().map_or(Ok(()), Err), |time| slept += time);
             (result.is_ok(), slept.as_millis())
         };

@@ -249,7 +249,9 @@ impl Header {
     /// Parses the header in `bytes`. Returns `None` if it is not valid.
     fn read(bytes: &[u8]) -> Option<Self> {
         let value = |at: usize| Some(u64::from_le_bytes(*bytes.get(at..)?.first_chunk()?));
-        let (number, length, checksum) = (value(0)?, value(8)?, value(16)?);
+        let number = value(0)?;
+        let length = value(8)?;
+        let checksum = value(16)?;
         let header = Self {
             number,
             length,

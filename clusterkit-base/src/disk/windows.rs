@@ -68,7 +68,8 @@ impl DiskFile for OsFile {
 
 /// Renames `from` to `to`, even if this process has `to` open.
 pub(super) fn rename(from: impl AsRef<Path>, to: impl AsRef<Path>) -> io::Result<()> {
-    let (from, to) = (from.as_ref(), to.as_ref());
+    let from = from.as_ref();
+    let to = to.as_ref();
     match fs::rename(from, to) {
         // Moving `to` aside would work too, but a crash could then leave no file under its name.
         Err(error) if scanners::is_in_use(&error) => {

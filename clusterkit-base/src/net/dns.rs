@@ -162,7 +162,8 @@ impl DnsCache {
     }
 
     fn lookup(&self, host: &str) -> Lookup {
-        let (network, host) = (Arc::clone(&self.network), host.to_owned());
+        let network = Arc::clone(&self.network);
+        let host = host.to_owned();
         let lookup = async move { network.resolve(&host).await.unwrap_or_default() };
         lookup.boxed().shared()
     }

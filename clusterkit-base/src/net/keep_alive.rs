@@ -66,11 +66,9 @@ mod tests {
     #[tokio::test]
     async fn both_ends_of_a_connection_are_probed() {
         let listener = TcpNetwork.bind("127.0.0.1", 0).await.unwrap();
-        let (host, port, expect) = (
-            "127.0.0.1",
-            listener.local_addr().unwrap().port(),
-            Expect::Any,
-        );
+        let host = "127.0.0.1";
+        let port = listener.local_addr().unwrap().port();
+        let expect = Expect::Any;
         let _client = TcpNetwork
             .connect(&Destination { host, port, expect })
             .await

@@ -149,7 +149,8 @@ mod tests {
     #[test]
     fn format_1_in_a_custom_storage_is_not_reported_as_damage() {
         let storage = MemoryStorage::new();
-        let (key, value) = (IDENTITY_KEY, Bytes::from_static(b"\x01\x06node-1"));
+        let key = IDENTITY_KEY;
+        let value = Bytes::from_static(b"\x01\x06node-1");
         storage.write(&[WriteOp::SetMeta { key, value }]).unwrap();
         let error = Identity::load(&storage).unwrap_err();
         let is_older = matches!(error, StorageError::OlderFormat { found: 1, .. });

@@ -71,7 +71,8 @@ pub async fn run_on_thread<T: Send + 'static>(
             value = work => drop(done.send(value)),
         }
     };
-    let (runtime, working) = (Handle::current(), working.with_current_subscriber());
+    let runtime = Handle::current();
+    let working = working.with_current_subscriber();
     let thread = thread::Builder::new().name(name.into());
     let thread = Some(thread.spawn(move || runtime.block_on(working))?);
     let mut worker = Running { result, thread };

@@ -182,7 +182,8 @@ async fn check_fencing(members: &[Arc<dyn ControlPlane>]) -> Checked {
     const FENCED: &str = "only the leader of a term commits a decision of that term";
     let decide = |key: &str| write(key, vec![1], Expected::Any);
     let (leader, term) = leader_after("a leader is confirmed", members, 0).await?;
-    let (follower, leader) = (&members[(leader + 1) % members.len()], &members[leader]);
+    let follower = &members[(leader + 1) % members.len()];
+    let leader = &members[leader];
     let usurped = follower.propose_as_leader(term, decide("fenced")).await;
     let is_fenced = matches!(usurped, Err(ProposeError::NotLeading { .. }));
     ensure(FENCED, is_fenced, usurped)?;
@@ -295,7 +296,8 @@ struct Process {
 impl Process {
     async fn open(engine: &dyn ControlEngine, number: u8) -> Checked<Self> {
         let id = NodeId::new(format!("node-{number}")).expect("invariant: a valid id");
-        let (disk, address) = (DiskId::from_bytes([number; 16]), format!("{id}:1"));
+        let disk = DiskId::from_bytes([number; 16]);
+        let address = format!("{id}:1");
         let mut spec = NodeSpec::new(id, disk, &address);
         spec.incarnation = spec.incarnation.next(number.into());
         let storage = Arc::new(MemoryStorage::new());
@@ -328,7 +330,9 @@ impl Process {
 
     async fn join_through(&self, member: &dyn ExternalLog) -> Checked {
         const JOINS: &str = "a node joins";
-        let (node, replaces, at) = (self.spec.clone(), None, UnixMillis(0));
+        let node = self.spec.clone();
+        let replaces = None;
+        let at = UnixMillis(0);
         let joined = member.propose(Command::Join { node, replaces, at }).await;
         let node = RaftId(must(JOINS, joined)?.index.0);
         must(JOINS, member.propose(Command::Activate { node, at }).await)?;

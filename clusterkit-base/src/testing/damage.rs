@@ -22,7 +22,8 @@ pub fn damaged(original: &[u8]) -> impl Iterator<Item = Vec<u8>> {
     let copies = std::env::var("FUZZ").ok();
     let copies = copies.and_then(|copies| copies.parse().ok());
     (0..copies.unwrap_or(COPIES)).map(|seed| {
-        let (mut bytes, mut rng) = (original.to_vec(), Rng::with_seed(seed));
+        let mut bytes = original.to_vec();
+        let mut rng = Rng::with_seed(seed);
         for _ in 0..rng.usize(1..=4) {
             damage(&mut bytes, &mut rng);
         }

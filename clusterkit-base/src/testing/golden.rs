@@ -90,7 +90,8 @@ pub fn compare(
     let mut newest = None;
     for level in 0..=FEATURE_LEVEL {
         let files = OsDirectory::new(directory.join(level.to_string()));
-        let (bytes, described) = (format!("{name}.bin"), format!("{name}.txt"));
+        let bytes = format!("{name}.bin");
+        let described = format!("{name}.txt");
         let unlike = |file: &str, found: &dyn Debug| StorageViolation::Unexpected {
             step: "golden file",
             expected: format!("{} (BLESS=1 writes it)", files.path().join(file).display()),

@@ -175,7 +175,8 @@ fn describe_faults(comparison: &Comparison) -> String {
             None => format!("{node} is damaged"),
         }
     });
-    let (partition, position) = (comparison.partition, escaped(&comparison.position));
+    let partition = comparison.partition;
+    let position = escaped(&comparison.position);
     format!(
         "  partition {partition} at {position}: {}",
         Vec::from_iter(faults).join(", ")
@@ -187,7 +188,8 @@ fn with_progress(client: BackupClient) -> (BackupClient, ProgressBar) {
     let style = ProgressStyle::with_template("{prefix} {wide_bar} {pos}/{len} partitions{msg}");
     let style = style.unwrap_or_else(|_| ProgressStyle::default_bar());
     let bar = ProgressBar::no_length().with_style(style);
-    let (drawn, printed_at) = (bar.clone(), Mutex::new(Stopwatch::start()));
+    let drawn = bar.clone();
+    let printed_at = Mutex::new(Stopwatch::start());
     let client = client.on_progress(move |progress: BackupProgress| {
         let phase = match progress.phase {
             BackupPhase::Verifying => "verifying",
@@ -196,7 +198,8 @@ fn with_progress(client: BackupClient) -> (BackupClient, ProgressBar) {
             BackupPhase::Comparing => "comparing",
             _ => "backing up",
         };
-        let (done, all) = (progress.partitions_done, progress.partitions);
+        let done = progress.partitions_done;
+        let all = progress.partitions;
         let bytes = match progress.bytes {
             0 => String::new(),
             bytes => format!(", {}", HumanBytes(bytes)),

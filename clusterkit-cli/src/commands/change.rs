@@ -91,7 +91,8 @@ fn path_of(node: &str, rest: &str) -> String {
 
 /// Returns what a change costs, `None` if it moves nothing.
 pub(crate) fn cost(plan: &RebalanceDocument) -> Option<String> {
-    let (copies, primaries) = (plan.copies, plan.primary_changes.len());
+    let copies = plan.copies;
+    let primaries = plan.primary_changes.len();
     let is_fewest = plan.minimum == Some(copies) && copies > 0;
     let copies = (copies > 0).then(|| match copies {
         1 => String::from("1 replica to copy"),
@@ -174,7 +175,8 @@ pub(crate) async fn wait_for_plan(cluster: &Cluster, plan: impl Display) -> Resu
     cluster
         .wait_while(async || {
             let found = cluster.get::<OperationDocument>(&path).await?.read;
-            let (progress, reason) = (found.progress, reason(&found));
+            let progress = found.progress;
+            let reason = reason(&found);
             Ok(Some(format!(
                 "{} of {} partitions have moved{reason}",
                 progress.done, progress.total
@@ -277,7 +279,8 @@ pub(crate) async fn recover(
             true => String::from("every partition has an in-sync replica"),
             false => format!("there are {}", losses.join(" and ")),
         };
-        let (node, known_at) = (&recovery.node, local(&recovery.known_at));
+        let node = &recovery.node;
+        let known_at = local(&recovery.known_at);
         if names.is_empty() {
             return format!(
                 "the cluster continues from the state of {node}, which last heard from it at {known_at}: later writes may be lost"
@@ -438,7 +441,8 @@ pub(crate) async fn reserve_stop(
             "--reserve takes one node, not {count}"
         )));
     };
-    let (path, ms) = (path_of(node, "/restart-intent"), time.as_millis());
+    let path = path_of(node, "/restart-intent");
+    let ms = time.as_millis();
     let target = format!("{path}?ttl_ms={ms}&reserve=true");
     let text = format!("yes: the stop of {node} is reserved for {}", human(time));
     let unsafe_because = format!("{}: ", ProblemCode::Unsafe);
@@ -508,10 +512,8 @@ pub(crate) async fn handover(cluster: &Cluster, args: &HandoverArgs) -> Result<A
                 if left == 0 {
                     return Ok(None);
                 }
-                let (left, slowest) = (
-                    counted(left, "partition"),
-                    slowest(cluster, &operation).await,
-                );
+                let left = counted(left, "partition");
+                let slowest = slowest(cluster, &operation).await;
                 Ok(Some(format!("{node} is still primary of {left}{slowest}")))
             })
             .await?;

@@ -34,7 +34,8 @@ pub(crate) async fn data(cluster: &Cluster, command: DataCommand) -> Result<Answ
             let found: Document<DataListDocument> = cluster.get(&path).await?;
             cluster.show(&found, |list| {
                 let rows = list.entries.iter().map(|entry| {
-                    let (revision, size) = (entry.version, entry.value_bytes);
+                    let revision = entry.version;
+                    let size = entry.value_bytes;
                     vec![entry.key.clone(), revision.to_string(), size.to_string()]
                 });
                 table(&["KEY", "REVISION#", "BYTES#"], rows)

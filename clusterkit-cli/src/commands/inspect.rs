@@ -211,7 +211,8 @@ pub(crate) async fn ready(cluster: &Cluster, wait: bool, synced: bool) -> Result
 pub(crate) async fn watch(cluster: &Cluster) -> Result<Answer, Failure> {
     let term = Term::stdout();
     let redraws = term.is_term() && cluster.format != Format::Json;
-    let (mut told, mut lines) = (String::new(), 0);
+    let mut told = String::new();
+    let mut lines = 0;
     loop {
         let status = cluster.get::<StatusDocument>("/v1/status").await;
         if told.is_empty() && lines == 0 && status.is_err() {
@@ -421,7 +422,8 @@ pub(crate) async fn partitions(
             continue;
         }
         let mut notes = Vec::new();
-        let (mut primary, mut others) = (String::from("none"), Vec::new());
+        let mut primary = String::from("none");
+        let mut others = Vec::new();
         for holder in &holders {
             let name = holder.node.to_string();
             match holder.role.as_str() {
@@ -560,7 +562,8 @@ pub(crate) async fn explain(cluster: &Cluster, args: &ExplainArgs) -> Result<Ans
 
 fn say_event(event: &EventDocument) {
     let by = event.by.as_ref().map(|by| format!(" ({by})"));
-    let (at, by) = (local(&event.at), by.unwrap_or_default());
+    let at = local(&event.at);
+    let by = by.unwrap_or_default();
     say(escaped(&format!("{at}  {}{by}", event.text)));
 }
 

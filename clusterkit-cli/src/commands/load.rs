@@ -43,7 +43,8 @@ struct Settings {
 pub(crate) async fn load(cluster: &Cluster, args: &LoadArgs) -> Result<Answer, Failure> {
     let term = Term::stdout();
     let redraws = args.watch && term.is_term() && cluster.format != Format::Json;
-    let (mut shown, mut lines) = (None, 0);
+    let mut shown = None;
+    let mut lines = 0;
     loop {
         let (text, json) = match (look(cluster, args).await, &shown) {
             (Ok(found), _) => found,
@@ -163,7 +164,8 @@ fn nodes(load: &LoadDocument) -> String {
         row.push(Vec::from_iter(hot.into_iter().chain(full)).join(", "));
         row
     });
-    let (balancing, interval) = (load.balancing, Duration::from_millis(load.interval_ms));
+    let balancing = load.balancing;
+    let interval = Duration::from_millis(load.interval_ms);
     let mut shown = format!(
         "{}\n{}\nbalancing: {}, by {}; a sample every {interval:?}; LOAD is that of a node's present primaries",
         escaped(&load.text),
@@ -267,7 +269,9 @@ pub(crate) async fn balance(cluster: &Cluster, args: BalanceArgs) -> Result<Answ
 }
 
 pub(crate) async fn move_partition(cluster: &Cluster, args: &MoveArgs) -> Result<Answer, Failure> {
-    let (partition, to, dry_run) = (args.partition, escape(&args.to), args.dry_run);
+    let partition = args.partition;
+    let to = escape(&args.to);
+    let dry_run = args.dry_run;
     let from = args
         .from
         .as_ref()
@@ -292,7 +296,8 @@ pub(crate) async fn move_partition(cluster: &Cluster, args: &MoveArgs) -> Result
 
 /// A plan also ends when a failure has replaced it.
 async fn check_moved(cluster: &Cluster, args: &MoveArgs) -> Result<(), Failure> {
-    let (topology, partition) = (topology(cluster).await?.1, PartitionId(args.partition));
+    let topology = topology(cluster).await?.1;
+    let partition = PartitionId(args.partition);
     let members = Vec::from_iter(topology.members(partition).map(|member| member.id.as_str()));
     let has_moved = match args.from {
         Some(_) => members.contains(&args.to.as_str()),

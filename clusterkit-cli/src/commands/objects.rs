@@ -170,7 +170,8 @@ impl<'a> Agents<'a> {
     }
 
     async fn list(&self, prefix: &str, only_failing: bool) -> Result<(), Failure> {
-        let (mut objects, mut cursor) = (Vec::new(), Some(String::new()));
+        let mut objects = Vec::new();
+        let mut cursor = Some(String::new());
         while let Some(after) = cursor {
             let path = format!(
                 "objects?prefix={}&cursor={}",

@@ -30,10 +30,8 @@ pub(crate) async fn prestop(cluster: &Cluster) -> Result<Answer, Failure> {
         // Kubernetes drops a terminating pod by itself, and a node that leaves could end its process before that.
         tokio::time::sleep(DEREGISTRATION_TIME).await;
     }
-    let (query, read_at) = (
-        RefCell::new(desired_size(cluster).await),
-        Cell::new(Stopwatch::start()),
-    );
+    let query = RefCell::new(desired_size(cluster).await);
+    let read_at = Cell::new(Stopwatch::start());
     let next_step = async || {
         if read_at.get().elapsed() > REFRESH_INTERVAL {
             query.replace(desired_size(cluster).await);

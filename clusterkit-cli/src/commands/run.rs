@@ -169,7 +169,8 @@ impl Supervisor {
             }
             if is_node || self.directories.is_empty() {
                 self.supervised.push(orphan);
-                let (pid, orphan) = (pid.as_raw_nonzero(), orphan.as_raw_nonzero());
+                let pid = pid.as_raw_nonzero();
+                let orphan = orphan.as_raw_nonzero();
                 tell(format_args!(
                     "clusterkit run: process {pid} has exited, and {orphan} still runs: waiting for it"
                 ));

@@ -199,7 +199,8 @@ impl Dev {
     pub(crate) fn ask(&self, code: i32, args: &[&str]) -> String {
         let output = self.run(args);
         let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
-        let (out, errors) = (text(&output.stdout), text(&output.stderr));
+        let out = text(&output.stdout);
+        let errors = text(&output.stderr);
         assert_eq!(output.status.code(), Some(code), "{args:?}: {out}{errors}");
         format!("{out}{errors}")
     }

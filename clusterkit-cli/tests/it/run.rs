@@ -135,7 +135,8 @@ impl Cluster {
             script: None,
         };
         change(&mut setup);
-        let (mut survivors, mut victim) = (Vec::new(), None);
+        let mut survivors = Vec::new();
+        let mut victim = None;
         for node in 0..3 {
             if node == setup.victim {
                 victim = Some(setup.spawn_victim(is_supervised));
@@ -154,7 +155,8 @@ impl Cluster {
             _homes: (directory, ports),
         };
         let is_balanced = |node: &ClusterKit| {
-            let (topology, voters) = (node.topology(), node.metrics().log.voters.len());
+            let topology = node.topology();
+            let voters = node.metrics().log.voters.len();
             let mut partitions = topology.partitions();
             partitions.all(|partition| topology.in_sync(partition).count() == 3)
                 && !cluster.partitions_of_victim().is_empty()
@@ -167,10 +169,8 @@ impl Cluster {
     }
 
     fn partitions_of_victim(&self) -> Vec<clusterkit::id::PartitionId> {
-        let (topology, id) = (
-            self.survivors[0].topology(),
-            format!("node-{}", self.setup.victim),
-        );
+        let topology = self.survivors[0].topology();
+        let id = format!("node-{}", self.setup.victim);
         let is_victim = |node: &clusterkit::cluster::Node| node.id.as_str() == id;
         let all = topology.partitions();
         all.filter(|partition| topology.primary(*partition).is_some_and(is_victim))
@@ -182,7 +182,8 @@ impl Cluster {
         &mut self,
         then: impl FnOnce(&mut Self),
     ) -> Vec<clusterkit::id::PartitionId> {
-        let (partitions, mut events) = (self.partitions_of_victim(), self.survivors[0].events());
+        let partitions = self.partitions_of_victim();
+        let mut events = self.survivors[0].events();
         let victim = format!("node-{}", self.setup.victim);
         let pid = self.setup.read("pid").parse().unwrap();
         kill(Pid::from_raw(pid), Signal::SIGKILL).unwrap();
@@ -265,7 +266,8 @@ async fn a_secured_cluster_takes_only_the_notice_that_the_node_has_signed() {
     let cluster = Cluster::start(true, |setup| setup.token = Some(token)).await;
     let setup = &cluster.setup;
     wait_until("node-1 has a record", || !setup.record(1).is_null()).await;
-    let (real, other) = (&setup.record(2)["notice"], &setup.record(1)["notice"]);
+    let real = &setup.record(2)["notice"];
+    let other = &setup.record(1)["notice"];
     let changed = |changes: &[(&str, &Value)]| {
         let mut notice = real.clone();
         for (field, value) in changes {
@@ -295,7 +297,8 @@ async fn a_secured_cluster_takes_only_the_notice_that_the_node_has_signed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn neither_a_copy_nor_a_locked_directory_proves_a_death() {
     let cluster = Cluster::start(false, |_| ()).await;
-    let (original, copy) = (cluster.setup.data_dir(2), cluster.setup.data_dir(3));
+    let original = cluster.setup.data_dir(2);
+    let copy = cluster.setup.data_dir(3);
     // The supervisor's only peer is this listener, which shows whether it sends a notice.
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     listener.set_nonblocking(true).unwrap();

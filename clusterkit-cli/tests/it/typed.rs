@@ -37,7 +37,8 @@ async fn arguments_are_read_as_typed() {
     let node = start(dir.path(), |options| options).await;
     // This port accepts connections and never responds.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let (silent, address) = (silent.local_addr().unwrap(), node.address());
+    let silent = silent.local_addr().unwrap();
+    let address = node.address();
     let second = format!("pauses|--timeout|2.5s|--connect|{silent}, HTTP://{address}/,");
     let blank = [
         ("CLUSTERKIT_CLI_TOKEN_FILE", ""),
@@ -99,7 +100,8 @@ async fn a_token_file_is_read_as_saved() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn control_characters_in_the_text_of_users_are_escaped() {
-    let (text, shown) = ("x\x1b[2J\ny", r"x\u{1b}[2J\ny");
+    let text = "x\x1b[2J\ny";
+    let shown = r"x\u{1b}[2J\ny";
     let dir = tempfile::tempdir().unwrap();
     let node = start(dir.path(), |options| {
         options.zone(text).service(text, "127.0.0.1:1")

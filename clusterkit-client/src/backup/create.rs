@@ -65,7 +65,9 @@ async fn download(
     partition: u32,
     tracker: &Tracker,
 ) -> Result<(String, String, u64), BackupError> {
-    let (name, transfer, mut offset) = (partition_file(partition), fastrand::u64(..), 0);
+    let name = partition_file(partition);
+    let transfer = fastrand::u64(..);
+    let mut offset = 0;
     let mut writer = Writer::create(directory, &name).await?;
     loop {
         let request = HttpRequest::post(chunk_path(partition, transfer, offset));

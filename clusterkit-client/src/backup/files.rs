@@ -145,7 +145,8 @@ impl Writer {
         let creating = access(&path, |path| {
             private().create(true).truncate(true).open(path)
         });
-        let (file, hasher) = (creating.await?, Sha256::new());
+        let file = creating.await?;
+        let hasher = Sha256::new();
         Ok(Self { path, file, hasher })
     }
 
@@ -216,7 +217,8 @@ impl Sealed {
 
     /// Returns a whole file.
     pub(super) async fn read(&self, name: &str) -> Result<Bytes, BackupError> {
-        let (mut reader, mut content) = (self.reader(name).await?, Vec::new());
+        let mut reader = self.reader(name).await?;
+        let mut content = Vec::new();
         while let Some((chunk, rest)) = reader.next().await? {
             content.extend_from_slice(&chunk);
             reader = rest;

@@ -124,7 +124,8 @@ impl BackupClient {
     /// # Cancel safety
     /// Dropping the future has the same effect as an error.
     pub async fn backup(&self, directory: impl AsRef<Path>) -> Result<BackupSummary, BackupError> {
-        let (nodes, tracker) = (self.nodes(), Tracker::new(&self.on_progress));
+        let nodes = self.nodes();
+        let tracker = Tracker::new(&self.on_progress);
         Box::pin(create::create(
             &nodes,
             directory.as_ref(),
@@ -143,7 +144,8 @@ impl BackupClient {
     /// # Cancel safety
     /// If the future is dropped, the restore may be unfinished: call it again.
     pub async fn restore(&self, directory: impl AsRef<Path>) -> Result<BackupSummary, BackupError> {
-        let (nodes, tracker) = (self.nodes(), Tracker::new(&self.on_progress));
+        let nodes = self.nodes();
+        let tracker = Tracker::new(&self.on_progress);
         let restoring = restore::restore(&nodes, directory.as_ref(), self.overwrite, &tracker);
         Box::pin(restoring).await
     }
@@ -158,7 +160,8 @@ impl BackupClient {
     /// # Cancel safety
     /// Dropping the future changes nothing.
     pub async fn verify_replicas(&self) -> Result<Vec<Comparison>, BackupError> {
-        let (nodes, tracker) = (self.nodes(), Tracker::new(&self.on_progress));
+        let nodes = self.nodes();
+        let tracker = Tracker::new(&self.on_progress);
         Box::pin(verify::verify(&nodes, &tracker)).await
     }
 

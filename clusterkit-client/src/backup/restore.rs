@@ -56,7 +56,8 @@ pub(super) async fn restore(
     let (mut existing, _) = nodes.custom_data().await?;
     // The pause is meant for the restored alarms, so it is no obstacle, and outlasts an overwrite.
     existing.remove(ALARMS_PAUSED_KEY);
-    let (id, marker) = (backup.files.id(), existing.remove(RESTORE_KEY));
+    let id = backup.files.id();
+    let marker = existing.remove(RESTORE_KEY);
     let parsed = marker
         .as_deref()
         .map(serde_json::from_slice::<RestoreMarker>);
@@ -132,11 +133,14 @@ fn check_compatible(
     cluster: &ManifestDocument,
 ) -> Result<(), BackupError> {
     let describe = |manifest: &ManifestDocument| {
-        let (count, hash) = (manifest.settings.partition_count, &manifest.hash.algorithm);
+        let count = manifest.settings.partition_count;
+        let hash = &manifest.hash.algorithm;
         format!("{count} partitions and the hash {hash}")
     };
-    let (expected, found) = (describe(backup), describe(cluster));
-    let (count, name) = (backup.settings.partition_count, &backup.hash.algorithm);
+    let expected = describe(backup);
+    let found = describe(cluster);
+    let count = backup.settings.partition_count;
+    let name = &backup.hash.algorithm;
     let reason = if *name != cluster.hash.algorithm
         || !cluster.settings.partition_count.is_multiple_of(count)
     {
@@ -261,7 +265,8 @@ impl Restore<'_> {
     }
 
     async fn check_first_page(&self, partition: u32) -> Result<(), BackupError> {
-        let (transfer, mut offset) = (fastrand::u64(..), 0);
+        let transfer = fastrand::u64(..);
+        let mut offset = 0;
         let mut reader = self
             .backup
             .files
@@ -355,7 +360,8 @@ impl Restore<'_> {
 
     /// Deletes the marker if it is still `known`.
     async fn delete_marker(&self, known: Option<&Bytes>) -> Result<(), BackupError> {
-        let (path, was_sent) = (data_path(RESTORE_KEY), AtomicBool::new(false));
+        let path = data_path(RESTORE_KEY);
+        let was_sent = AtomicBool::new(false);
         let deleting = self.nodes.retry(|| async {
             let get = HttpRequest::get(format!("{path}?consistent=true"));
             let found = match self
@@ -389,7 +395,8 @@ impl Restore<'_> {
         let mut uploads = stream::iter(0..partitions)
             .map(|partition| self.restore_partition(partition, partition < restored))
             .buffered(CONCURRENCY);
-        let (mut done, mut checkpoint_at) = (0, clock::now());
+        let mut done = 0;
+        let mut checkpoint_at = clock::now();
         let mut with_data = Vec::new();
         while let Some(has_data) = uploads.try_next().await? {
             with_data.extend(has_data.then_some(done));
@@ -419,9 +426,11 @@ impl Restore<'_> {
     }
 
     async fn upload(&self, partition: u32) -> Result<(), BackupError> {
-        let (transfer, mut offset) = (fastrand::u64(..), 0);
+        let transfer = fastrand::u64(..);
+        let mut offset = 0;
         let send = |offset, chunk: Bytes| {
-            let (path, run) = (chunk_path(partition, transfer, offset), self.own.run);
+            let path = chunk_path(partition, transfer, offset);
+            let run = self.own.run;
             let request = HttpRequest::new(Method::Put, format!("{path}&run={run}"));
             let request = request.body(chunk);
             self.nodes

@@ -54,7 +54,8 @@ type Gathered<K, T, E> = (Vec<K>, Result<T, CallError<E>>);
 impl Client {
     /// Starts a call for all of `keys`.
     pub fn scatter<K: AsRef<[u8]>>(&self, keys: impl IntoIterator<Item = K>) -> Scatter<'_, K> {
-        let (topology, mut by_partition) = (self.topology(), Keys::new());
+        let topology = self.topology();
+        let mut by_partition = Keys::new();
         for key in keys {
             let partition = topology.partition(key.as_ref());
             by_partition.entry(partition).or_default().push(key);
@@ -125,7 +126,8 @@ impl<'a, K> Scatter<'a, K> {
     {
         let Self { call, keys } = self;
         let mut unrouted = Some(Batch::new(Run::new(&call), keys));
-        let (mut running, mut gathered) = (FuturesUnordered::new(), Vec::new());
+        let mut running = FuturesUnordered::new();
+        let mut gathered = Vec::new();
         loop {
             for (target, batch) in unrouted.take().into_iter().flat_map(Batch::split) {
                 let request = target.map(|target| {
@@ -165,7 +167,8 @@ impl<'a, K, E: CallFailure> Batch<'a, K, E> {
     /// Splits the keys by the next node to try. Those that have none at the moment stay together, without a target.
     fn split(mut self) -> Vec<(Option<Target>, Self)> {
         let mut batches: BTreeMap<RaftId, (Option<Target>, Self)> = BTreeMap::new();
-        let (mut skipped, mut waiting) = (BTreeSet::new(), Keys::new());
+        let mut skipped = BTreeSet::new();
+        let mut waiting = Keys::new();
         let is_expired = self.run.is_expired();
         'partitions: for (partition, keys) in self.keys {
             let mut run = self.run.fork(partition);

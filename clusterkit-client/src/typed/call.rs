@@ -318,8 +318,8 @@ impl<'a> TypedCall<'a> {
         name: &'static str,
         prepared: Vec<Prepared>,
     ) -> Vec<(Vec<usize>, Result<Replied, TypedCallError>)> {
-        let (mut ended, mut requests) =
-            (Vec::new(), BTreeMap::<_, Vec<(Vec<usize>, Vec<u8>)>>::new());
+        let mut ended = Vec::new();
+        let mut requests = BTreeMap::<_, Vec<(Vec<usize>, Vec<u8>)>>::new();
         let mut refused = BTreeSet::new();
         for (index, prepared) in prepared.into_iter().enumerate() {
             let failed = |refusal| (vec![index], Err(TypedCallError::new(name, refusal, false)));
@@ -350,7 +350,8 @@ impl<'a> TypedCall<'a> {
         let partitions = requests
             .into_iter()
             .map(|(partition, requests)| async move {
-                let (mut ended, mut has_failed) = (Vec::new(), false);
+                let mut ended = Vec::new();
+                let mut has_failed = false;
                 for (indexes, calls) in requests {
                     // The request that has failed may still be applied, and must not come after this one.
                     let replied = if has_failed {
@@ -430,7 +431,8 @@ impl<'a> TypedCall<'a> {
         calls: Arc<[u8]>,
     ) -> FuturesUnordered<BoxFuture<'a, Scattered>> {
         let kind = Kind::Query(self.max_age);
-        let (times, mut outcomes) = (self.times(kind), Vec::new());
+        let times = self.times(kind);
+        let mut outcomes = Vec::new();
         let connection = node.map(|node| self.client.sender().connection(&node));
         if let Some(connection) = &connection
             && let Ok(Ok(())) = timeout_at(times.1, connection.opened()).await
@@ -449,8 +451,9 @@ impl<'a> TypedCall<'a> {
         }
         let mut outcomes = outcomes.into_iter();
         let reads = partitions.into_iter().map(|partition| {
-            let (outcome, connection, calls) =
-                (outcomes.next(), connection.clone(), Arc::clone(&calls));
+            let outcome = outcomes.next();
+            let connection = connection.clone();
+            let calls = Arc::clone(&calls);
             let reading = async move {
                 let _connection = connection; // ends when it is dropped
                 if let Some(outcome) = outcome

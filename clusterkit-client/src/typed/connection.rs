@@ -208,9 +208,12 @@ impl State {
 
     /// Fails the requests that are overdue. Returns when the node is silent, or the connection is not used.
     async fn watch(&self, shared: &Shared) -> Failure {
-        let (node, interval) = (&self.node.id, self.check_interval());
+        let node = &self.node.id;
+        let interval = self.check_interval();
         let mut publications = shared.publications();
-        let (mut heard_at, mut listens_at, mut silent_checks) = (clock::now(), clock::now(), 0);
+        let mut heard_at = clock::now();
+        let mut listens_at = clock::now();
+        let mut silent_checks = 0;
         loop {
             let (now, checks_at);
             {
@@ -262,7 +265,8 @@ impl State {
     }
 
     fn fail_overdue(&self, requests: &mut Requests, shared: &Shared, now: Instant) {
-        let (topology, node) = (shared.topology(), &self.node);
+        let topology = shared.topology();
+        let node = &self.node;
         let is_live = topology
             .member(node.raft_id)
             .is_some_and(|node| node.status.is_live());
@@ -291,7 +295,8 @@ struct Driver {
 impl Driver {
     async fn run(mut self, http: HttpClient, tunnels: Option<Tunnels>, shared: Arc<Shared>) {
         let state = Arc::clone(&self.state);
-        let (address, cluster) = (&state.node.address, shared.topology().cluster());
+        let address = &state.node.address;
+        let cluster = shared.topology().cluster();
         // Opening takes several round trips.
         let within = state.attempt_timeout.saturating_mul(2);
         let opened = http.open_calls(address, cluster, within).await;

@@ -66,13 +66,15 @@ impl Lanes {
 
     /// Returns the room for a request of `bytes`, if there is some at once.
     pub(super) fn try_reserve(&self, partition: PartitionId, bytes: usize) -> Option<Room<'_>> {
-        let (cost, lane) = (cost(bytes), self.lane(partition));
+        let cost = cost(bytes);
+        let lane = self.lane(partition);
         let own = lane.room.try_acquire_many(cost.min(LANE_MAX_BYTES)).ok()?;
         Some((own, self.room.try_acquire_many(cost).ok()?))
     }
 
     pub(super) async fn reserve(&self, partition: PartitionId, bytes: usize) -> Option<Room<'_>> {
-        let (cost, lane) = (cost(bytes), self.lane(partition));
+        let cost = cost(bytes);
+        let lane = self.lane(partition);
         let own = lane
             .room
             .acquire_many(cost.min(LANE_MAX_BYTES))

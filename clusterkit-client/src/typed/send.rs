@@ -54,7 +54,8 @@ pub(super) async fn receive(outcome: oneshot::Receiver<Outcome>) -> Outcome {
 impl Request<'_> {
     pub(super) async fn send(self) -> Result<Replied, TypedCallError> {
         let sender = self.client.sender();
-        let (lanes, bytes) = (&sender.lanes, self.calls.len());
+        let lanes = &sender.lanes;
+        let bytes = self.calls.len();
         let _room = match lanes.try_reserve(self.partition, bytes) {
             Some(room) => room,
             None => {

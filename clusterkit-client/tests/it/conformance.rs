@@ -97,7 +97,9 @@ fn event(message: &Value) -> String {
     let row = |row: &Value| {
         let [replicas, behind, joining] =
             ["replicas", "behind", "joining"].map(|field| repeated(&row[field]));
-        let (partition, epoch, primary) = (&row["partition"], &row["epoch"], &row["primary"]);
+        let partition = &row["partition"];
+        let epoch = &row["epoch"];
+        let primary = &row["primary"];
         json!([partition, epoch, primary, replicas, behind, joining])
     };
     let mut data = delta.clone();
@@ -248,7 +250,8 @@ fn routes(topology: &Topology) -> Value {
 async fn watches_end_with_the_expected_routes() {
     let cases = read("cases.json");
     for case in list(&cases["watches"]) {
-        let (name, messages) = (text(&case["name"]), list(&case["messages"]));
+        let name = text(&case["name"]);
+        let messages = list(&case["messages"]);
         let head = "HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\n\r\n";
         let events: String = messages.iter().map(event).collect();
         let (address, _server) = respond_once(format!("{head}{events}")).await;
@@ -289,7 +292,8 @@ fn outcome(case: &Value) -> CallOutcome {
 async fn statuses_have_the_expected_outcomes() {
     let cases = read("cases.json");
     for case in list(&cases["http_statuses"]) {
-        let (status, body) = (&case["status"], case["body"].as_str().unwrap_or_default());
+        let status = &case["status"];
+        let body = case["body"].as_str().unwrap_or_default();
         let length = body.len();
         let headers = case["headers"].as_object().into_iter().flatten();
         let headers = headers.map(|(name, value)| format!("{name}: {}\r\n", text(value)));
@@ -297,7 +301,8 @@ async fn statuses_have_the_expected_outcomes() {
         let response =
             format!("HTTP/1.1 {status} \r\n{headers}content-length: {length}\r\n\r\n{body}");
         let (address, _server) = respond_once(response).await;
-        let (http, request) = (HttpClient::default(), HttpRequest::get("/").timeout(NEVER));
+        let http = HttpClient::default();
+        let request = HttpRequest::get("/").timeout(NEVER);
         let response = soon(http.send(&address, request)).await.unwrap();
         let error = response.require_success(&address).unwrap_err();
         assert_eq!(error.outcome(), outcome(case), "{case}");

@@ -71,7 +71,8 @@ impl FakeNode {
         let document = watch::Sender::new(String::new());
         let asked = watch::Sender::new(Asked::default());
         let mut tasks = JoinSet::new();
-        let (documents, counts) = (document.clone(), asked.clone());
+        let documents = document.clone();
+        let counts = asked.clone();
         tasks.spawn(async move {
             let mut connections = JoinSet::new();
             while let Ok((stream, _)) = listener.accept().await {

@@ -76,7 +76,8 @@ fn each<T>(expected: impl Fn(u64) -> T) -> Vec<T> {
 async fn each_node_gets_one_request_with_its_keys_and_all_run_at_once() {
     let (_nodes, _, client) = spread().await;
     let keys: Vec<String> = (0..100).map(|number| format!("key-{number:02}")).collect();
-    let (barrier, client) = (&Barrier::new(3), &client);
+    let barrier = &Barrier::new(3);
+    let client = &client;
     let gathered = client.scatter(&keys).send(|node, keys| async move {
         barrier.wait().await;
         for key in keys {

@@ -153,7 +153,8 @@ async fn check(seed: u64) {
     let started = virtual_now();
     let result = call
         .send(|_| {
-            let (answer, delay) = (answer(&mut random), random.millis(120));
+            let answer = answer(&mut random);
+            let delay = random.millis(120);
             given.lock().unwrap().push(Answer::Hangs);
             let given = &given;
             async move {

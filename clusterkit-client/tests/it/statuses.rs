@@ -20,7 +20,8 @@ async fn put(
     headers: &str,
     idempotent: bool,
 ) -> Result<u16, CallError<HttpError>> {
-    let (http, request) = (HttpClient::default(), HttpRequest::new(Method::Put, "/a"));
+    let http = HttpClient::default();
+    let request = HttpRequest::new(Method::Put, "/a");
     let send = async |call: Call<'_>| call.idempotent(idempotent).send_http(&http, request).await;
     respond(statuses, headers, send)
         .await
@@ -74,7 +75,8 @@ async fn a_deduplicated_call_is_retried_with_one_id() {
         let call = client.call(b"a").deduplicated();
         let sending = call.send(|target| {
             ids.push(target.request_id());
-            let (address, after) = (String::new(), Duration::ZERO);
+            let address = String::new();
+            let after = Duration::ZERO;
             ready(
                 ids.get(2)
                     .map(drop)
@@ -83,7 +85,8 @@ async fn a_deduplicated_call_is_retried_with_one_id() {
         });
         (sending.await.is_ok(), ids)
     };
-    let ((is_done, first), (_, second)) = (attempts().await, attempts().await);
+    let (is_done, first) = attempts().await;
+    let (_, second) = attempts().await;
     assert!(is_done && first[0].is_some() && first[0] != second[0]);
     assert_eq!(first, [(); 3].map(|()| first[0].clone()));
 }
@@ -135,7 +138,8 @@ async fn only_a_redirect_to_the_owner_is_followed() {
 #[tokio::test]
 async fn a_service_that_the_node_does_not_announce_is_named() {
     let (_nodes, _, client) = three(Manner::Streams).await;
-    let (http, call) = (HttpClient::default(), client.call(b"a").service("mail"));
+    let http = HttpClient::default();
+    let call = client.call(b"a").service("mail");
     let error = call.send_http(&http, HttpRequest::get("/")).await;
     assert_eq!(
         error.unwrap_err().attempt_error().unwrap().to_string(),

@@ -81,7 +81,8 @@ impl Deadlines {
         let config = state.config();
         let copy = Duration::from_millis(config.copy_deadline_ms);
         let cleanup = Duration::from_millis(config.cleanup_deadline_ms);
-        let (mut reverted, mut abandoned) = (Vec::new(), Vec::new());
+        let mut reverted = Vec::new();
+        let mut abandoned = Vec::new();
         for (id, partition) in state.partitions().moving() {
             let mut is_over = |stage: StageId, limit: Duration| {
                 let due = self.open.get(&(id, stage)).map(|&since| since + limit);

@@ -73,10 +73,8 @@ pub(super) fn promotions(
             .with_reluctance(reluctance)
     });
     let placed = placed.collect();
-    let (count, factor) = (
-        u32::try_from(shown.len()).unwrap_or(0),
-        config.replication_factor,
-    );
+    let count = u32::try_from(shown.len()).unwrap_or(0);
+    let factor = config.replication_factor;
     let input = PlacementInput::new(count, factor, placed).with_current(rows);
     let Ok(answer) = strategy.failover(&input, &live) else {
         // Without a promotion from here, the state promotes the first in-sync replica.

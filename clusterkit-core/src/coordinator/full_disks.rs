@@ -12,7 +12,8 @@ use crate::planted;
 /// Returns `placement` without the moves to nearly full nodes. A move for balance is dropped, any other gets a new target.
 pub(super) fn spare_full_nodes(input: &PlacementInput, placement: Placement) -> Placement {
     planted!(PlanFillsFullNode => return placement);
-    let (before, wanted) = (&input.current, &placement.rows);
+    let before = &input.current;
+    let wanted = &placement.rows;
     let known = |at: &u16| usize::from(*at) < input.nodes.len();
     let row = |partition| wanted.members(partition).filter(known).collect();
     let mut rows: Vec<Vec<u16>> = (0..wanted.len()).map(row).collect();
@@ -26,7 +27,8 @@ pub(super) fn spare_full_nodes(input: &PlacementInput, placement: Placement) -> 
     while core::mem::take(&mut has_changed) {
         for (partition, row) in rows.iter_mut().enumerate() {
             for place in 0..row.len() {
-                let (target, others) = (usize::from(row[place]), Others { input, row, place });
+                let target = usize::from(row[place]);
+                let others = Others { input, row, place };
                 let substitute = match input.nodes[target].is_nearly_full {
                     _ if before.contains(partition, row[place]) => None,
                     true => others.substitute(partition, &held),

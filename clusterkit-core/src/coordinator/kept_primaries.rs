@@ -13,7 +13,8 @@ pub(super) fn keep_primaries(input: &PlacementInput, mut placement: Placement) -
     let mut rows = Rows::with_capacity(count, input.replication_factor as usize);
     let node = |at: u16| input.nodes.get(usize::from(at));
     for partition in 0..count {
-        let (before, after) = (&input.current, &placement.rows);
+        let before = &input.current;
+        let after = &placement.rows;
         let is_fit = |at: &u16| {
             after.contains(partition, *at) && node(*at).is_some_and(|member| member.may_be_primary)
         };

@@ -189,7 +189,8 @@ impl Coordinator {
         if state.is_paused(Work::Repair) {
             return;
         }
-        let (mut nodes, mut urgent) = (replaced_by_new_nodes(state), None);
+        let mut nodes = replaced_by_new_nodes(state);
+        let mut urgent = None;
         for node in state.nodes() {
             let departure = state.departure(node);
             let is_spared = self.protected && departure.is_awaited();

@@ -21,7 +21,8 @@ pub(super) fn fall_back_by_zone(input: &PlacementInput, mut placement: Placement
         {
             // The choice depends only on the rows, so a node that returns gets the same primaries again.
             let ranked = members().filter_map(|at| {
-                let (rank, weight) = (node(at)?.fallback_rank?, node(at)?.weight.max(1));
+                let rank = node(at)?.fallback_rank?;
+                let weight = node(at)?.weight.max(1);
                 let must_change =
                     input.policy.keep_members && input.current.primary(partition) != Some(at);
                 Some((

@@ -105,7 +105,9 @@ impl Coordinator {
                 decision.next = decision.next.min(now + due.saturating_since(wall));
                 continue;
             }
-            let (node, at, by) = (node.raft_id, wall, None);
+            let node = node.raft_id;
+            let at = wall;
+            let by = None;
             decision.commands.push(Command::Drain {
                 node,
                 on: true,
@@ -114,7 +116,9 @@ impl Coordinator {
                 by,
             });
             if is_holder {
-                let (reason, force, by) = (LeaveReason::Drained, true, None);
+                let reason = LeaveReason::Drained;
+                let force = true;
+                let by = None;
                 decision.commands.push(Command::Remove {
                     node,
                     reason,

@@ -28,7 +28,9 @@ impl Coordinator {
                 false => (HeartbeatReply::Unknown, false),
             };
         };
-        let (node, process, now) = (heartbeat.node, heartbeat.incarnation, time.now);
+        let node = heartbeat.node;
+        let process = heartbeat.incarnation;
+        let now = time.now;
         let counts = self.handle_health(heartbeat.lease, &heartbeat.health, heartbeat.late, now);
         let is_own = self.detector.leading() == Some(node);
         let heard = match counts && !is_own {

@@ -57,7 +57,8 @@ pub fn plan_request(state: &ClusterState, basis: u64, at: UnixMillis) -> Option<
     let mut nodes = Vec::new();
     // If no node may be primary, ignore this restriction: the partitions still need primaries.
     let any_eligible = state.nodes().any(|node| state.may_be_primary(node.raft_id));
-    let (best_rank, domain) = (state.best_zone_rank(at), state.failure_domains());
+    let best_rank = state.best_zone_rank(at);
+    let domain = state.failure_domains();
     for node in state.nodes() {
         let rank = state.zone_rank(node.raft_id, at);
         let fit = state.may_be_primary(node.raft_id) || !any_eligible;

@@ -227,7 +227,9 @@ fn nodes_digest(state: &ClusterState) -> u64 {
 /// Returns the partitions of `plan`, most urgent first.
 fn order(state: &ClusterState, plan: &Plan) -> Vec<PartitionId> {
     let node_index = NodeIndex::of(state);
-    let (mut current, mut target, mut home) = (Rows::new(), Rows::new(), Rows::new());
+    let mut current = Rows::new();
+    let mut target = Rows::new();
+    let mut home = Rows::new();
     for (id, partition) in state.partitions_by_id() {
         node_index.push_members(&mut current, partition, |_| true);
         match plan.targets().get(&id) {

@@ -112,7 +112,8 @@ impl Windows {
             self.nodes.clear();
         }
         let ended = ended.into_iter().map(|(copy, seen)| (copy, seen, true));
-        let (open, config) = (self.copies.iter(), state.config());
+        let open = self.copies.iter();
+        let config = state.config();
         let open = open.map(|(&copy, &seen)| (copy, seen, false));
         for ((_, _, target), (began, source), ended) in ended.chain(open) {
             let copy = (began, ended);

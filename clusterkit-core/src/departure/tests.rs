@@ -57,7 +57,9 @@ impl Flags {
 
     /// Returns `state` after the commands that set these flags.
     fn set(self, mut state: ClusterState) -> ClusterState {
-        let (node, incarnation, at) = (NODE, Incarnation::first(0), AT);
+        let node = NODE;
+        let incarnation = Incarnation::first(0);
+        let at = AT;
         let report = ApplicationReport {
             is_ephemeral: self.is_ephemeral,
             stop_request: self.is_asked.then_some(REQUEST_EXPIRES),
@@ -143,7 +145,9 @@ fn formed(nodes: u8) -> ClusterState {
     };
     apply(&mut state, &bootstrap);
     for number in 2..=nodes {
-        let (node, replaces, at) = (spec(number), None, AT);
+        let node = spec(number);
+        let replaces = None;
+        let at = AT;
         apply(&mut state, &Command::Join { node, replaces, at });
         let node = RaftId(state.applied().0);
         apply(&mut state, &Command::Activate { node, at });
@@ -160,7 +164,8 @@ fn every_combination_has_the_roles_that_its_flags_allow() {
         let check = |name: &str, found: bool, expected: bool| {
             assert_eq!(found, expected, "{name}: {flags:?}");
         };
-        let (stops, restarts) = (flags.stop.is_some(), flags.intent == Some(RESTART));
+        let stops = flags.stop.is_some();
+        let restarts = flags.intent == Some(RESTART);
         let hands_over = stops || flags.intent.is_some();
         let leaves = flags.drain == Drain::Leave;
         let retires = flags.is_evicted || flags.drain != Drain::No;
@@ -203,7 +208,8 @@ fn only_a_handover_and_a_drain_outlast_a_restart() {
         let mut state = flags.set(formed(2));
         let mut spec = state.node(NODE).unwrap().spec.clone();
         spec.incarnation = spec.incarnation.next(0);
-        let (node, at) = (NODE, AT);
+        let node = NODE;
+        let at = AT;
         apply(&mut state, &Command::Announce { node, spec, at });
         let departure = state.departure(state.node(NODE).unwrap());
         for reason in Reason::ALL {

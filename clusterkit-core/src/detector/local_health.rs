@@ -95,7 +95,8 @@ mod tests {
 
     /// Returns the health and the time after `rounds` sleeps of 100 ms that each end `delay` late.
     fn after(rounds: u32, delay: Duration) -> (LocalHealth, Instant) {
-        let (mut health, mut now) = (LocalHealth::default(), Instant::ZERO);
+        let mut health = LocalHealth::default();
+        let mut now = Instant::ZERO;
         for _ in 0..rounds {
             health.sleep_until(now + ms(100));
             now = now + ms(100) + delay;

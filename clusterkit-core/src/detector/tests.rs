@@ -400,7 +400,8 @@ proptest! {
         let mut heard: BTreeMap<u64, u64> = BTreeMap::new();
         let mut down: BTreeMap<u64, bool> = BTreeMap::new();
         let mut seen: BTreeMap<(u64, u64), Instant> = BTreeMap::new();
-        let (mut now, mut leading_since) = (0, None);
+        let mut now = 0;
+        let mut leading_since = None;
         for step in steps {
             match step {
                 Step::Wait(millis) => now += millis,
@@ -411,7 +412,9 @@ proptest! {
                     heard.insert(node, now);
                 }
                 Step::See(by, of, age) => {
-                    let (by, of, age) = (RaftId(by), RaftId(of), Duration::from_millis(age));
+                    let by = RaftId(by);
+                    let of = RaftId(of);
+                    let age = Duration::from_millis(age);
                     let one = Incarnation::first(0);
                     let result = detector.handle_sighting(by, of, one, age, at(now));
                     let _ = twin.handle_sighting(by, of, one, age, at(now));

@@ -114,7 +114,8 @@ impl PlanRecord {
             let nodes = loads.shares.factor;
             reasons.push(Reason::UnderReplicated { wanted, nodes });
         }
-        let (zones, per_zone) = (loads.shares.zones, loads.shares.per_zone);
+        let zones = loads.shares.zones;
+        let per_zone = loads.shares.per_zone;
         if zones > 1 && per_zone > 1 {
             reasons.push(Reason::ZoneCap { zones, per_zone });
         }
@@ -156,7 +157,8 @@ impl PlanRecord {
         let Some(share) = loads.fair.nodes[at] else {
             return;
         };
-        let (before, after) = (loads.before[at], loads.after[at]);
+        let before = loads.before[at];
+        let after = loads.after[at];
         // A plan may replace some replicas of a node that is down. Only the rest waits for it.
         if self.is_awaited(at) && after == before && !of_copy {
             reasons.push(Reason::AwaitsReturn { node: node() });

@@ -165,7 +165,8 @@ impl PlanRecord {
     #[must_use]
     pub fn concerns(&self, partition: Option<PartitionId>, node: Option<&NodeId>) -> bool {
         let at = node.map(|node| self.find(node).and_then(|at| u16::try_from(at).ok()));
-        let (before, after) = (&self.input.current, &self.placement.rows);
+        let before = &self.input.current;
+        let after = &self.placement.rows;
         let touches = |node: u16| {
             (0..after.len()).any(|row| {
                 before.contains(row, node) != after.contains(row, node)

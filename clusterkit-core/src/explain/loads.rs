@@ -104,7 +104,8 @@ impl<'a> Loads<'a> {
 
 /// Counts replicas and primaries per node; members beyond `nodes` are ignored.
 fn count(rows: &Rows, nodes: usize) -> (Vec<u32>, Vec<u32>) {
-    let (mut held, mut led) = (vec![0; nodes], vec![0; nodes]);
+    let mut held = vec![0; nodes];
+    let mut led = vec![0; nodes];
     for partition in 0..rows.len() {
         for node in rows.members(partition) {
             if let Some(count) = held.get_mut(usize::from(node)) {

@@ -28,7 +28,8 @@ pub(super) fn explain(
         row: partition.index(),
         at,
     };
-    let (before, after) = (&record.input.current, &record.placement.rows);
+    let before = &record.input.current;
+    let after = &record.placement.rows;
     let outcome = match (pair.on(before), pair.on(after)) {
         (true, true) => Outcome::Kept,
         (false, true) => Outcome::Added,
@@ -102,7 +103,8 @@ impl Pair<'_> {
         let partition = self.partition;
         let current = &self.record.input.current;
         let share = self.loads.shares.nodes[self.at].unwrap_or_default();
-        let (had, wanted) = (self.loads.keepable(self.row), self.loads.shares.factor);
+        let had = self.loads.keepable(self.row);
+        let wanted = self.loads.shares.factor;
         if current.members(self.row).next().is_none() {
             reasons.push(Reason::FirstPlacement { partition });
         } else {
@@ -142,7 +144,8 @@ impl Pair<'_> {
         }
         let current = &self.record.input.current;
         let share = self.loads.shares.nodes[self.at].unwrap_or_default();
-        let (had, wanted) = (self.loads.keepable(self.row), self.loads.shares.factor);
+        let had = self.loads.keepable(self.row);
+        let wanted = self.loads.shares.factor;
         if had > wanted {
             reasons.push(Reason::SurplusCopy {
                 partition,
@@ -310,8 +313,10 @@ impl Pair<'_> {
 
     /// Explains why the node is primary, stops being primary, or why the partition has no primary.
     fn explain_primary(&self, reasons: &mut Vec<Reason>) {
-        let (input, rows) = (&self.record.input, &self.record.placement.rows);
-        let (old, new) = (input.current.primary(self.row), rows.primary(self.row));
+        let input = &self.record.input;
+        let rows = &self.record.placement.rows;
+        let old = input.current.primary(self.row);
+        let new = rows.primary(self.row);
         let is_me = |node: Option<u16>| node.is_some_and(|node| usize::from(node) == self.at);
         if !is_me(old) && !is_me(new) {
             if new.is_none() && self.on(rows) {

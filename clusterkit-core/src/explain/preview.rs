@@ -183,8 +183,10 @@ impl PlanRecord {
         let mut primary_changes = Vec::new();
         for row in 0..self.placement.rows.len() {
             self.add_transfers(row, &mut transfers);
-            let (before, after) = (&self.input.current, &self.placement.rows);
-            let (from, to) = (before.primary(row), after.primary(row));
+            let before = &self.input.current;
+            let after = &self.placement.rows;
+            let from = before.primary(row);
+            let to = after.primary(row);
             if from != to {
                 primary_changes.push(PrimaryChange {
                     partition: PartitionId::from_index(row),
@@ -213,7 +215,8 @@ impl PlanRecord {
 
     /// Pairs each added replica with a dropped one: first within a zone, then in order.
     fn add_transfers(&self, row: usize, transfers: &mut Vec<Transfer>) {
-        let (before, after) = (&self.input.current, &self.placement.rows);
+        let before = &self.input.current;
+        let after = &self.placement.rows;
         let comes = after
             .members(row)
             .filter(|&node| !before.contains(row, node));
@@ -269,7 +272,8 @@ impl PlanRecord {
     }
 
     fn limits(&self, loads: &Loads<'_>, transfers: &[Transfer]) -> Vec<Limit> {
-        let (flags, shares) = (&self.placement.flags, &loads.shares);
+        let flags = &self.placement.flags;
+        let shares = &loads.shares;
         let mut limits = Vec::new();
         if shares.factor == 0 {
             limits.push(Limit::Unavailable);

@@ -138,7 +138,8 @@ impl PlanRecord {
     #[must_use]
     pub fn changes(&self, partition: PartitionId) -> bool {
         let at = partition.index();
-        let (before, after) = (&self.input.current, &self.placement.rows);
+        let before = &self.input.current;
+        let after = &self.placement.rows;
         before.primary(at) != after.primary(at)
             || before.members(at).count() != after.members(at).count()
             || after.members(at).any(|node| !before.contains(at, node))
@@ -146,7 +147,8 @@ impl PlanRecord {
 
     /// Tells whether some copies wait for absent nodes, because no other node can take them.
     pub(super) fn awaits(&self) -> bool {
-        let (before, after) = (&self.input.current, &self.placement.rows);
+        let before = &self.input.current;
+        let after = &self.placement.rows;
         let absent = |&node: &u16| {
             let record = self.input.nodes.get(usize::from(node));
             record.is_some_and(PlacementNode::is_absent)

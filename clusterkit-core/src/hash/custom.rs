@@ -180,7 +180,9 @@ impl Hash for CustomHash {
 
 impl fmt::Display for CustomHash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (name, reduction, fingerprint) = (self.name(), self.reduction, self.fingerprint);
+        let name = self.name();
+        let reduction = self.reduction;
+        let fingerprint = self.fingerprint;
         f.pad(&format!("{PREFIX}{name}:{reduction}:{fingerprint:08x}"))
     }
 }

@@ -110,7 +110,8 @@ fn keys_spread_over_all_partitions() {
             let partition = partitioner.partition(format!("user:{i}").as_bytes());
             hits[partition.index()] += 1;
         }
-        let (low, high) = (hits.iter().min().unwrap(), hits.iter().max().unwrap());
+        let low = hits.iter().min().unwrap();
+        let high = hits.iter().max().unwrap();
         assert!(
             *low > 800 && *high < 1_200,
             "{algorithm}: {low}..{high} of 1000"

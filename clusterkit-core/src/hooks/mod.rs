@@ -239,7 +239,8 @@ impl HookOrder {
     /// Handles the latest state that this node has applied.
     pub fn take_state(&mut self, state: Arc<ClusterState>) {
         self.state = state;
-        let (state, me) = (&*self.state, self.me);
+        let state = &*self.state;
+        let me = self.me;
         self.given
             .retain(|open, given| given.answer.is_awaited(state, me, *open));
         self.due.retain(|open| self.given.contains_key(open));

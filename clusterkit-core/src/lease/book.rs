@@ -152,7 +152,8 @@ impl Era {
             .holders
             .values()
             .filter(|holder| now < holder.last + wait);
-        let (mut released, mut holders) = (Epoch(u64::MAX), 0);
+        let mut released = Epoch(u64::MAX);
+        let mut holders = 0;
         for holder in live {
             if holder.released < released {
                 (released, holders) = (holder.released, 0);
@@ -386,7 +387,8 @@ impl LeaseTable {
         now: Instant,
     ) -> Result<(), LeaseRefused> {
         self.observe(state, now);
-        let (node, incarnation) = (request.node, request.incarnation);
+        let node = request.node;
+        let incarnation = request.incarnation;
         let Some((era, floor)) = self.era.as_mut().and_then(|era| {
             let floor = era.floor?;
             Some((era, floor))
@@ -523,7 +525,8 @@ impl LeaseTable {
 
     /// Returns the same as [`Self::fence`], from the cached minimum.
     fn known_fence(&mut self, now: Instant) -> Epoch {
-        let (wait, predecessors) = (self.wait(), self.predecessors_wait());
+        let wait = self.wait();
+        let predecessors = self.predecessors_wait();
         match &mut self.era {
             Some(era) if now >= era.since + predecessors => era.lowest(now, wait).min(era.applied),
             Some(_) | None => Epoch(0),

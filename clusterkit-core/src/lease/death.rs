@@ -110,7 +110,9 @@ impl DeathNotice {
     /// Returns the text to sign. Nothing else that a node signs, in TLS or X.509, begins like it.
     #[must_use]
     pub fn statement(&self) -> String {
-        let (cluster, node, process) = (self.cluster, self.node, self.incarnation);
+        let cluster = self.cluster;
+        let node = self.node;
+        let process = self.incarnation;
         format!("clusterkit death notice: cluster {cluster} member {node} process {process}")
     }
 }

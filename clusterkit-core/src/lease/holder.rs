@@ -321,7 +321,8 @@ impl Lease {
     /// is too low. The node should then send its next request soon.
     #[must_use]
     pub fn awaits_fence(&self) -> bool {
-        let (me, fence) = (self.view.me, self.view.fence);
+        let me = self.view.me;
+        let fence = self.view.fence;
         let mine = |partition: &Partition| partition.primary == Some(me);
         self.state.partitions().newer_than(fence).any(mine)
     }

@@ -21,7 +21,8 @@ use model::{AT, Log, World};
 
 #[test]
 fn no_two_live_tokens_of_one_partition_overlap() {
-    let (mut seen, mut changes) = (0, 0);
+    let mut seen = 0;
+    let mut changes = 0;
     for seed in 0..300 {
         let world = match World::new(seed).run() {
             Ok(world) => world,
@@ -191,7 +192,8 @@ fn only_the_first_leader_of_a_new_cluster_does_not_wait_for_old_leases() {
     // Checks the fence right after the process led in `terms`, one after the other. `founds`:
     // whether it formed the cluster.
     let check = |founds: bool, terms: &[u64], expected: Epoch| {
-        let (log, mut book) = (Log::formed(), LeaseTable::new(LeaseTiming::LAN));
+        let log = Log::formed();
+        let mut book = LeaseTable::new(LeaseTiming::LAN);
         if founds {
             book.bootstrap();
         }
@@ -228,7 +230,8 @@ fn a_leader_does_not_wait_for_old_leases_once_every_old_process_has_left_a_farew
     };
     let mut log = Log::formed();
     let all = log.members();
-    let (none, formed) = (Epoch(0), log.last().epoch());
+    let none = Epoch(0);
+    let formed = log.last().epoch();
     assert_eq!(check(&log, &all, formed), formed);
     assert_eq!(
         check(&log, &all[1..], formed),
@@ -494,7 +497,8 @@ fn a_new_leader_waits_only_for_old_leases_whose_holders_it_has_not_heard_from() 
         book.fence(at(7))
     };
     let mut log = Log::formed();
-    let (all, formed) = (log.members(), log.last().epoch());
+    let all = log.members();
+    let formed = log.last().epoch();
     assert_eq!(check(&log, &all, formed), formed);
     assert_eq!(check(&log, &all[1..], formed), Epoch(0));
     // The replaced process may still run, and may not have applied its replacement.

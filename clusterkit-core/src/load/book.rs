@@ -113,7 +113,8 @@ impl LoadBook {
         reports: Vec<(RaftId, LoadReport)>,
         at: UnixMillis,
     ) -> bool {
-        let (mut partitions, mut nodes) = (BTreeMap::<_, Counts>::new(), BTreeMap::new());
+        let mut partitions = BTreeMap::<_, Counts>::new();
+        let mut nodes = BTreeMap::new();
         let mut sizes = BTreeMap::<_, u64>::new();
         for (node, report) in reports {
             let mut rates = Counts::default();
@@ -155,7 +156,8 @@ impl LoadBook {
         }
         Arc::make_mut(&mut self.sizes).extend(sizes);
         self.disks.retain(|node, _| state.node(*node).is_some());
-        let (mut rates, mut latencies) = (Counts::default(), Latencies::default());
+        let mut rates = Counts::default();
+        let mut latencies = Latencies::default();
         for node in nodes.values() {
             rates.add(&node.rates);
             latencies.add(&node.latencies);

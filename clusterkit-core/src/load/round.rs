@@ -171,7 +171,8 @@ impl<'a> Balancer<'a> {
     }
 
     fn run(&mut self, may_swap: bool) -> Round {
-        let (state, before) = (self.state, self.loads());
+        let state = self.state;
+        let before = self.loads();
         let down = state
             .nodes()
             .filter(|node| node.status == NodeStatus::Down && !state.departure(node).is_evicted());
@@ -215,10 +216,8 @@ impl<'a> Balancer<'a> {
     fn balance(&mut self, may_swap: bool) -> BTreeSet<usize> {
         let (hot, warm) = self.marks;
         let sheds = |node: &usize| {
-            let (holder, limit) = (
-                &self.table.nodes[*node],
-                scaled(self.table.level(*node), hot, 1_000),
-            );
+            let holder = &self.table.nodes[*node];
+            let limit = scaled(self.table.level(*node), hot, 1_000);
             let goes_on = self.book.shedding.contains(&holder.id) && self.is_above(*node, warm);
             goes_on || holder.load.samples.iter().all(|load| *load > limit)
         };
@@ -286,7 +285,8 @@ impl<'a> Balancer<'a> {
     /// Returns by how much moving `load` lowers the sum of squares, if that is worth a step. In 11 of 12 samples, `to`
     /// would have stayed below `from` with `margin` percent of that load.
     pub(super) fn gain(&self, load: &Series, margin: u64, from: usize, to: usize) -> Option<u128> {
-        let (source, target) = (&self.table.nodes[from].load, &self.table.nodes[to].load);
+        let source = &self.table.nodes[from].load;
+        let target = &self.table.nodes[to].load;
         planted!(BalancerOvershoots => return (source.mean > target.mean).then_some(u128::from(load.mean)));
         let half = load.mean / 2;
         let gap = self
@@ -426,7 +426,8 @@ impl<'a> Balancer<'a> {
         obstacle: impl Fn(usize) -> Obstacle,
     ) -> Round {
         let outlook = |(node, &before): (usize, &u32)| {
-            let (after, obstacle) = (self.table.load(node), obstacle(node));
+            let after = self.table.load(node);
+            let obstacle = obstacle(node);
             let outlook = Outlook {
                 before,
                 after,

@@ -95,7 +95,8 @@ impl Summary {
         for (id, rates) in samples().flat_map(|sample| &sample.partitions) {
             sums.entry(*id).or_default().add(rates);
         }
-        let (count, measure) = (samples().len() as u64, state.balancing().measure);
+        let count = samples().len() as u64;
+        let measure = state.balancing().measure;
         let load = |rates: &Counts| rates.load(measure).0 + rates.load(measure).1;
         let partition = |(id, _)| {
             let rates = sums.get(&id).copied().unwrap_or_default().scaled(1, count);
@@ -132,7 +133,8 @@ impl Summary {
 
         let limit = state.balancing().hot_limit();
         let obstacle = |node: usize| {
-            let (holder, round) = (&table.nodes[node], round?);
+            let holder = &table.nodes[node];
+            let round = round?;
             if table.load(node) <= limit || table.rate < RATE_MIN {
                 return None;
             }
@@ -154,13 +156,15 @@ impl Summary {
                 false => Obstacle::HotPartition(hottest),
             })
         };
-        let (mut total, mut all_latencies) = (Counts::default(), Latencies::default());
+        let mut total = Counts::default();
+        let mut all_latencies = Latencies::default();
         let mut nodes = Vec::new();
         for (index, holder) in table.nodes.iter().enumerate() {
             let own: Vec<_> = samples()
                 .filter_map(|sample| sample.nodes.get(&holder.id))
                 .collect();
-            let (mut rates, mut latencies) = (Counts::default(), Latencies::default());
+            let mut rates = Counts::default();
+            let mut latencies = Latencies::default();
             for sample in &own {
                 rates.add(&sample.rates);
                 latencies.add(&sample.latencies);

@@ -101,7 +101,8 @@ impl Balancer<'_> {
             .filter(|node| !self.swapped.contains(node))
             .collect();
         others.sort_by_cached_key(|node| self.busyness(*node));
-        let (mut best, mut lacks_room) = (None, false);
+        let mut best = None;
+        let mut lacks_room = false;
         for &heavy in hottest.iter().take(TRIES) {
             let load = self.moved_with(heavy, from);
             for &to in others.iter().take(TRIES) {
@@ -114,7 +115,8 @@ impl Balancer<'_> {
                 let Some(light) = self.counterparts(heavy, from, to).min_by_key(cost) else {
                     continue;
                 };
-                let (back, mut net) = (self.moved_with(light, to), load);
+                let back = self.moved_with(light, to);
+                let mut net = load;
                 net.mean = load.mean.saturating_sub(back.mean);
                 let pairs = net.samples.iter_mut().zip(back.samples);
                 pairs.for_each(|(net, back)| *net = net.saturating_sub(back));
@@ -167,7 +169,8 @@ impl Balancer<'_> {
         to: usize,
     ) -> impl Iterator<Item = PartitionId> + '_ {
         let fits = move |partition, from: usize, to: usize| {
-            let (from, to) = (self.table.nodes[from].id, self.table.nodes[to].id);
+            let from = self.table.nodes[from].id;
+            let to = self.table.nodes[to].id;
             let record = self.state.partition(partition);
             record.is_some_and(|record| {
                 !record.is_member(to) && keeps_spread(self.state, record, from, to)
@@ -185,7 +188,8 @@ impl Balancer<'_> {
         planted!(SwapIgnoresDisks => return true);
         let fits = |node: usize, comes, goes| {
             let id = self.table.nodes[node].id;
-            let (comes, goes) = (self.book.size(comes)?, self.book.size(goes)?);
+            let comes = self.book.size(comes)?;
+            let goes = self.book.size(goes)?;
             let (used, capacity) = *self.book.disks.get(&id)?;
             // For a while, it has both replicas.
             let has_both = used.saturating_add(comes) < capacity;

@@ -87,7 +87,8 @@ impl Table {
         });
         let mut nodes: Vec<Holder> = nodes.collect();
         let mut partitions = vec![Series::default(); state.partitions().len()];
-        let (count, mut rate) = (samples().len() as u64, 0);
+        let count = samples().len() as u64;
+        let mut rate = 0;
         for (number, sample) in samples().enumerate() {
             let moving = || {
                 sample

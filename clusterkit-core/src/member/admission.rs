@@ -144,7 +144,8 @@ impl Member {
 
     /// Checks that the candidate itself answered at the address that it announced.
     fn verify(&self, spec: &NodeSpec, who: Result<Box<Greeting>, String>) -> Result<(), JoinReply> {
-        let (id, address) = (&spec.id, spec.peer_address());
+        let id = &spec.id;
+        let address = spec.peer_address();
         let unverified = |reason: String| refused(Refusal::Unverified, &reason);
         let who = who.map_err(|error| {
             unverified(format!(
@@ -207,7 +208,8 @@ impl Member {
         if !self.leadership.is_leader {
             return Err(later("this node is no longer the leader"));
         }
-        let (spec, at) = (request.spec.clone(), time.wall);
+        let spec = request.spec.clone();
+        let at = time.wall;
         let Some(node) = request.member else {
             return self.find_holder(id, spec, time);
         };
@@ -276,7 +278,8 @@ impl Member {
         farewell: Option<Farewell>,
         time: Time,
     ) {
-        let (state, coordinator) = (&self.state, &mut self.coordinator);
+        let state = &self.state;
+        let coordinator = &mut self.coordinator;
         if coordinator.handle_new_process(process, farewell, state, time.now) {
             self.leading.wake();
         }
@@ -285,7 +288,8 @@ impl Member {
     /// Returns whether a start of `node` may be committed now. If the log has `node` as live, its start moves its
     /// roles to other nodes, so the leader must first know which nodes run.
     pub(super) fn may_judge(&self, node: RaftId) -> bool {
-        let (state, me) = (&self.state, self.settings.me);
+        let state = &self.state;
+        let me = self.settings.me;
         !state.is_live(node) || self.coordinator.has_heard_all_except(state, node, me)
     }
 
@@ -328,7 +332,8 @@ impl Member {
     /// Marks `holder` down: the candidate answers at its address, so its old process has ended or is cut off. It
     /// gets no new lease, and its present one must be over first.
     fn replace(&mut self, id: RequestId, holder: &Node, time: Time) -> Result<Step, JoinReply> {
-        let (node, nodes) = (holder.raft_id, vec![holder.raft_id]);
+        let node = holder.raft_id;
+        let nodes = vec![holder.raft_id];
         let leases = self.coordinator.leases();
         leases.stop_renewing(&nodes, time.now);
         if !leases.may_commit_down(node, time.now) {

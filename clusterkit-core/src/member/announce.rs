@@ -95,7 +95,9 @@ impl Member {
         if time.now < self.announcing.again_at {
             return self.announcing.again_at;
         }
-        let (node, spec, at) = (self.settings.me, self.settings.spec.clone(), time.wall);
+        let node = self.settings.me;
+        let spec = self.settings.spec.clone();
+        let at = time.wall;
         self.note_return((node, spec.incarnation), self.settings.farewell, time);
         self.announcing.again_at = time.now + self.settings.timing.heartbeat;
         if self.may_judge(node) {

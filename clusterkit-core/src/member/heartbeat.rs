@@ -46,7 +46,8 @@ impl Member {
         let (heartbeat, copies_upto) = self.next_heartbeat(time);
         self.reporting.unanswered += 1;
         let limit = self.response_timeout(time.now);
-        let (purpose, to) = (Purpose::Heartbeat { copies_upto }, Receiver::Member(to));
+        let purpose = Purpose::Heartbeat { copies_upto };
+        let to = Receiver::Member(to);
         let request = PeerRequest::Heartbeat(Box::new(heartbeat));
         self.send(purpose, to, request, (time.now, limit));
     }

@@ -152,7 +152,8 @@ impl JoinClient {
             return None;
         }
         self.at = 0;
-        let (heard, foreign) = (core::mem::take(&mut self.heard), self.foreign.take());
+        let heard = core::mem::take(&mut self.heard);
+        let foreign = self.foreign.take();
         if let Some(reason) = foreign.filter(|_| !heard) {
             return Some(Err((Refusal::Mismatch, reason)));
         }

@@ -527,7 +527,8 @@ impl ClusterSearch {
             .collect();
         let mine = self.cluster.unwrap_or(ClusterId::from_bytes([0; 16]));
         let with_me = members.iter().filter(|(cluster, _)| *cluster == mine);
-        let (here, needed) = (1 + with_me.clone().count(), self.majority());
+        let here = 1 + with_me.clone().count();
+        let needed = self.majority();
         if with_me.clone().any(|(_, settled)| *settled) {
             self.settled = true;
             return Next::Settled;

@@ -69,7 +69,8 @@ impl Member {
                 nodes.filter(|node| node.status == NodeStatus::Joining || is_late(node.raft_id));
             return asked.map(|node| node.raft_id).collect();
         }
-        let (epoch, leader) = (self.state.epoch(), self.leadership.leader);
+        let epoch = self.state.epoch();
+        let leader = self.leadership.leader;
         let mut targets = match &self.probing.targets {
             Some((known, of, targets)) if (*known, *of) == (epoch, leader) => targets.clone(),
             _ => {
@@ -137,7 +138,8 @@ impl Member {
         asked_at: Instant,
         now: Instant,
     ) {
-        let (me, age) = (self.settings.me, now.saturating_since(asked_at));
+        let me = self.settings.me;
+        let age = now.saturating_since(asked_at);
         // The node may have been removed since.
         let _ = self
             .coordinator

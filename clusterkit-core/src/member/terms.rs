@@ -50,7 +50,8 @@ impl Member {
 
     /// Returns the command that takes the terms towards the timing of this leader, if one is due.
     pub(super) fn change_terms(&self, time: Time) -> Option<Command> {
-        let (agreed, wait) = (self.state.lease_terms(), self.terms().wait);
+        let agreed = self.state.lease_terms();
+        let wait = self.terms().wait;
         let mut terms = LeaseTerms::from(self.settings.timing);
         let (_, known_since) = self.leading.shortened?;
         let are_longer_ones_over = agreed.is_some_and(|agreed| agreed.lease <= terms.lease)

@@ -134,7 +134,8 @@ impl Node {
     }
 
     fn apply_down(&mut self, node: RaftId) {
-        let (nodes, promotions) = (vec![node], Vec::new());
+        let nodes = vec![node];
+        let promotions = Vec::new();
         let at = UnixMillis(2);
         self.apply(&Command::MarkDown {
             nodes,
@@ -234,7 +235,8 @@ fn a_leader_names_itself_in_the_log_before_it_proposes_anything_else() {
     let mut order = Vec::new();
     while let [(correlation_id, _, command)] = &proposals(&outputs)[..] {
         node.apply(command);
-        let (correlation_id, result) = (*correlation_id, Ok(node.applied()));
+        let correlation_id = *correlation_id;
+        let result = Ok(node.applied());
         order.push(command.clone());
         outputs = node.see(me, 2);
         outputs.extend(node.tell(Input::Proposed {
@@ -264,7 +266,8 @@ fn an_announcement_that_waits_for_the_name_of_the_leader_ends_with_the_leadershi
     assert_matches!(again[..], [(_, 4, Command::Lead { .. })]);
     let lead = again[0].2.clone();
     node.apply(&lead);
-    let (correlation_id, result) = (again[0].0, Ok(node.applied()));
+    let correlation_id = again[0].0;
+    let result = Ok(node.applied());
     node.see(me, 4);
     let mut outputs = node.tell(Input::Proposed {
         correlation_id,
@@ -408,8 +411,11 @@ fn a_grant_for_an_answered_report_makes_the_lease_live() {
 
 #[test]
 fn a_new_leader_shortens_the_lease_at_once_and_the_wait_only_after_it() {
-    let (mut node, at) = (Node::announced(), UnixMillis(2));
-    let (me, slow, own) = (node.me(), LeaseTiming::WAN, LeaseTiming::LAN);
+    let mut node = Node::announced();
+    let at = UnixMillis(2);
+    let me = node.me();
+    let slow = LeaseTiming::WAN;
+    let own = LeaseTiming::LAN;
     node.apply(&Command::SetLeaseTerms {
         terms: slow.into(),
         at,
@@ -454,7 +460,8 @@ fn a_leader_decides_while_a_placement_is_computed_and_only_in_its_own_term() {
     let mut outputs = node.see(me, 2);
     let mut placing = places(&outputs);
     for _ in 0..40 {
-        let (term, begun_at) = (2, node.now);
+        let term = 2;
+        let begun_at = node.now;
         let proof = LeadershipProof { term, begun_at };
         node.member.handle(Input::Proof(proof), node.time());
         if let Some((correlation_id, term, command)) = proposals(&outputs).pop() {
@@ -510,7 +517,8 @@ fn marked_down_without_heartbeats(sign: Sign, rounds: u64) -> Vec<RaftId> {
     let mut outputs = node.see(me, 2);
     let mut down = Vec::new();
     for round in 0..rounds {
-        let (term, begun_at) = (2, node.now);
+        let term = 2;
+        let begun_at = node.now;
         let proof = LeadershipProof { term, begun_at };
         node.member.handle(Input::Proof(proof), node.time());
         let mut next = Vec::new();
@@ -518,7 +526,8 @@ fn marked_down_without_heartbeats(sign: Sign, rounds: u64) -> Vec<RaftId> {
         if catches_up || (sign, round) == (Sign::RestartsLate, 8) {
             let mut request = JoinRequest::new(process.clone());
             (request.member, request.catches_up) = (Some(silent), catches_up);
-            let (id, body) = (RequestId(round), PeerRequest::Join(Box::new(request)));
+            let id = RequestId(round);
+            let body = PeerRequest::Join(Box::new(request));
             outputs.extend(node.tell(Input::Request { id, body }));
         }
         for output in outputs {
@@ -600,13 +609,15 @@ fn a_leader_that_a_quorum_follows_but_no_request_reaches_transfers_its_leadershi
         let mut node = Node::announced();
         node.see(node.me(), 2);
         if is_reached {
-            let (id, target) = (RequestId(1), node.me());
+            let id = RequestId(1);
+            let target = node.me();
             let body = PeerRequest::Probe(Probe { target });
             node.tell(Input::Request { id, body });
         }
         let mut transfers = 0;
         for _ in 0..10 {
-            let (term, begun_at) = (2, node.now);
+            let term = 2;
+            let begun_at = node.now;
             for output in node.tell(Input::Proof(LeadershipProof { term, begun_at })) {
                 if let Output::Transfer { correlation_id, .. } = output {
                     transfers += 1;
@@ -639,7 +650,8 @@ impl Node {
             copies_seen: CopiesSeen::default(),
             sightings: Vec::new(),
         };
-        let (id, body) = (RequestId(1), PeerRequest::Heartbeat(Box::new(report)));
+        let id = RequestId(1);
+        let body = PeerRequest::Heartbeat(Box::new(report));
         self.tell(Input::Request { id, body })
     }
 
@@ -663,7 +675,8 @@ impl Node {
 #[test]
 fn a_new_leader_marks_its_dead_predecessor_down_once_it_has_heard_the_others_and_no_time_passes() {
     let mut node = Node::announced();
-    let (dead, other) = (RaftId::BOOTSTRAP, node.state.node_by_id("node-3").unwrap());
+    let dead = RaftId::BOOTSTRAP;
+    let other = node.state.node_by_id("node-3").unwrap();
     let other = other.raft_id;
     let time = node.time();
     node.member.handle_death(dead, spec(1, 1).incarnation, time);

@@ -217,7 +217,8 @@ impl Survey<'_> {
                 partition: Some(id),
             };
             let kind = OperationKind::CatchUp;
-            let (since, limit) = (behind.asked_at, self.copy_deadline());
+            let since = behind.asked_at;
+            let limit = self.copy_deadline();
             let mut operation = self.operation(kind, id_of(kind, &name), subject, since, limit);
             operation.progress.total = 1;
             let copied = self.copies.find(behind.node, id, stage);

@@ -56,7 +56,8 @@ pub fn unsettled(state: &ClusterState) -> Option<String> {
 
 fn handovers(state: &ClusterState) -> Option<String> {
     let mut open = state.handovers();
-    let (count, (first, _)) = (open.len(), open.next()?);
+    let count = open.len();
+    let (first, _) = open.next()?;
     let first = format!("the first is {first}");
     Some(format!(
         "{count} partitions are being handed over to a new primary ({first})"

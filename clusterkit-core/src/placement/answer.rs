@@ -109,16 +109,19 @@ pub(super) fn primary_bound(problem: &Problem<'_>, targets: &Targets) -> u32 {
             led[usize::from(node)] += 1;
         }
     }
-    let (floor, ceil) = (&targets.primaries_floor, &targets.primaries_ceil);
+    let floor = &targets.primaries_floor;
+    let ceil = &targets.primaries_ceil;
     bound(&led, floor, ceil, problem.partitions)
 }
 
 /// Returns how many of `total` units must move at least, if every node has `kept` units.
 fn bound(kept: &[u32], floor: &[u32], ceil: &[u32], total: usize) -> u32 {
     let floors: i64 = floor.iter().map(|&least| i64::from(least)).sum();
-    let (mut missing, mut absorbed) = (0, 0);
+    let mut missing = 0;
+    let mut absorbed = 0;
     for node in 0..kept.len() {
-        let (have, least) = (i64::from(kept[node]), i64::from(floor[node]));
+        let have = i64::from(kept[node]);
+        let least = i64::from(floor[node]);
         missing += (least - have).max(0);
         absorbed += (have.min(i64::from(ceil[node])) - least).max(0);
     }

@@ -57,7 +57,8 @@ impl Placement {
 /// A member that `input.current` already has needs no move, regardless of the node's availability.
 #[must_use]
 pub fn changes(input: &PlacementInput, rows: &Rows) -> (u32, u32) {
-    let (mut moves, mut changed) = (0, 0);
+    let mut moves = 0;
+    let mut changed = 0;
     for partition in 0..rows.len() {
         for node in rows.members(partition) {
             moves += u32::from(!input.current.contains(partition, node));

@@ -77,7 +77,8 @@ impl<'a> Problem<'a> {
             false => in_ranks(&input.home, &rank, partitions),
         };
         let absent: Vec<bool> = nodes().map(|node| node.is_absent() && !awaits).collect();
-        let (mut fixed, mut kept) = (vec![0; position.len()], vec![0; position.len()]);
+        let mut fixed = vec![0; position.len()];
+        let mut kept = vec![0; position.len()];
         let mut free = Vec::with_capacity(partitions);
         for partition in 0..input.partition_count {
             let index = partition as usize;

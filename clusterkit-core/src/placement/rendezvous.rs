@@ -129,7 +129,9 @@ const fn log2_table() -> [u64; (1 << TABLE_BITS) + 1] {
 
 /// Returns `log2(x / 2^62)` for `2^62 <= x < 2^63`, bit by bit: squaring doubles a logarithm.
 const fn log2_fraction(x: u128) -> u64 {
-    let (mut x, mut log, mut bit) = (x, 0, 0);
+    let mut x = x;
+    let mut log = 0;
+    let mut bit = 0;
     while bit < POINT {
         x = (x * x) >> 62;
         log <<= 1;

@@ -99,16 +99,20 @@ pub fn shares(input: &PlacementInput) -> Result<Shares, PlacementError> {
             break;
         }
         let zone = usize::from(problem.zone[rank]);
-        let (fixed, cap) = (problem.fixed[rank], problem.most[rank]);
+        let fixed = problem.fixed[rank];
+        let cap = problem.most[rank];
         let weight = u128::from(problem.weight[rank]);
         let plain = u128::from(replicas) * weight;
         let by_weight = plain / u128::from(weights.max(1));
-        let (common, own) = (targets.level, targets.zone_level[zone]);
-        let (mine, all) = (own.0 * common.1, common.0 * own.1);
+        let common = targets.level;
+        let own = targets.zone_level[zone];
+        let mine = own.0 * common.1;
+        let all = common.0 * own.1;
         // Compares the share, pinned replicas included, with the plain share, both as products.
         let risen = (weight * own.0).max(u128::from(fixed) * own.1);
         let share = risen.min((u128::from(fixed) + u128::from(cap)) * own.1);
-        let (actual, fair) = (share * u128::from(weights), plain * own.1);
+        let actual = share * u128::from(weights);
+        let fair = plain * own.1;
         let bound = if risen > share && problem.absent[rank] {
             ShareBound::AsHeld
         } else if targets.floor[rank] == cap && risen > share {

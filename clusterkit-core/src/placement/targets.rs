@@ -101,7 +101,8 @@ fn with_cap(problem: &Problem<'_>, least: u32, cap: u32) -> Targets {
     let small = |value: usize| u16::try_from(value).expect("invariant: factors are small");
     let present = zone_sizes(problem, |rank| problem.takes_new(rank));
     let all = zone_sizes(problem, |_| true);
-    let (strict, factor) = (cap == least, problem.factor);
+    let strict = cap == least;
+    let factor = problem.factor;
     let mut targets = Targets {
         per_zone: cap,
         per_zone_least: least,
@@ -284,7 +285,9 @@ fn bracket(
 
 /// Returns the level in `(before, at]` at which `vessels` hold `wanted`; no vessel turns between.
 fn interpolate(vessels: &[Vessel], before: Ratio, at: Ratio, wanted: u128) -> Ratio {
-    let (mut weights, mut fixed, mut full) = (0, 0, 0);
+    let mut weights = 0;
+    let mut fixed = 0;
+    let mut full = 0;
     for vessel in vessels {
         let [begins, ceases] = vessel.turns();
         if less(before, begins) {
@@ -324,7 +327,8 @@ fn overload(problem: &Problem<'_>, targets: &Targets) -> Ratio {
         let weight = u128::from(problem.weight[rank]);
         let fixed = u128::from(problem.fixed[rank]);
         let share = volume(Vessel::of(problem, rank), level) + fixed * level.1;
-        let (load, fair) = (share * weights, total * weight * level.1);
+        let load = share * weights;
+        let fair = total * weight * level.1;
         // In steps of 2^-20, rounded up. The result is exact at 1, the only value that matters.
         let scaled = ((load / fair) << 20) + ((load % fair) << 20).div_ceil(fair);
         let ratio = (scaled, 1 << 20);

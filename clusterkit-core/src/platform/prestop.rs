@@ -78,7 +78,8 @@ pub fn prestop(state: &ClusterState, me: RaftId, facts: StopFacts<'_>, now: Unix
     };
     let surplus = facts.desired.iter().flat_map(|desired| &desired.surplus);
     let surplus = Vec::from_iter(surplus.filter_map(|id| state.node_by_id(id.as_str())));
-    let (cluster, voters) = (Others { state, me, now }, facts.voters);
+    let cluster = Others { state, me, now };
+    let voters = facts.voters;
     // The size is that of one workload. Another controller, such as Argo Rollouts, may run members that stay.
     let is_surplus = |node: &Node| surplus.iter().any(|other| other.raft_id == node.raft_id);
     let is_last = cluster.staying().all(is_surplus);

@@ -55,7 +55,8 @@ pub(super) fn diagnose(
     if resource != Resource::PacketLoss {
         return (symptoms.len() >= ROUNDS_MIN).then_some(resource);
     }
-    let (mut seen, mut among_witnesses) = ([0; 2], 0);
+    let mut seen = [0; 2];
+    let mut among_witnesses = 0;
     for losses in comparisons.iter().map(Comparison::losses) {
         seen = [seen[0] + losses.seen[0], seen[1] + losses.seen[1]];
         among_witnesses += losses.among_witnesses;

@@ -307,7 +307,8 @@ mod tests {
         };
         state.apply(LogIndex(1), &bootstrap).unwrap();
         for (number, index) in [(2, 2), (3, 4)] {
-            let (node, replaces) = (spec(number), None);
+            let node = spec(number);
+            let replaces = None;
             let join = Command::Join { node, replaces, at };
             state.apply(LogIndex(index), &join).unwrap();
             let node = RaftId(index);

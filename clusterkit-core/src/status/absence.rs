@@ -60,7 +60,8 @@ impl Facts<'_> {
 
     /// Describes what happens to the replicas of the nodes that are `down`.
     pub(super) fn repair(&self, down: &[&Arc<Node>]) -> String {
-        let (state, now) = (self.state, self.now);
+        let state = self.state;
+        let now = self.now;
         if state.is_paused(Work::Repair) {
             return String::from("repair is paused, so their replicas are not replaced");
         }

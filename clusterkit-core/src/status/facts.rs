@@ -142,7 +142,8 @@ impl<'a> Facts<'a> {
         let missed = missed.filter(|node| state.departure(node).is_evicted());
         let missed = missed.filter(|node| has_replicas(state, node)).count();
         let wanted = (takers + missed).min(state.config().replication_factor as usize);
-        let (mut short, mut outages) = (Vec::new(), Vec::new());
+        let mut short = Vec::new();
+        let mut outages = Vec::new();
         if state.is_placed() {
             for (id, partition) in state.partitions_by_id() {
                 if live_in_sync(state, partition) < wanted {
@@ -211,7 +212,8 @@ impl<'a> Facts<'a> {
     /// Returns how many arbitrary nodes may fail, and whether the quorum sets that limit. As for `may_stop`, a node that is
     /// about to stop counts as stopped already.
     pub(super) fn fault_tolerance(&self) -> (usize, bool) {
-        let (state, voters) = (self.state, &self.votes.voters);
+        let state = self.state;
+        let voters = &self.votes.voters;
         let stays = |node: &RaftId| state.is_live(*node) && state.should_run(*node);
         let spare_replicas = state.partitions_by_id().map(|(id, _)| {
             let writable = state.writable_replicas(id).filter(stays).count();

@@ -11,7 +11,8 @@ use crate::id::RaftId;
 use crate::text::{counted, escaped};
 
 pub(super) fn crowded(facts: &Facts<'_>) -> Vec<Finding> {
-    let (state, votes) = (facts.state, facts.votes);
+    let state = facts.state;
+    let votes = facts.votes;
     let mut machines: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for node in state.nodes().filter(|node| node.status.is_live()) {
         if let Some(machine) = state.machine_of(node.raft_id) {

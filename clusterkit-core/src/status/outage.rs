@@ -76,7 +76,8 @@ fn no_primary(facts: &Facts<'_>, affected: &Affected<'_>) -> Option<Finding> {
 fn blocked_primary(facts: &Facts<'_>, affected: &Affected<'_>) -> Option<Finding> {
     let primary = facts.state.node(affected.first()?.1.primary?)?;
     let report = facts.state.unhealthy_report(primary.raft_id)?;
-    let (count, name) = (counted(affected.len(), "partition"), &primary.id);
+    let count = counted(affected.len(), "partition");
+    let name = &primary.id;
     let cause = format!("{count} may reject requests on {name}: {}", report.reason);
     let finding = Finding::new("blocked_primary", Unavailable, cause)
         .about(&[primary])

@@ -60,7 +60,8 @@ pub(super) fn long_operations(facts: &Facts<'_>) -> Vec<Finding> {
     }
     let findings = by_node.into_iter().filter_map(|(node, waiting)| {
         let oldest = waiting.iter().min_by_key(|operation| operation.since)?;
-        let (id, blocker) = (&oldest.id, oldest.blockers.first()?.to_string());
+        let id = &oldest.id;
+        let blocker = oldest.blockers.first()?.to_string();
         let who = match waiting.len() {
             1 => format!("{id} waits"),
             count => format!("{id} and {} more wait", count - 1),

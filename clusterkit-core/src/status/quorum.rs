@@ -50,7 +50,8 @@ pub(super) fn missing(facts: &Facts<'_>) -> Vec<Finding> {
 }
 
 fn no_majority(facts: &Facts<'_>) -> Finding {
-    let (state, local) = (facts.state, facts.local);
+    let state = facts.state;
+    let local = facts.local;
     let cause = String::from("no majority of the voters answers this node");
     if local.has_ordered_recovery {
         return Finding::new("no_quorum", Severity::Unavailable, cause)
@@ -77,7 +78,8 @@ fn no_majority(facts: &Facts<'_>) -> Finding {
 
 /// Returns the command that continues without the members that do not respond, if they have the quorum.
 fn recovery(facts: &Facts<'_>) -> Option<String> {
-    let (voters, silent) = (&facts.votes.voters, &facts.local.silent);
+    let voters = &facts.votes.voters;
+    let silent = &facts.local.silent;
     let silent_voters = voters.iter().filter(|voter| silent.contains(voter)).count();
     let nodes = silent.iter().filter_map(|node| facts.state.node(*node));
     let words = Vec::from_iter(nodes.map(|node| shell_word(node.id.as_str()))).join(" ");

@@ -81,7 +81,8 @@ pub(super) fn lost(facts: &Facts<'_>) -> Vec<Finding> {
         let departure = state.departure(node);
         departure.is_evicted() && !departure.is_drained() && !state.was_never_active(node.raft_id)
     }));
-    let (takers, factor) = (facts.takers, state.config().replication_factor as usize);
+    let takers = facts.takers;
+    let factor = state.config().replication_factor as usize;
     let replicas = (takers < factor).then(|| format!("{takers} of {factor} replicas"));
     let Some(first) = failed.iter().min_by_key(|node| node.status_since) else {
         return Vec::from_iter(replicas.and_then(|replicas| forgotten(facts, &replicas)));
@@ -118,7 +119,8 @@ pub(super) fn lost(facts: &Facts<'_>) -> Vec<Finding> {
 
 /// Describes the failed nodes that are no members any more, if they have left only so many `replicas`.
 fn forgotten(facts: &Facts<'_>, replicas: &str) -> Option<Finding> {
-    let (failed, takers) = (facts.state.last_failed(), facts.takers);
+    let failed = facts.state.last_failed();
+    let takers = facts.takers;
     let since = failed.iter().map(|node| node.status_since).min()?;
     let verb = if failed.len() == 1 { "has" } else { "have" };
     let cause = format!("{} {verb} failed, which leaves {replicas}", names(&failed));
@@ -131,11 +133,10 @@ fn forgotten(facts: &Facts<'_>, replicas: &str) -> Option<Finding> {
 }
 
 pub(super) fn too_few_nodes(facts: &Facts<'_>) -> Vec<Finding> {
-    let (state, config) = (facts.state, facts.state.config());
-    let (factor, minimum) = (
-        config.replication_factor as usize,
-        config.min_in_sync as usize,
-    );
+    let state = facts.state;
+    let config = facts.state.config();
+    let factor = config.replication_factor as usize;
+    let minimum = config.min_in_sync as usize;
     if facts.takers >= factor {
         return Vec::new();
     }

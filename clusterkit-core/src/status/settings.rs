@@ -21,8 +21,10 @@ pub(super) fn rollouts(facts: &Facts<'_>) -> Vec<Finding> {
 
 /// Warns if the control plane survives the stop of a node, but `min_in_sync` then refuses writes.
 pub(super) fn no_spare_replica(facts: &Facts<'_>) -> Vec<Finding> {
-    let (state, votes) = (facts.state, facts.votes);
-    let (replicas, minimum) = (facts.wanted, state.config().min_in_sync as usize);
+    let state = facts.state;
+    let votes = facts.votes;
+    let replicas = facts.wanted;
+    let minimum = state.config().min_in_sync as usize;
     let has_spare_vote = !(1..3).contains(&(votes.voters.len() + votes.standbys.len()));
     // While nodes or replicas are missing, other findings say how to get them.
     let is_complete =

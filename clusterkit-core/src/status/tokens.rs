@@ -60,7 +60,8 @@ fn notice(token: &TokenRecord, end: UnixMillis) -> Duration {
 
 fn expiry(token: &TokenRecord, what: &str, now: UnixMillis) -> Option<Finding> {
     let end = token.expires_at?;
-    let (left, name) = (end.saturating_since(now), escaped(&token.name));
+    let left = end.saturating_since(now);
+    let name = escaped(&token.name);
     if left > notice(token, end) {
         return None;
     }

@@ -121,7 +121,8 @@ impl Cluster {
         };
         let node = world.spec("node-1");
         let cluster = CLUSTER;
-        let (at, spec) = (world.wall(), node.clone());
+        let at = world.wall();
+        let spec = node.clone();
         world
             .apply(&Command::Bootstrap {
                 cluster,
@@ -250,7 +251,8 @@ impl Cluster {
         if !self.processes[&task.node].up {
             return;
         }
-        let (node, at) = (task.node, self.wall());
+        let node = task.node;
+        let at = self.wall();
         let stages = vec![(task.partition, task.stage)];
         let command = match task.copies {
             true => Command::Synced { node, stages, at },
@@ -294,7 +296,8 @@ impl Cluster {
             let Some(was) = before.partition(id) else {
                 continue;
             };
-            let (had, has) = (copies(before, was), copies(&self.state, after));
+            let had = copies(before, was);
+            let has = copies(&self.state, after);
             // A move under way keeps its target until the next plan.
             let wanted = match &was.stage {
                 Stage::Syncing(migration) => wanted.min(migration.target.len()),
@@ -316,7 +319,8 @@ impl Cluster {
         let ended = before.partitions_by_id().map(|(id, was)| {
             let now = self.state.partition(id).map_or(&[][..], Partition::joining);
             let ended = was.joining().iter().filter(|joining| {
-                let (node, live) = (joining.node, before.is_live(joining.node));
+                let node = joining.node;
+                let live = before.is_live(joining.node);
                 !live && now.iter().all(|joining| joining.node != node)
             });
             ended.count()
@@ -354,7 +358,8 @@ impl Cluster {
     }
 
     pub(crate) fn join(&mut self, id: &str) -> RaftId {
-        let (node, at) = (self.spec(id), self.wall());
+        let node = self.spec(id);
+        let at = self.wall();
         let spec = node.clone();
         let joined = self
             .apply(&Command::Join {
@@ -381,7 +386,8 @@ impl Cluster {
             let spec = self.processes[&node].spec.clone();
             self.apply(&Command::Announce { node, spec, at }).unwrap();
         }
-        let (mut copied, mut released) = (Vec::new(), Vec::new());
+        let mut copied = Vec::new();
+        let mut released = Vec::new();
         for (id, partition) in self.state.partitions_by_id() {
             let joining = partition.joining().iter().filter(|j| j.node == node);
             copied.extend(joining.map(|joining| (id, joining.stage)));
@@ -415,7 +421,8 @@ impl Cluster {
     /// Starts the process of `node` again, and announces it.
     pub(crate) fn restart(&mut self, node: RaftId) {
         if self.state.node(node).is_some() {
-            let (spec, at) = (self.boot_again(node), self.wall());
+            let spec = self.boot_again(node);
+            let at = self.wall();
             self.apply(&Command::Announce { node, spec, at }).unwrap();
         }
     }
@@ -472,7 +479,8 @@ impl Cluster {
 
     /// Lets every process act at the present time. Returns whether one had something to do.
     fn poll_outputs(&mut self) -> bool {
-        let (state, time) = (Arc::new(self.state.clone()), self.time());
+        let state = Arc::new(self.state.clone());
+        let time = self.time();
         let mut outputs = Vec::new();
         let asleep = self.processes.keys().filter(|node| self.sleeps(**node));
         let asleep: BTreeSet<RaftId> = asleep.copied().collect();
@@ -729,7 +737,8 @@ impl Cluster {
             *primaries.get_mut(&partition.primary.unwrap()).unwrap() += 1;
         }
         for counts in [replicas, primaries] {
-            let (min, max) = (counts.values().min(), counts.values().max());
+            let min = counts.values().min();
+            let max = counts.values().max();
             assert!(max.unwrap() - min.unwrap() <= 1, "{counts:?}");
         }
         assert!(self.state.plan().is_none());

@@ -113,7 +113,8 @@ fn after_a_restart_of_all_nodes_the_leader_marks_its_old_process_down_with_the_s
         let mut coordinator = coordinator.with_process(process);
         let mut now = Instant::from_millis(1);
         coordinator.handle_leadership(Some(RaftId(1)), 2, now);
-        let (term, begun_at) = (2, now);
+        let term = 2;
+        let begun_at = now;
         coordinator.handle_proof(LeadershipProof { term, begun_at }, now);
         loop {
             let decision = coordinator.decide(&world.state, now, AT);
@@ -168,7 +169,9 @@ fn five() -> (Cluster, Vec<RaftId>) {
 #[test]
 fn a_leader_cut_off_from_one_node_cannot_remove_it() {
     let (mut world, nodes) = five();
-    let (leader, node, epoch) = (world.leader, nodes[2], world.state.epoch());
+    let leader = world.leader;
+    let node = nodes[2];
+    let epoch = world.state.epoch();
     world.cut.insert((leader, node));
     let cut_at = world.now;
     world.run(Duration::from_secs(60));
@@ -220,7 +223,8 @@ fn a_node_that_never_became_active_is_removed_after_the_repair_delay() {
         world.join(id);
     }
     world.run(Duration::from_secs(1));
-    let (late, lost) = (world.join("node-4"), world.join("node-5"));
+    let late = world.join("node-4");
+    let lost = world.join("node-5");
     for node in [late, lost] {
         world.processes.get_mut(&node).unwrap().up = false;
     }
@@ -366,8 +370,8 @@ fn a_failover_changes_only_the_primaries_of_the_down_node() {
     let mut primaries: BTreeMap<RaftId, usize> = BTreeMap::new();
     let mut orphans = 0;
     for (was, is) in before.iter().zip(world.state.partitions()) {
-        let (mut old, mut new): (Vec<_>, Vec<_>) =
-            (was.members().collect(), is.members().collect());
+        let mut old: Vec<_> = was.members().collect();
+        let mut new: Vec<_> = is.members().collect();
         old.sort_unstable();
         new.sort_unstable();
         assert_eq!(old, new, "the holders stay the same");
@@ -410,7 +414,8 @@ fn rule_07_a_leader_change_alone_moves_nothing() {
     world.slow = true;
     world.join("node-5");
     world.run(Duration::from_secs(1));
-    let (plan, plans) = (world.state.plan().unwrap().clone(), world.plans);
+    let plan = world.state.plan().unwrap().clone();
+    let plans = world.plans;
     world.change_leader(RaftId::BOOTSTRAP);
     world.run(Duration::from_secs(5));
     assert_eq!((world.state.plan(), world.plans), (Some(&plan), plans));
@@ -631,7 +636,8 @@ fn a_node_is_marked_down_only_when_its_lease_is_over() {
     world.run(Duration::from_secs(3));
     assert!(world.view(two).lease.is_live(world.now));
     world.processes.get_mut(&two).unwrap().up = false;
-    let (stopped_at, timing) = (world.now, DetectorConfig::default().lease_timing());
+    let stopped_at = world.now;
+    let timing = DetectorConfig::default().lease_timing();
     while world.state.is_live(two) {
         world.run(Duration::from_millis(50));
         assert!(

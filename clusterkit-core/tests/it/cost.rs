@@ -44,7 +44,8 @@ fn placed(partitions: u32) -> ClusterState {
 /// Does what a node does for a batch of one command: applies it to a clone of the published state, and derives the
 /// next topology.
 fn publish(state: &mut ClusterState, command: &Command) -> AllocationInfo {
-    let (before, topology) = (state.clone(), state.topology(ME));
+    let before = state.clone();
+    let topology = state.topology(ME);
     measure(|| {
         *state = before.clone();
         apply(state, command);
@@ -148,7 +149,8 @@ fn a_first_placement_builds_each_record_and_each_change_once() {
     const PARTITIONS: u32 = 16_384;
     let mut state = World::formed(3, PARTITIONS, 3).state;
     let rows: Vec<(u32, &[u64])> = (0..PARTITIONS).map(|id| (id, &[1, 2, 3][..])).collect();
-    let (command, at) = (plan(&state, &rows), LogIndex(state.applied().0 + 1));
+    let command = plan(&state, &rows);
+    let at = LogIndex(state.applied().0 + 1);
     let used = measure(|| {
         let applied = PlanHistory::default().apply_with(&mut state, at, &command, false);
         assert_eq!(applied.unwrap().events, []);

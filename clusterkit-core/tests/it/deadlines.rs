@@ -540,7 +540,8 @@ fn of_two_nodes_that_join_in_one_move_only_the_report_of_the_slower_is_kept() {
     let mut world = World::placed(3, 1, &[1]);
     world.start(&[(0, &[1, 2, 3])]);
     let joining = world.state.partition(PartitionId(0)).unwrap().joining();
-    let (node, stage) = (RaftId(3), joining[1].stage);
+    let node = RaftId(3);
+    let stage = joining[1].stage;
     assert_eq!((joining[1].node, joining[0].stage), (node, stage));
     world.sync(2);
     let mut book = ProgressTracker::default();

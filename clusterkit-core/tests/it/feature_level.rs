@@ -273,7 +273,8 @@ fn the_leader_of_each_term_is_recorded_once() {
 #[test]
 fn a_move_that_keeps_the_primary_keeps_the_epoch_unless_an_older_build_applies_it_too() {
     for level in [8, 9] {
-        let (mut world, mut formed) = (World::default(), bootstrap(1, 2));
+        let mut world = World::default();
+        let mut formed = bootstrap(1, 2);
         if let Command::Bootstrap { node, .. } = &mut formed {
             node.feature_level = level;
         }
@@ -294,7 +295,8 @@ fn a_move_that_keeps_the_primary_keeps_the_epoch_unless_an_older_build_applies_i
 
 /// Returns three members of a release below the floor.
 fn old_cluster() -> World {
-    let (mut world, mut formed) = (World::default(), bootstrap(4, 2));
+    let mut world = World::default();
+    let mut formed = bootstrap(4, 2);
     if let Command::Bootstrap { node, .. } = &mut formed {
         node.feature_level = 5;
     }
@@ -370,7 +372,8 @@ fn the_level_is_raised_only_if_a_quorum_runs_this_build_and_no_member_an_older_o
     };
     let voters = [1, 2, 3].map(RaftId);
     let step = |peers: &[&Greeting]| next_step(&world.state, RaftId(1), &voters, peers);
-    let (upgraded, older) = (greeting(2, FEATURE_LEVEL, 5), greeting(3, 0, 0));
+    let upgraded = greeting(2, FEATURE_LEVEL, 5);
+    let older = greeting(3, 0, 0);
     assert!(matches!(step(&[]), Step::Wait(why) if why.contains("start n2, n3")));
     assert_eq!(step(&[&upgraded]), Step::Raise);
     let Step::Refuse(reason) = step(&[&upgraded, &older]) else {

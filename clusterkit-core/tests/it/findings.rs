@@ -167,7 +167,8 @@ fn an_outage_beside_a_full_disk_begins_with_the_failure_and_names_the_node_to_st
 
 #[test]
 fn a_log_of_level_10_keeps_its_stop_beside_a_full_disk() {
-    let (mut world, mut first) = (World::default(), bootstrap(1, 3));
+    let mut world = World::default();
+    let mut first = bootstrap(1, 3);
     if let Command::Bootstrap { node, .. } = &mut first {
         node.feature_level = 10;
     }

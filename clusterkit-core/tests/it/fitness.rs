@@ -29,7 +29,8 @@ fn primaries(world: &Cluster, node: RaftId) -> usize {
 #[test]
 fn an_unhealthy_node_hands_its_primaries_over_without_moving_data_and_gets_them_back() {
     let mut world = Cluster::settled(4, 3);
-    let (two, copies) = (world.id("node-2"), world.copies);
+    let two = world.id("node-2");
+    let copies = world.copies;
     assert_eq!(primaries(&world, two), 9);
     report(&mut world, two, Health::Unhealthy, "disk is slow");
     world.run(Duration::from_millis(100));
@@ -130,7 +131,8 @@ fn a_node_that_reports_down_is_marked_down_until_it_reports_healthy() {
 #[test]
 fn a_node_that_reports_delays_is_promoted_last() {
     let mut world = Cluster::settled(3, 3);
-    let (two, three) = (world.id("node-2"), world.id("node-3"));
+    let two = world.id("node-2");
+    let three = world.id("node-3");
     world.reports.insert(three, (HealthReport::default(), true));
     world.run(Duration::from_secs(1));
     let before = primaries(&world, three);

@@ -11,7 +11,8 @@ use crate::world::remove;
 #[test]
 fn a_new_node_gets_its_replicas_beside_a_halted_one() {
     let mut world = Cluster::settled(3, 3);
-    let (lost, halted) = (world.id("node-2"), world.id("node-3"));
+    let lost = world.id("node-2");
+    let halted = world.id("node-3");
     let all = world.state.partitions_by_id().map(|(id, _)| id).collect();
     world.report(halted, |report| report.halted = all);
     let node = world.state.node(halted).unwrap().clone();

@@ -44,7 +44,8 @@ fn open(world: &World) -> Option<(u64, StageId)> {
 }
 
 fn answer(world: &mut World, node: u64, stage: StageId) -> Applied {
-    let (node, stages) = (RaftId(node), vec![(ZERO, stage)]);
+    let node = RaftId(node);
+    let stages = vec![(ZERO, stage)];
     world.ok(Command::Released {
         node,
         stages,
@@ -176,7 +177,8 @@ fn a_move_waits_for_a_primary_that_has_failed_during_its_final_copy() {
             handover_deadline_ms: Some(10_000),
             ..ConfigChange::default()
         });
-        let (node, mut report) = (RaftId(1), ApplicationReport::default());
+        let node = RaftId(1);
+        let mut report = ApplicationReport::default();
         report.moves_data = moves_data;
         let incarnation = world.state.node(node).unwrap().incarnation;
         world.ok(Command::ReportApplication {

@@ -87,7 +87,8 @@ fn only_the_group_of_a_key_is_hashed() {
     assert!(entries.len() >= 8);
     for entry in entries {
         let text = |field: &str| entry[field].as_str().unwrap().as_bytes().to_vec();
-        let (key, hashed) = (text("key"), text("hashed"));
+        let key = text("key");
+        let hashed = text("hashed");
         for algorithm in HashAlgorithm::ALL {
             let config = HashConfig::new(algorithm);
             let plain = Partitioner::new(config, 64).unwrap();

@@ -71,7 +71,8 @@ fn declare(
 #[test]
 fn a_handover_moves_primaries_but_no_data_until_it_is_withdrawn() {
     let mut world = Cluster::settled(4, 3);
-    let (two, before) = (world.id("node-2"), members(&world));
+    let two = world.id("node-2");
+    let before = members(&world);
     let copies = world.copies;
     assert_eq!(primaries(&world, two).len(), 9);
     let last = world.state.last_event();
@@ -167,8 +168,10 @@ fn an_intent_without_a_successor_is_refused_unless_forced() {
 #[test]
 fn an_announced_restart_causes_no_repair_and_the_primaries_return() {
     let mut world = Cluster::settled(5, 3);
-    let (two, before) = (world.id("node-2"), members(&world));
-    let (roles, copies) = (primaries(&world, two), world.copies);
+    let two = world.id("node-2");
+    let before = members(&world);
+    let roles = primaries(&world, two);
+    let copies = world.copies;
     assert!(!roles.is_empty());
     declare(&mut world, "node-2", Some(RESTART), false).unwrap();
     assert_eq!(primaries(&world, two), []);
@@ -212,7 +215,8 @@ fn copies_are_replaced_when_a_node_does_not_return_in_time() {
 #[test]
 fn a_node_that_did_not_restart_gets_its_primaries_back_after_the_expiry() {
     let mut world = Cluster::settled(4, 3);
-    let (two, copies) = (world.id("node-2"), world.copies);
+    let two = world.id("node-2");
+    let copies = world.copies;
     let roles = primaries(&world, two).len();
     declare(&mut world, "node-2", Some(RESTART), false).unwrap();
     world.run(TTL - Duration::from_secs(1));
@@ -227,7 +231,8 @@ fn a_node_that_did_not_restart_gets_its_primaries_back_after_the_expiry() {
 #[test]
 fn another_node_that_fails_during_an_announced_restart_is_repaired() {
     let mut world = Cluster::settled(6, 3);
-    let (two, three) = (world.id("node-2"), world.id("node-3"));
+    let two = world.id("node-2");
+    let three = world.id("node-3");
     declare(&mut world, "node-2", Some(RESTART), false).unwrap();
     for node in [two, three] {
         world.processes.get_mut(&node).unwrap().up = false;

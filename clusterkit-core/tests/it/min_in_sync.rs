@@ -92,7 +92,8 @@ fn give_up(world: &World) -> Command {
 }
 
 fn set_awaits_replicas(world: &mut World, node: u64, setting: Option<bool>) {
-    let (node, mut report) = (RaftId(node), ApplicationReport::default());
+    let node = RaftId(node);
+    let mut report = ApplicationReport::default();
     report.awaits_replicas = setting;
     let incarnation = world.state.node(node).unwrap().incarnation;
     world.ok(Command::ReportApplication {
@@ -121,7 +122,8 @@ fn a_replica_is_awaited_without_a_limit_unless_it_is_ephemeral_or_a_node_prefers
     let mut world = enforcing();
     let limit = |world: &World, missing: &[u64]| world.state.replica_wait_limit(&ids(missing));
     assert_eq!(limit(&world, &[2]), None);
-    let (node, mut report) = (RaftId(2), ApplicationReport::default());
+    let node = RaftId(2);
+    let mut report = ApplicationReport::default();
     report.is_ephemeral = true;
     let incarnation = world.state.node(node).unwrap().incarnation;
     world.ok(Command::ReportApplication {

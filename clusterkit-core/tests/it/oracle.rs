@@ -131,7 +131,8 @@ impl Oracle {
                 let live = |p: &Partition, s: &ClusterState| {
                     p.in_sync().filter(|&node| s.is_live(node)).count()
                 };
-                let (had, has) = (live(old, before), live(partition, after));
+                let had = live(old, before);
+                let has = live(partition, after);
                 let is_bypassed = after.slow_node().is_some_and(|slow| {
                     !old.is_behind(slow.node)
                         && partition.is_behind(slow.node)
@@ -280,7 +281,8 @@ impl Oracle {
         );
         for judged in verdicts {
             let id = judged.partition;
-            let (held, truth) = (self.disk(node, id), self.acknowledged(id));
+            let held = self.disk(node, id);
+            let truth = self.acknowledged(id);
             match judged.verdict {
                 CopyState::Current => assert_eq!(truth & !held, 0, "{node} lacks writes of {id}"),
                 CopyState::Behind(since) => {

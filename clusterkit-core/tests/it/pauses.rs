@@ -79,7 +79,9 @@ fn record(state: &ClusterState) -> PlanRecord {
 fn while_balance_is_paused_a_join_moves_nothing_and_data_moves_after_the_pause() {
     let mut world = settled(4);
     world.apply(&switch(Work::Balance, true)).unwrap();
-    let (before, copies, plans) = (rows(&world.state), world.copies, world.plans);
+    let before = rows(&world.state);
+    let copies = world.copies;
+    let plans = world.plans;
     let five = world.join("node-5");
     world.run(Duration::from_secs(20));
     assert_eq!(world.state.node(five).unwrap().status, NodeStatus::Active);
@@ -163,7 +165,8 @@ fn while_repair_is_paused_failovers_happen_and_no_lost_copy_is_replaced() {
 fn while_drain_is_paused_drains_are_recorded_and_nothing_moves() {
     let mut world = settled(5);
     world.apply(&switch(Work::Drain, true)).unwrap();
-    let (before, plans) = (rows(&world.state), world.plans);
+    let before = rows(&world.state);
+    let plans = world.plans;
     drain(&mut world, "node-2", false);
     let two = world.id("node-2");
     world.run(Duration::from_secs(20));
@@ -193,7 +196,8 @@ fn moves_under_way_when_their_work_is_paused_complete_and_no_more_start() {
     world.run(Duration::from_secs(1));
     let under_way = world.state.moves_in_flight();
     assert_eq!(under_way, 4);
-    let (copies, plans) = (world.copies, world.plans);
+    let copies = world.copies;
+    let plans = world.plans;
     world.apply(&switch(Work::Drain, true)).unwrap();
     world.run(Duration::from_secs(5));
     assert_eq!(

@@ -60,7 +60,8 @@ fn records(history: &PlanHistory) -> Vec<&PlanRecord> {
 fn a_node_that_returns_no_events_keeps_the_same_state() {
     let mut world = World::formed(4, 24, 2);
     rebalance(&mut world);
-    let (mut state, mut history) = (ClusterState::new(), PlanHistory::default());
+    let mut state = ClusterState::new();
+    let mut history = PlanHistory::default();
     for (at, command, outcome) in &world.log {
         let events = Vec::new();
         let expected = outcome.clone().map(|applied| Applied { events, ..applied });

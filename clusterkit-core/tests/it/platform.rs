@@ -126,10 +126,12 @@ fn a_leaving_leader_hands_the_leadership_over_while_it_is_still_a_member() {
 fn a_new_node_with_a_full_disk_does_not_block_a_leave() {
     let mut world = Cluster::settled(4, 3);
     world.slow = true;
-    let (full, leaving) = (world.join("node-5"), drain(&mut world, "node-4", true));
+    let full = world.join("node-5");
+    let leaving = drain(&mut world, "node-4", true);
     world.run(Duration::from_secs(1));
     world.lose(Some(full));
-    let (nodes, at) = (vec![full], world.wall());
+    let nodes = vec![full];
+    let at = world.wall();
     world.apply(&Command::SetNearlyFull { nodes, at }).unwrap();
     world.hurry();
     world.run(Duration::from_secs(3));
@@ -291,7 +293,8 @@ fn a_new_node_is_in_sync_when_it_has_all_its_replicas() {
 #[test]
 fn a_restarted_node_waits_for_its_replicas_but_not_for_a_dead_member() {
     let mut world = Cluster::settled(5, 3);
-    let (dead, restarted) = (world.nth(5), world.nth(4));
+    let dead = world.nth(5);
+    let restarted = world.nth(4);
     world.kill(dead);
     world.kill(restarted);
     world.run(Duration::from_secs(2));
@@ -331,7 +334,8 @@ fn a_restart_changes_only_the_primaries_of_the_restarted_node() {
 fn a_late_halt_stops_the_rollout_only_on_a_node_that_is_newer_than_the_writer() {
     for (number, is_stopped) in [(1, false), (3, true)] {
         let mut world = Cluster::settled(3, 3);
-        let (node, at) = (world.nth(number), world.wall());
+        let node = world.nth(number);
+        let at = world.wall();
         let all = world.state.partitions_by_id().map(|(id, _)| id).collect();
         world.report(node, |report| {
             (report.is_ephemeral, report.halted) = (true, all)

@@ -14,7 +14,8 @@ const SETTLES: Duration = Duration::from_secs(3);
 fn prefer(world: &mut Cluster, zones: &[&str]) {
     let mut policy = WritePolicy::default();
     policy.primary_zones = Some(zones.iter().map(ToString::to_string).collect());
-    let (change, at) = (ConfigChange::default(), world.wall());
+    let change = ConfigChange::default();
+    let at = world.wall();
     world
         .apply(&Command::UpdatePolicy {
             policy,
@@ -30,11 +31,9 @@ fn prefer(world: &mut Cluster, zones: &[&str]) {
 fn in_zones(letters: &str, factor: u32) -> Cluster {
     let mut world = Cluster::settled(letters.len().try_into().unwrap(), factor);
     for (number, letter) in (1..).zip(letters.chars()) {
-        let (node, zone, at) = (
-            world.nth(number),
-            Some(letter.to_string().into()),
-            world.wall(),
-        );
+        let node = world.nth(number);
+        let zone = Some(letter.to_string().into());
+        let at = world.wall();
         world
             .apply(&Command::UpdateNode {
                 node,

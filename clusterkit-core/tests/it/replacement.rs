@@ -71,7 +71,9 @@ fn a_returning_node_whose_partitions_have_no_primary_replaces_nobody() {
     let partitions = world.state.partitions().iter();
     let rows = partitions.map(|partition| Vec::from_iter(partition.members()));
     let rows = Vec::from_iter(rows.filter(|row| !row.contains(&world.nth(1))));
-    let (stale, last_holder, other) = (rows[0][0], rows[0][1], rows[1][0]);
+    let stale = rows[0][0];
+    let last_holder = rows[0][1];
+    let other = rows[1][0];
     for node in [stale, last_holder, other] {
         world.kill(node);
         world.run(Duration::from_secs(3));

@@ -47,7 +47,8 @@ fn a_node_that_joins_during_a_move_stops_only_the_copies_it_takes_over() {
     let before = cluster.copies;
     let six = cluster.join("node-6");
     cluster.run(Duration::from_secs(1));
-    let (plan, now) = (cluster.state.plan().unwrap(), copying(&cluster));
+    let plan = cluster.state.plan().unwrap();
+    let now = copying(&cluster);
     assert_eq!(plan.trigger_node, Some(six));
     for &(id, node) in &first {
         let partition = cluster.state.partition(id).unwrap();
@@ -82,7 +83,8 @@ fn small_rounds_copy_no_more_than_one_large_one() {
         cluster.run(Duration::from_secs(30));
         cluster.check_settled();
         cluster.slow = true;
-        let (before, plans) = (cluster.copies, cluster.plans);
+        let before = cluster.copies;
+        let plans = cluster.plans;
         cluster.join("node-5");
         cluster.run(Duration::from_secs(1));
         let mut rounds = 0;
@@ -312,7 +314,8 @@ proptest! {
         let known: Vec<RaftId> = cluster.state.nodes().map(|node| node.raft_id).collect();
         for node in known {
             let at = cluster.wall();
-            let (weight, zone) = (Some(1), None);
+            let weight = Some(1);
+            let zone = None;
             cluster.apply(&Command::UpdateNode { node, weight, zone, at, by: None }).unwrap();
             if !cluster.processes[&node].up {
                 cluster.restart(node);

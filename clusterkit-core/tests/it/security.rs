@@ -261,7 +261,8 @@ fn the_log_decides_who_has_a_key_and_not_the_certificate() {
 #[test]
 fn before_a_cluster_exists_its_nodes_have_their_token_in_common() {
     let empty = ClusterState::new();
-    let (own, other) = (TokenId::from_bytes([1; 32]), TokenId::from_bytes([2; 32]));
+    let own = TokenId::from_bytes([1; 32]);
+    let other = TokenId::from_bytes([2; 32]);
     let trust = Trust {
         operator: None,
         state: &empty,
@@ -460,7 +461,8 @@ fn a_node_that_joined_on_another_disk_may_do_so_again_until_an_operator_removes_
 
 #[test]
 fn a_node_that_was_off_recognises_the_members_that_it_knew_whatever_the_authority_is_now() {
-    let (member, key) = (RaftId(7), KeyId::from_bytes([7; 32]));
+    let member = RaftId(7);
+    let key = KeyId::from_bytes([7; 32]);
     let trust = Trust {
         operator: None,
         state: &ClusterState::new(),
@@ -475,7 +477,8 @@ fn a_node_that_was_off_recognises_the_members_that_it_knew_whatever_the_authorit
             member,
             since: LogIndex(7),
         };
-        let (claim, issuer) = (Some(claim), None);
+        let claim = Some(claim);
+        let issuer = None;
         trust.authenticate(&KeyProof { key, claim, issuer }, NOW)
     };
     assert_eq!(authenticate(key), Ok(Principal::Newer(member)));

@@ -44,10 +44,8 @@ fn bypassing() -> (World, [u64; 3]) {
 
 fn report_lagging(world: &mut World, node: u64) {
     let partition = &world.state.partitions()[0];
-    let (reporter, copies) = (
-        partition.primary.unwrap(),
-        vec![(P, partition.epoch, RaftId(node))],
-    );
+    let reporter = partition.primary.unwrap();
+    let copies = vec![(P, partition.epoch, RaftId(node))];
     let incarnation = world.state.node(reporter).unwrap().incarnation;
     world.ok(Command::Lagging {
         reporter,
@@ -59,7 +57,8 @@ fn report_lagging(world: &mut World, node: u64) {
 }
 
 fn report(world: &mut World, node: u64, change: impl FnOnce(&mut ApplicationReport)) {
-    let (node, mut report) = (RaftId(node), ApplicationReport::default());
+    let node = RaftId(node);
+    let mut report = ApplicationReport::default();
     change(&mut report);
     let incarnation = world.state.node(node).unwrap().incarnation;
     world.ok(Command::ReportApplication {
@@ -71,10 +70,8 @@ fn report(world: &mut World, node: u64, change: impl FnOnce(&mut ApplicationRepo
 }
 
 fn set_unhealthy(world: &mut World, node: u64) {
-    let (node, report) = (
-        RaftId(node),
-        HealthReport::new(Health::Unhealthy, "a test").unwrap(),
-    );
+    let node = RaftId(node);
+    let report = HealthReport::new(Health::Unhealthy, "a test").unwrap();
     let incarnation = world.state.node(node).unwrap().incarnation;
     world.ok(Command::SetHealth {
         node,
@@ -128,7 +125,8 @@ fn the_slow_replica_returns_when_the_partition_cannot_spare_it() {
             }))
         },
         |world, _| {
-            let (mut policy, change) = (WritePolicy::default(), ConfigChange::default());
+            let mut policy = WritePolicy::default();
+            let change = ConfigChange::default();
             policy.bypass_slow_nodes = Some(false);
             world.ok(Command::UpdatePolicy {
                 policy,
@@ -229,7 +227,8 @@ fn rounds_until_verdict(
 
 #[test]
 fn the_quiet_time_doubles_with_each_relapse() {
-    let (mut world, mut outliers) = (enforcing(), OutlierDetector::default());
+    let mut world = enforcing();
+    let mut outliers = OutlierDetector::default();
     assert_eq!(outliers.next_group(&world.state, Instant::ZERO), None);
     for quiet in [5, 10, 20] {
         assert_eq!(
@@ -248,7 +247,8 @@ fn the_quiet_time_doubles_with_each_relapse() {
 
 #[test]
 fn a_node_stays_slow_while_its_witness_is_down() {
-    let (mut world, mut outliers) = (World::placed(3, 1, &[1, 2, 3]), OutlierDetector::default());
+    let mut world = World::placed(3, 1, &[1, 2, 3]);
+    let mut outliers = OutlierDetector::default();
     mark(&mut world, 3);
     world.down(&[2]);
     world.sync(3);

@@ -112,7 +112,8 @@ fn walk(world: &World, length: usize, path: &mut Vec<Move>) -> u64 {
 }
 
 fn changed(before: &World, after: &World) -> bool {
-    let (before, after) = (&before.state, &after.state);
+    let before = &before.state;
+    let after = &after.state;
     (before.epoch(), before.last_event()) != (after.epoch(), after.last_event())
         || before.partitions() != after.partitions()
         || before.plan() != after.plan()

@@ -86,7 +86,8 @@ proptest! {
         (first, cancel_once) in any::<(u8, bool)>(),
     ) {
         let mut world = World::formed(nodes, PARTITIONS, 3);
-        let (now, then) = (rows(nodes, before, &now), rows(nodes, after, &then));
+        let now = rows(nodes, before, &now);
+        let then = rows(nodes, after, &then);
         world.plan(&targets(&now));
         assert_reached(&world, &now);
         world.write();
@@ -112,7 +113,8 @@ proptest! {
         (returns, before_switch) in any::<(bool, bool)>(),
     ) {
         let mut world = World::formed(NODES, PARTITIONS, 3);
-        let (now, mut then) = (rows(NODES, 3, &now), rows(NODES, 3, &then));
+        let now = rows(NODES, 3, &now);
+        let mut then = rows(NODES, 3, &then);
         world.plan(&targets(&now));
         world.write();
         world.start(&targets(&then));

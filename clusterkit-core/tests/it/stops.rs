@@ -77,10 +77,12 @@ fn held(world: &Cluster, node: RaftId) -> (Vec<Vec<RaftId>>, usize) {
 #[test]
 fn rule_16_a_stopping_node_is_replaced_at_once_and_gets_its_primaries_back() {
     let mut world = Cluster::settled(4, 3);
-    let (one, two) = (world.id("node-1"), world.id("node-2"));
+    let one = world.id("node-1");
+    let two = world.id("node-2");
     let (members, share) = held(&world, two);
     let before = world.state.last_event();
-    let (plans, begun) = (world.plans, world.now);
+    let plans = world.plans;
+    let begun = world.now;
     assert_eq!(stop(&mut world, two), [Step::Announce, Step::SayGoodbye]);
     assert_eq!(world.now, begun, "no step waits for a timeout");
     assert_eq!(world.state.node(two).unwrap().status, NodeStatus::Down);

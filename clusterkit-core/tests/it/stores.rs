@@ -170,7 +170,8 @@ fn report(world: &World, by: u64, node: u64, epoch: Option<Epoch>) -> Command {
 #[test]
 fn a_primary_that_reports_a_damaged_copy_is_demoted_and_copies_again() {
     let mut world = placed(3, 2, &[1, 2, 3]);
-    let (primary, other) = (world.row(0)[0], world.row(1)[0]);
+    let primary = world.row(0)[0];
+    let other = world.row(1)[0];
     let command = report(&world, primary, primary, None);
     let applied = world.ok(command);
     assert_eq!(lost(&applied), []);
@@ -243,7 +244,8 @@ fn rule_19_a_copy_that_its_primary_does_not_reach_is_behind_but_not_below_the_mi
 #[test]
 fn an_admission_counts_only_in_the_epoch_of_its_primary() {
     let mut world = placed(2, 1, &[1, 2]);
-    let (primary, other) = (world.row(0)[0], world.row(0)[1]);
+    let primary = world.row(0)[0];
+    let other = world.row(0)[1];
     world.down(&[other]);
     world.write();
     world.up(&[other]);

@@ -32,7 +32,8 @@ fn a_topology_that_follows_a_large_table_equals_a_new_one() {
     for turn in 0..40_u32 {
         let rows: [&[u64]; 3] = [&[1, 2, 3], &[4], &[2, 4]];
         let row = rows[turn as usize % rows.len()];
-        let (first, step) = (turn * 13 % 7, 1 + turn % 5);
+        let first = turn * 13 % 7;
+        let step = 1 + turn % 5;
         let partitions = (first..600).step_by(step as usize);
         let plan: Vec<(u32, &[u64])> = partitions.map(|partition| (partition, row)).collect();
         let before = world.state.clone();

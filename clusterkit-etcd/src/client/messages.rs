@@ -192,7 +192,8 @@ impl RequestOp {
     }
 
     pub(crate) fn put(key: &str, value: impl Into<Bytes>) -> Self {
-        let (key, value) = (bytes(key), value.into());
+        let key = bytes(key);
+        let value = value.into();
         let request = Some(Request::Put(PutRequest { key, value }));
         Self { request }
     }

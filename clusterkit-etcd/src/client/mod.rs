@@ -137,7 +137,8 @@ impl EtcdClient {
 
     /// Makes the endpoint after `failed` the current one, unless another caller has left `failed` already.
     pub(crate) fn fail_over(&self, failed: usize) {
-        let (next, order) = ((failed + 1) % self.endpoints.len(), Ordering::Relaxed);
+        let next = (failed + 1) % self.endpoints.len();
+        let order = Ordering::Relaxed;
         let _ = self.current.compare_exchange(failed, next, order, order);
     }
 
@@ -201,7 +202,8 @@ impl EtcdClient {
         within: Duration,
         send: impl Fn(Call) -> F,
     ) -> Result<T, EtcdError> {
-        let (endpoint, deadline) = (&self.endpoints[at], clock::now() + within);
+        let endpoint = &self.endpoints[at];
+        let deadline = clock::now() + within;
         let late = |kind| {
             let cause = format!("no response within {within:?}");
             EtcdError::new(kind, &endpoint.url, &cause)

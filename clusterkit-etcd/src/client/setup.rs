@@ -95,7 +95,8 @@ impl<T: Send + Sync + 'static> Setup<T> {
         failures: u32,
         making: impl Future<Output = Result<T, EtcdError>> + Send + 'static,
     ) -> Attempt<T> {
-        let (begun, backoff_max) = (clock::now(), self.backoff_max);
+        let begun = clock::now();
+        let backoff_max = self.backoff_max;
         let mut task = Task::spawn(async move {
             making.await.map(Arc::new).map_err(|error| {
                 let (now, least) = match error.kind {
@@ -126,7 +127,8 @@ impl<T: Send + Sync + 'static> Setup<T> {
     /// Discards `value`, which does not work, unless too many have been discarded lately. Returns whether
     /// [`get`](Self::get) has another one now.
     pub(super) fn discard(&self, value: &Arc<T>) -> bool {
-        let (mut state, now) = (self.lock(), clock::now());
+        let mut state = self.lock();
+        let now = clock::now();
         let current = state.attempt.as_ref().and_then(Shared::peek);
         if !matches!(current, Some(Ok(current)) if Arc::ptr_eq(current, value)) {
             return true;
@@ -167,13 +169,15 @@ mod tests {
     /// Requests the value every 100 ms for a virtual minute, and discards it. Making it takes `takes`. Returns the
     /// number of attempts, and of values.
     async fn demand(takes: Duration, failure: Option<ErrorKind>) -> (u32, u32) {
-        let (setup, attempts) = (Setup::new(SECOND * 8), Cell::new(0));
+        let setup = Setup::new(SECOND * 8);
+        let attempts = Cell::new(0);
         let make = || {
             attempts.set(attempts.get() + 1);
             let result = failure.map(|kind| EtcdError::new(kind, "url", "failed"));
             sleep_until(clock::now() + takes).map(|()| result.map_or(Ok(()), Err))
         };
-        let (end, mut values) = (clock::now() + SECOND * 60, 0);
+        let end = clock::now() + SECOND * 60;
+        let mut values = 0;
         while clock::now() < end {
             if let Ok(Ok(value)) = timeout(SECOND / 20, setup.get("url", |()| false, make)).await {
                 values += u32::from(setup.discard(&value));

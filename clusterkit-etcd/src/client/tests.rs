@@ -50,7 +50,8 @@ async fn errors_are_classified_and_name_the_endpoint() {
     let from_now = WatchCreateRequest::key("/a/1");
     let mut watch = client.watch(0, None, &from_now, LIMIT).await.unwrap();
     server.pause(0).unwrap();
-    let (empty, brief) = (TxnRequest::default(), Duration::from_millis(50));
+    let empty = TxnRequest::default();
+    let brief = Duration::from_millis(50);
     // The connection is given up after a timeout, and a frozen member accepts no other.
     for kind in [ErrorKind::Unavailable, ErrorKind::Unreachable] {
         assert_eq!(

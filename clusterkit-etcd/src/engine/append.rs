@@ -104,7 +104,8 @@ pub(super) async fn append_as_leader(
         .leadership()
         .filter(|leader| leader.value.term == term);
     let mut fence = Fence::new(shared, record.ok_or(ProposeError::NotLeading { term })?);
-    let (key, next) = (&shared.keys.round, Target::Value(layout::round(round + 1)));
+    let key = &shared.keys.round;
+    let next = Target::Value(layout::round(round + 1));
     fence
         .compare
         .push(Compare::new(key, CompareResult::Less, next));
@@ -143,7 +144,8 @@ async fn commit(
     command: &Bytes,
     fence: &Fence,
 ) -> Result<(), ProposeError> {
-    let (keys, deadline) = (&shared.keys, clock::now() + RETRY_TIMEOUT);
+    let keys = &shared.keys;
+    let deadline = clock::now() + RETRY_TIMEOUT;
     while clock::now() < deadline {
         let known = shared.running().await?;
         if let Some(reason) = known.exclusion() {
@@ -165,7 +167,8 @@ async fn commit(
             }
         };
         if let Some(value) = value {
-            let (entry, last) = (keys.entry(&name), known.log.position.last.as_ref());
+            let entry = keys.entry(&name);
+            let last = known.log.position.last.as_ref();
             let last = last.map_or_else(
                 || keys.barrier.clone(),
                 |last_entry| keys.entry(&last_entry.name),

@@ -53,7 +53,8 @@ pub(super) async fn write(
             return Ok(None);
         }
     }
-    let (length, checksum) = (bytes.len(), xxh3_64(bytes));
+    let length = bytes.len();
+    let checksum = xxh3_64(bytes);
     Ok(Some(Blob {
         name,
         length,

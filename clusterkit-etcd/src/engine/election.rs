@@ -149,7 +149,8 @@ impl Election {
     /// Records that etcd has stored the suspicion.
     pub(super) fn suspected(&mut self, revision: i64, now: Instant) {
         if let Phase::Suspecting { since } = self.phase {
-            let (at, took) = (now, now.saturating_since(since));
+            let at = now;
+            let took = now.saturating_since(since);
             self.phase = Phase::Suspected { revision, at, took };
             self.back_off();
         }

@@ -92,7 +92,8 @@ impl Follower {
 
     /// Checks that the data directory can be used with this log.
     fn check_cluster(&self) -> Result<(), ReadError> {
-        let (context, prefix) = (&self.shared.context, &self.shared.keys.prefix);
+        let context = &self.shared.context;
+        let prefix = &self.shared.keys.prefix;
         let Some(own) = context.cluster else {
             return Ok(());
         };
@@ -240,7 +241,8 @@ impl Follower {
         head: Option<&KeyValue>,
         last: Option<&KeyValue>,
     ) -> Option<Divergence> {
-        let (state, position) = (self.shared.context.state.state(), &self.log.position);
+        let state = self.shared.context.state.state();
+        let position = &self.log.position;
         let cluster = state.cluster()?;
         let Some(root) = root else {
             return Some(Divergence::Reverted);
@@ -261,10 +263,8 @@ impl Follower {
 
     /// Returns the snapshot, if the kept entries do not continue the local state.
     fn needed_snapshot<'a>(&self, root: &'a Root) -> Option<&'a Snapshot> {
-        let (generation, position) = (
-            self.shared.context.state.state().generation(),
-            &self.log.position,
-        );
+        let generation = self.shared.context.state.state().generation();
+        let position = &self.log.position;
         let is_trimmed = root.generation == generation && root.segment > position.segment + 1;
         let is_needed = position.index == 0 || root.generation > generation || is_trimmed;
         root.snapshot.as_ref().filter(|_| is_needed)
@@ -277,7 +277,8 @@ impl Follower {
         head: Option<&KeyValue>,
     ) -> Result<(), ReadError> {
         let shared = Arc::clone(&self.shared);
-        let (keys, index) = (&shared.keys, root.value.index(head));
+        let keys = &shared.keys;
+        let index = root.value.index(head);
         if let Some(snapshot) = self.needed_snapshot(&root.value) {
             let current = [holds(&keys.root, Some(root))];
             let bytes = blob::read(&shared, self.log.etcd, &snapshot.blob, &current).await?;
@@ -290,7 +291,8 @@ impl Follower {
         }
         let Some(head) = head else { return Ok(()) };
         while self.log.position.revision() < head.mod_revision {
-            let (position, current) = (&self.log.position, self.includes(Some(root), head));
+            let position = &self.log.position;
+            let current = self.includes(Some(root), head);
             let range = RangeRequest {
                 key: keys.entry(&layout::name(position.segment, "")).into(),
                 ..RangeRequest::prefix(&keys.entries)
@@ -436,7 +438,8 @@ async fn monitor(shared: &Shared) -> Result<!, ReadError> {
 
 /// Returns the index of the head, if nothing but entries has changed.
 async fn poll(shared: &Shared) -> Result<u64, ReadError> {
-    let (keys, known) = (&shared.keys, shared.known());
+    let keys = &shared.keys;
+    let known = shared.known();
     let leader = holds(&keys.leader, known.log.leader.as_ref());
     let txn = TxnRequest {
         compare: [shared.guard(&known), vec![leader]].concat(),
@@ -444,7 +447,8 @@ async fn poll(shared: &Shared) -> Result<u64, ReadError> {
         failure: Vec::new(),
     };
     let response = shared.link.send(&txn).await.result?;
-    let (root, head) = (known.log.root.as_ref(), response.kvs(0).first());
+    let root = known.log.root.as_ref();
+    let head = response.kvs(0).first();
     match response.succeeded {
         true => Ok(root.map_or(0, |root| root.value.index(head))),
         false => Err(ReadError::Outdated),
@@ -466,7 +470,8 @@ async fn check_space(shared: &Shared) {
 
 /// Records in etcd which etcd cluster the log is in, unless another node has. After a failure, the next read leads here.
 async fn record_home(shared: &Shared) {
-    let (key, known) = (&shared.keys.home, shared.known());
+    let key = &shared.keys.home;
+    let known = shared.known();
     if let Some(home) = shared.link.home().filter(|_| !known.is_halted()) {
         let txn = TxnRequest {
             compare: [shared.guard(&known), vec![layout::written_at(key, 0)]].concat(),

@@ -254,7 +254,8 @@ mod tests {
 
     #[test]
     fn the_keys_and_values_of_format_1_do_not_change() {
-        let (keys, name) = (Keys::new("/c/"), name(26, "ab-1"));
+        let keys = Keys::new("/c/");
+        let name = name(26, "ab-1");
         assert_eq!(keys.entry(&name), "/c/log/entry/000000000000001a/ab-1");
         assert_eq!(keys.chunk(&name, 11), "/c/blob/000000000000001a/ab-1/000b");
         assert_stable::<Root>(

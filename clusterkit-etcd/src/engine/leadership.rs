@@ -96,13 +96,16 @@ impl Leadership {
 
     /// Confirms the leadership of `record` once per heartbeat.
     async fn lead(&self, record: &Stored<Leader>) {
-        let (shared, context) = (&*self.shared, &self.shared.context);
-        let (mut complaints, mut timeout) = (Complaints::new(self.timeout), shared.link.timeout);
+        let shared = &*self.shared;
+        let context = &self.shared.context;
+        let mut complaints = Complaints::new(self.timeout);
+        let mut timeout = shared.link.timeout;
         loop {
             let begun = clock::now();
             if let Ok(Some(suspicions)) = confirm(shared, record, timeout).await {
                 *lock(&self.confirmed) = Some((record.value.term, begun));
-                let (known, now) = (shared.known(), self.now());
+                let known = shared.known();
+                let now = self.now();
                 let is_announced = |member: Option<RaftId>, process| {
                     let node = member.and_then(|member| known.state.node(member));
                     node.is_some_and(|node| node.incarnation == process)
@@ -141,12 +144,14 @@ impl Leadership {
 
     /// Runs the election timer against the leader of `record`.
     async fn stand_by(&self, record: &Stored<Leader>) {
-        let (shared, context) = (&*self.shared, &self.shared.context);
+        let shared = &*self.shared;
+        let context = &self.shared.context;
         lock(&self.election).restart(self.now());
         while let known = shared.known()
             && let Some(me) = known.me
         {
-            let (key, now) = (format!("{}{me}", shared.keys.suspicions), self.now());
+            let key = format!("{}{me}", shared.keys.suspicions);
+            let now = self.now();
             let step = lock(&self.election).poll(known.incumbent(), known.is_standby(), now);
             match step {
                 Step::Wait(until) => {
@@ -184,7 +189,8 @@ pub(super) async fn transfer(shared: &Shared, preferred: &[RaftId]) -> Result<()
     let successor = others.min_by_key(|node| {
         let id = node.raft_id;
         let rank = preferred.iter().position(|candidate| *candidate == id);
-        let (is_fit, is_standby) = (known.state.may_be_primary(id), known.standbys.contains(&id));
+        let is_fit = known.state.may_be_primary(id);
+        let is_standby = known.standbys.contains(&id);
         (rank.unwrap_or(usize::MAX), !is_fit, !is_standby)
     });
     let (Some(record), Some(node)) = (known.leadership(), successor) else {
@@ -221,7 +227,8 @@ pub(super) async fn begin_term(
     (node, incarnation): (RaftId, Incarnation),
     suspicion: Option<(&str, i64)>,
 ) -> Result<(), ProposeError> {
-    let (term, at) = (record.value.term + 1, shared.context.wall_clock.wall());
+    let term = record.value.term + 1;
+    let at = shared.context.wall_clock.wall();
     let mut fence = Fence::new(shared, record);
     fence
         .compare

@@ -126,10 +126,13 @@ impl Link {
     /// Ends early with `OtherCluster` if an endpoint belongs to another etcd cluster, and all others fail too.
     async fn retry(&self, etcd: Option<EtcdId>, txn: &TxnRequest, first: Duration) -> Sent {
         let deadline = clock::now() + RETRY_TIMEOUT.max(first * 4);
-        let (mut timeout, mut is_uncertain, mut failures) = (self.extended(first), false, 0);
+        let mut timeout = self.extended(first);
+        let mut is_uncertain = false;
+        let mut failures = 0;
         let mut other_cluster = None;
         let result = loop {
-            let (begun, at) = (clock::now(), self.client.current());
+            let begun = clock::now();
+            let at = self.client.current();
             let error = match self.record(at, self.client.txn(at, etcd, txn, timeout).await) {
                 Ok(response) => {
                     if clock::now() > begun + first / 2 {
@@ -168,7 +171,8 @@ impl Link {
     }
 
     pub(super) async fn watch(&self, request: &WatchCreateRequest) -> Result<Watch, EtcdError> {
-        let (at, within) = (self.client.current(), self.timeout * 4);
+        let at = self.client.current();
+        let within = self.timeout * 4;
         self.record(
             at,
             self.client.watch(at, self.home(), request, within).await,

@@ -23,11 +23,13 @@ const BYTES_PER_SECOND: f64 = 65_536.0;
 pub(super) async fn run(shared: &Shared) {
     let keys = PublicKeys::new(&shared.keys.prefix);
     let version = |known: &Known| Some((known.term(), known.state.epoch()));
-    let (mut published, mut revision) = (None, 0);
+    let mut published = None;
+    let mut revision = 0;
     loop {
         let is_due = |known: &Known| known.leadership().is_some() && version(known) != published;
         let known = shared.until(is_due).await;
-        let (state, public) = (Arc::clone(&known.state), keys.clone());
+        let state = Arc::clone(&known.state);
+        let public = keys.clone();
         let encode = move || public.publish(&state.topology(RaftId(0)));
         let (operations, bytes) = match shared.context.execution.run(encode).await {
             Ok(encoded) => encoded,

@@ -78,13 +78,15 @@ pub(super) async fn load_checkpoint(shared: &Shared) -> Result<Position, EngineE
 
 /// Saves a checkpoint whenever the state of this member has changed, and once more when the log stops.
 pub(super) async fn save_checkpoints(shared: &Shared) {
-    let (mut saved, mut has_failed) = (0, false);
+    let mut saved = 0;
+    let mut has_failed = false;
     loop {
         // A state without this member would make its directory useless for a recovery.
         let is_member = |known: &Known| known.me.is_some_and(|me| known.state.node(me).is_some());
         let is_due = |known: &Known| is_member(known) && known.log.position.index > saved;
         shared.stop.run_until_cancelled(shared.until(is_due)).await;
-        let (is_last, known) = (shared.stop.is_cancelled(), shared.known());
+        let is_last = shared.stop.is_cancelled();
+        let known = shared.known();
         let mut pause = CHECKPOINT_PAUSE;
         if is_due(&known) {
             match save_checkpoint(shared, &known).await {
@@ -119,7 +121,9 @@ async fn save_checkpoint(shared: &Shared, known: &Known) -> Result<usize, String
     });
     let save = move || {
         let value = codec::encode(CHECKPOINT_KEY, &checkpoint).map_err(|error| describe(&error))?;
-        let (key, bytes, value) = (CHECKPOINT_KEY, value.len(), value.into());
+        let key = CHECKPOINT_KEY;
+        let bytes = value.len();
+        let value = value.into();
         let written = storage.write(&Vec::from_iter(
             home.into_iter().chain([WriteOp::SetMeta { key, value }]),
         ));
@@ -132,7 +136,8 @@ async fn save_checkpoint(shared: &Shared, known: &Known) -> Result<usize, String
 /// Returns whether `root` has changed.
 pub(super) async fn halt(shared: &Shared) -> Result<bool, EtcdError> {
     let known = shared.known();
-    let (root, index) = (known.log.root.as_ref(), known.log.position.index);
+    let root = known.log.root.as_ref();
+    let index = known.log.position.index;
     let me = known
         .state
         .nodes()
@@ -169,7 +174,8 @@ pub(super) async fn halt(shared: &Shared) -> Result<bool, EtcdError> {
 
 /// Replaces the halted log by a snapshot of this member's state in a new generation, which this process leads.
 pub(super) async fn recover(shared: &Shared, lost: &[RaftId]) -> Result<(), ProposeError> {
-    let (keys, context) = (&shared.keys, &shared.context);
+    let keys = &shared.keys;
+    let context = &shared.context;
     let refused = |reason| ProposeError::Stopped { reason };
     // This member may be about to record itself as the witness.
     let is_recorded = |known: &Known| {
@@ -182,7 +188,8 @@ pub(super) async fn recover(shared: &Shared, lost: &[RaftId]) -> Result<(), Prop
 
     let etcd = known.log.etcd;
     let mut state = ClusterState::clone(&known.state);
-    let (mut term, at) = (known.term(), context.wall_clock.wall());
+    let mut term = known.term();
+    let at = context.wall_clock.wall();
     let index = loop {
         let before = state.applied();
         let last = state.begin_generation(lost, before, at);
@@ -231,10 +238,8 @@ pub(super) async fn recover(shared: &Shared, lost: &[RaftId]) -> Result<(), Prop
         RequestOp::delete(&keys.head),
     ];
     begin.extend(etcd.map(|id| RequestOp::put(&keys.home, id.to_string())));
-    let (trim, lead) = (
-        snapshot::trim(keys, segment),
-        replace_leader(shared, &leader),
-    );
+    let trim = snapshot::trim(keys, segment);
+    let lead = replace_leader(shared, &leader);
     let txn = TxnRequest {
         compare: vec![holds(&keys.root, Some(root))],
         success: [begin, trim, lead].concat(),

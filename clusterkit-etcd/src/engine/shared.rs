@@ -53,7 +53,8 @@ struct Publishing {
 
 impl Shared {
     pub(super) fn new(client: EtcdClient, prefix: &str, context: EngineContext) -> Self {
-        let (disk, incarnation) = (context.disk, context.incarnation);
+        let disk = context.disk;
+        let incarnation = context.incarnation;
         let seed = format!("{disk} {incarnation} {}", fastrand::u64(..));
         Self {
             keys: Keys::new(prefix),
@@ -177,7 +178,8 @@ impl Shared {
     }
 
     fn publish_locked(&self, log: Replica, me: Option<RaftId>) {
-        let (local, state) = (&self.context.state, self.context.state.state());
+        let local = &self.context.state;
+        let state = self.context.state.state();
         let node = me.and_then(|me| state.node(me));
         if let Some(other) = node.filter(|node| node.disk != self.context.disk) {
             return self.fail(format!(
@@ -188,7 +190,8 @@ impl Shared {
         }
         let known = Known::new(log, state, me, self.context.incarnation);
         let leader = known.leader().filter(|_| !self.stop.is_cancelled());
-        let (term, is_leader) = (known.term(), leader.is_some() && leader == me);
+        let term = known.term();
+        let is_leader = leader.is_some() && leader == me;
         // Whoever is woken by one of the two must find the other current, and the view is read without waiting.
         self.known.send_modify(|current| {
             *current = Arc::new(known);

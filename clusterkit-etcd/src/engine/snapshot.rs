@@ -71,7 +71,8 @@ fn is_due(known: &Known) -> bool {
 }
 
 async fn write(shared: &Shared, known: &Known, id: &str, bytes: &Bytes) -> Result<(), EtcdError> {
-    let (keys, log) = (&shared.keys, &known.log);
+    let keys = &shared.keys;
+    let log = &known.log;
     let Some(root) = &log.root else { return Ok(()) };
     let segment = root.value.segment + 1;
     let name = layout::name(segment, id);

@@ -16,7 +16,8 @@ use crate::client::messages::{RequestOp, TxnRequest};
 
 /// Creates the log with `bootstrap` as its first entry, unless it exists. Returns whether this process is its founder.
 pub(super) async fn form(shared: &Shared, bootstrap: &Command) -> Result<bool, ProposeError> {
-    let (keys, context) = (&shared.keys, &shared.context);
+    let keys = &shared.keys;
+    let context = &shared.context;
     // A rejected first entry would leave a log without a cluster.
     let mut formed = ClusterState::new();
     let applied = formed.apply(LogIndex(1), bootstrap);
@@ -72,7 +73,8 @@ pub(super) async fn adopt(shared: &Shared, spec: NodeSpec) -> Result<Option<Raft
         let _ = confirm(shared, &vacancy, shared.link.timeout * 2).await;
         sleep(context.heartbeat).await;
     }
-    let (state, at) = (&shared.known().state, context.wall_clock.wall());
+    let state = &shared.known().state;
+    let at = context.wall_clock.wall();
     let live = state.nodes().filter(|node| node.status.is_live());
     let down = Command::MarkDown {
         nodes: live.map(|node| node.raft_id).collect(),

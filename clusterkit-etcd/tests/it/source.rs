@@ -99,7 +99,8 @@ async fn serve(arrival: Arrival, mut current: watch::Receiver<Topology>) -> io::
     if proof == Proof::Plain {
         return Ok(());
     }
-    let (mut stream, mut head) = (BufReader::new(stream), String::new());
+    let mut stream = BufReader::new(stream);
+    let mut head = String::new();
     while !head.ends_with("\r\n\r\n") && stream.read_line(&mut head).await? > 0 {}
     if head.starts_with("GET /v1/topology ") {
         let body = document(&current.borrow());

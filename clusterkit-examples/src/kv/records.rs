@@ -136,7 +136,8 @@ impl Serialize for Records {
             .first()
             .map(|_| serde_json::to_vec(&self.expiries));
         let expiries = expiries.transpose().map_err(ser::Error::custom)?;
-        let (empty, expiries) = (String::new(), expiries.map(Bytes::from));
+        let empty = String::new();
+        let expiries = expiries.map(Bytes::from);
         serializer.collect_map(
             expiries
                 .iter()

@@ -152,7 +152,8 @@ impl Site {
 
     /// Repeats `request` until it has a definite outcome.
     async fn send(&self, request: HttpRequest) -> HttpResponse {
-        let (client, address) = (HttpClient::default(), self.node().cluster().address());
+        let client = HttpClient::default();
+        let address = self.node().cluster().address();
         eventually(LIMIT, "a response", async || {
             let response = client.send(address, request.clone().timeout(LIMIT)).await;
             response.ok().filter(|response| response.status() < 421)
@@ -244,7 +245,8 @@ async fn a_replica_whose_wal_has_lost_its_end_waits_for_the_intact_one() {
 async fn an_empty_volume_replaces_the_last_holder_only_by_force() {
     let mut site = Site::form(3, Medium::Disk, |options| options.replication_factor(1)).await;
     assert_eq!(site.post("/kv/set?key=a").await, 200);
-    let (holder, empty) = (site.primary(), tempfile::tempdir().unwrap());
+    let holder = site.primary();
+    let empty = tempfile::tempdir().unwrap();
     site.stop(&[holder]).await;
     let options = site
         .options(holder)
@@ -550,10 +552,8 @@ async fn the_status_warns_while_a_corrupted_wal_lies_aside() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_of_three_seeds_does_not_bootstrap_a_cluster_alone() {
-    let (ports, directory) = (
-        [(); 3].map(|()| ReservedPort::any()),
-        tempfile::tempdir().unwrap(),
-    );
+    let ports = [(); 3].map(|()| ReservedPort::any());
+    let directory = tempfile::tempdir().unwrap();
     let options = Options::new("node-0", ports[0].address())
         .data_dir(directory.path())
         .join_timeout(Duration::from_secs(4));

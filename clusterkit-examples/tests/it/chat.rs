@@ -63,7 +63,8 @@ impl Socket {
 }
 
 async fn ask(port: &ReservedPort, request: HttpRequest) -> Option<Value> {
-    let (client, address) = (HttpClient::default(), port.address());
+    let client = HttpClient::default();
+    let address = port.address();
     client.json(&address, request.timeout(LIMIT)).await.ok()
 }
 

@@ -44,7 +44,8 @@ async fn a_client_of_earlier_releases_finds_the_primary_and_writes_to_every_copy
 
     let port = json!(seed.address().trim_start_matches("127.0.0.1"));
     let found = ask(&port, HttpRequest::get("/cluster")).await;
-    let (cluster, hash) = (&found["cluster"], &found["hash_config"]);
+    let cluster = &found["cluster"];
+    let hash = &found["hash_config"];
     assert_eq!(hash["algorithm"], "md5");
     for (key, md5) in KEYS {
         let number = md5 % hash["modulo"].as_u64().unwrap();

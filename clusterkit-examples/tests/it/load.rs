@@ -32,10 +32,12 @@ async fn requests_latency_bytes_and_the_hottest_key_are_measured() {
                 .hot_key_names(true)
         };
         let node = start(dir.path(), store, quick).await;
-        let (http, address) = (HttpClient::default(), node.cluster().address());
+        let http = HttpClient::default();
+        let address = node.cluster().address();
         let look = async |path| http.send(address, HttpRequest::get(path)).await.unwrap();
         assert!(set(&node, "hot", &"x".repeat(100_000)).await.is_success());
-        let (mut requests, mut found) = (1, Value::Null);
+        let mut requests = 1;
+        let mut found = Value::Null;
         let measuring = async {
             let mut ticks = interval(Duration::from_millis(10));
             while found["keys"][0]["name"] != "hot"
@@ -54,7 +56,8 @@ async fn requests_latency_bytes_and_the_hottest_key_are_measured() {
             timeout(LIMIT, measuring).await.is_ok(),
             "{store:?}: {found}"
         );
-        let (hottest, own) = (&found["partitions"][0], &found["nodes"][0]);
+        let hottest = &found["partitions"][0];
+        let own = &found["nodes"][0];
         assert_eq!(hottest["partition"], node.cluster().partition(b"hot").0);
         assert!(
             hottest["stored_bytes"].as_u64() < Some(110_000),
@@ -96,7 +99,8 @@ async fn a_backup_is_restored_into_three_times_its_partitions_with_its_timers_an
             .await
         };
         let increment = || HttpRequest::post("/kv/incr?key=n").header("idempotency-key", "once");
-        let (old, backup) = (start("old", 4).await, dir.path().join("backup"));
+        let old = start("old", 4).await;
+        let backup = dir.path().join("backup");
         load(&[&old], "key", 120).await;
         assert!(send(&old, increment()).await.is_success());
         let expiring = HttpRequest::post("/kv/set?key=brief&ttl_ms=3000").body("x");

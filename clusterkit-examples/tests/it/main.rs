@@ -390,10 +390,8 @@ async fn a_value_of_8_mib_is_forwarded_replicated_and_survives_a_restart() {
 }
 
 async fn voters(node: &KvNode) -> usize {
-    let (client, request) = (
-        HttpClient::default(),
-        HttpRequest::get("/v1/status").timeout(LIMIT),
-    );
+    let client = HttpClient::default();
+    let request = HttpRequest::get("/v1/status").timeout(LIMIT);
     let status: StatusDocument = client
         .json(node.cluster().address(), request)
         .await

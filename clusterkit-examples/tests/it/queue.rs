@@ -28,7 +28,8 @@ const LEASE: Lease = Lease {
 
 /// Leases and acknowledges what is ready, and returns the names of these jobs.
 async fn work(client: &Client) -> Vec<String> {
-    let (mut depths, mut names) = (client.read_all(&Depth), Vec::new());
+    let mut depths = client.read_all(&Depth);
+    let mut names = Vec::new();
     while let Some((partition, depth)) = depths.next().await {
         if depth.is_ok_and(|depth| depth > 0) {
             let leased = client.typed().partition(partition).write(&LEASE).await;
@@ -46,15 +47,18 @@ async fn no_job_is_lost_or_repeated_through_kills_and_a_join() {
     let mut fleet = Fleet::start(PROGRAM, |queue, _, _| {
         queue.env("CLUSTERKIT_PARTITIONS", "8").env("EXPECT", "3");
     });
-    let (settled, seeds) = (HttpRequest::get("/v1/settled"), fleet.addresses());
+    let settled = HttpRequest::get("/v1/settled");
+    let seeds = fleet.addresses();
     assert_eq!(fleet.send(0, &settled).await.0, 200);
     let client = Client::builder(&seeds).call_deadline(Duration::from_secs(30));
     let client = client.connect().await.unwrap();
-    let (enqueued, is_over) = (AtomicUsize::new(0), AtomicBool::new(false));
+    let enqueued = AtomicUsize::new(0);
+    let is_over = AtomicBool::new(false);
     let produce = async |producer: usize| {
         let mut names = Vec::new();
         while !is_over.load(Ordering::Relaxed) {
-            let (name, body) = (format!("{producer}-{}", names.len()), String::new());
+            let name = format!("{producer}-{}", names.len());
+            let body = String::new();
             names.push(name.clone());
             client.write(&Job { name, body }).await.unwrap();
             enqueued.fetch_add(1, Ordering::Relaxed);

@@ -204,7 +204,8 @@ impl Cluster {
     }
 
     fn apis(&self) -> Vec<Api<'_>> {
-        let (http, addresses) = (&self.http, self.addresses.iter());
+        let http = &self.http;
+        let addresses = self.addresses.iter();
         addresses.map(|address| Api { http, address }).collect()
     }
 }
@@ -305,7 +306,8 @@ impl Api<'_> {
 
 /// Repeats `attempt` until it succeeds. Panics with its last error at the deadline.
 async fn eventually<T, E: Debug>(mut attempt: impl AsyncFnMut() -> Result<T, E>) -> T {
-    let (mut ticks, mut last) = (tokio::time::interval(Duration::from_millis(20)), None);
+    let mut ticks = tokio::time::interval(Duration::from_millis(20));
+    let mut last = None;
     let attempts = async {
         loop {
             ticks.tick().await;
@@ -510,7 +512,8 @@ async fn check_contents(apis: &[Api<'_>], manifest: &Manifest) {
 async fn overwrite(apis: &[Api<'_>], manifest: &mut Manifest) {
     let write = HttpRequest::new(Method::Put, "/v1/data/written-later").body("yes");
     let written: Value = apis[0].send(write).await.json("").unwrap();
-    let (value, revision) = ("yes".to_owned(), written["index"].as_u64());
+    let value = "yes".to_owned();
+    let revision = written["index"].as_u64();
     assert!(revision > manifest.last_log_index);
     let datum = Datum { value, revision };
     manifest.data.insert("written-later".to_owned(), datum);

@@ -128,7 +128,8 @@ async fn a_guard_renews_its_lock_and_tells_when_it_may_be_lost() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(1, None, dir.path(), Medium::Disk).await;
     let client = Client::connect([node.cluster().address()]).await.unwrap();
-    let (http, ttl) = (HttpClient::default(), Duration::from_secs(3));
+    let http = HttpClient::default();
+    let ttl = Duration::from_secs(3);
     let lock = || client.lock("a b/ä").ttl(ttl).wait(LIMIT);
 
     let abandoned = "/locks/acquire?name=a%20b/%C3%A4&holder=gone&ttl_ms=200";

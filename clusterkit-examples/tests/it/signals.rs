@@ -12,7 +12,8 @@ use crate::child_process::ChildProcess;
 #[tokio::test]
 async fn sigterm_right_after_ready_is_a_graceful_shutdown() {
     for program in [env!("CARGO_BIN_EXE_kv"), env!("CARGO_BIN_EXE_hooks")] {
-        let (dir, port) = (tempfile::tempdir().unwrap(), ReservedPort::any());
+        let dir = tempfile::tempdir().unwrap();
+        let port = ReservedPort::any();
         for _ in 0..5 {
             let mut command = Command::new(program);
             command
@@ -30,7 +31,8 @@ async fn sigterm_right_after_ready_is_a_graceful_shutdown() {
             let script = format!("read line; kill {}", node.id());
             let mut shell = Command::new("sh");
             let mut shell = ChildProcess::spawn(shell.args(["-c", &script]).stdin(Stdio::piped()));
-            let (client, address) = (HttpClient::default(), port.address());
+            let client = HttpClient::default();
+            let address = port.address();
             let ready = async {
                 let probe = || client.send(&address, HttpRequest::get("/v1/ready"));
                 while !probe().await.is_ok_and(|response| response.status() == 200) {

@@ -233,14 +233,16 @@ impl TrafficDocument {
 
 impl From<Obstacle> for CauseDocument {
     fn from(obstacle: Obstacle) -> Self {
-        let (code, text) = (obstacle.code().to_owned(), obstacle.to_string());
+        let code = obstacle.code().to_owned();
+        let text = obstacle.to_string();
         Self { code, text }
     }
 }
 
 impl StepDocument {
     fn new(state: &ClusterState, step: &LoadStep, by: Option<&str>) -> Self {
-        let (from, to) = (state.name_of(step.from), state.name_of(step.to));
+        let from = state.name_of(step.from);
+        let to = state.name_of(step.to);
         let [moved, source, target] = step.figures.map(thousandths);
         let percent = |share: f64| (share * 100.0).round();
         let why = match step.cause {
@@ -255,10 +257,8 @@ impl StepDocument {
             ),
             _ => String::from("in exchange, so that both keep their number of replicas"),
         };
-        let (partition, what) = (
-            step.partition,
-            if step.is_copy { "replica" } else { "primary" },
-        );
+        let partition = step.partition;
+        let what = if step.is_copy { "replica" } else { "primary" };
         Self {
             text: format!("The {what} of partition {partition} moves from {from} to {to}: {why}."),
             partition,
@@ -360,7 +360,8 @@ fn headline(state: &ClusterState, summary: &Summary) -> String {
         .filter_map(|node| Some((node, node.obstacle?)));
     match hot.max_by_key(|hot_node| hot_node.0.load) {
         Some((node, cause)) => {
-            let (name, load) = (state.name_of(node.node), thousandths(node.load));
+            let name = state.name_of(node.node);
+            let load = thousandths(node.load);
             format!("{name} is hot, with {load:.2} times its share of the load; {cause}")
         }
         None if summary.imbalance == 0 => format!(

@@ -197,8 +197,11 @@ impl From<&Topology> for TopologyDocument {
             let found = found.ok().and_then(|at| i32::try_from(at).ok());
             found.unwrap_or(NO_NODE)
         };
-        let (mut primaries, mut replicas, mut epochs) = (Vec::new(), Vec::new(), Vec::new());
-        let (mut behind, mut joining) = (BTreeMap::new(), BTreeMap::new());
+        let mut primaries = Vec::new();
+        let mut replicas = Vec::new();
+        let mut epochs = Vec::new();
+        let mut behind = BTreeMap::new();
+        let mut joining = BTreeMap::new();
         for partition in topology.partitions() {
             primaries.push(topology.primary(partition).map_or(NO_NODE, position));
             replicas.push(topology.replicas(partition).map(position).collect());

@@ -272,7 +272,9 @@ impl CallChannel {
         let Some((mut header, rest)) = self.input.split_at_checked(HEADER_BYTES) else {
             return Ok(None);
         };
-        let (kind, id, length) = (header.get_u8(), header.get_u32(), header.get_u32() as usize);
+        let kind = header.get_u8();
+        let id = header.get_u32();
+        let length = header.get_u32() as usize;
         let payload_bytes = if kind == BEGIN { 0 } else { length };
         if payload_bytes > PAYLOAD_MAX_BYTES {
             return Err(invalid());
@@ -344,7 +346,8 @@ mod tests {
     /// Clients and nodes of different releases exchange these frames.
     #[tokio::test]
     async fn the_bytes_of_frames_do_not_change() {
-        let ((near, mut far), outbox) = (duplex(1 << 20), Arc::<CallOutbox>::default());
+        let (near, mut far) = duplex(1 << 20);
+        let outbox = Arc::<CallOutbox>::default();
         push(&outbox, 7, b"abc");
         push(&outbox, 8, &[1; PAYLOAD_MAX_BYTES + 1]);
         outbox.ping();
@@ -367,7 +370,8 @@ mod tests {
 
     #[tokio::test]
     async fn smaller_messages_overtake_a_large_one() {
-        let ((near, far), outbox) = (duplex(1 << 10), Arc::<CallOutbox>::default());
+        let (near, far) = duplex(1 << 10);
+        let outbox = Arc::<CallOutbox>::default();
         let mut sender = CallChannel::new(Box::new(near), Arc::clone(&outbox));
         let mut receiver = CallChannel::new(Box::new(far), Arc::default());
         push(&outbox, 1, &vec![1; 4 << 20]);

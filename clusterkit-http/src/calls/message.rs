@@ -250,8 +250,10 @@ mod tests {
             number: 3,
             floor: 2,
         });
-        let (mut message, mut calls) = (BytesMut::new(), Vec::new());
-        let (name, partitions) = ("set", &[PartitionId(9)][..]);
+        let mut message = BytesMut::new();
+        let mut calls = Vec::new();
+        let name = "set";
+        let partitions = &[PartitionId(9)][..];
         CallHead {
             name,
             mode,
@@ -285,7 +287,8 @@ mod tests {
 
     #[test]
     fn the_bytes_of_a_reply_do_not_change() {
-        let (mut message, refusal) = (BytesMut::new(), CallRefusal::new(421, "no"));
+        let mut message = BytesMut::new();
+        let refusal = CallRefusal::new(421, "no");
         CallReply::encode(&[Ok("a".into()), Err(refusal.clone())], &mut message);
         assert_eq!(message, b"\0\xc8\0\xc8\0\0\0\x01a\x01\xa5\0\0\0\x02no"[..]);
         let reply = CallReply::decode(message.split().freeze()).unwrap();

@@ -87,7 +87,8 @@ impl CallRequest {
     pub(crate) fn decode(id: u32, message: &Bytes, requests: &mut Vec<Self>) -> Option<()> {
         let mut fields = &message[..];
         let (mode, partitions) = take_route(&mut fields)?;
-        let (mut calls, mut count) = (fields, 0);
+        let mut calls = fields;
+        let mut count = 0;
         take_field(&mut calls)?;
         take_field(&mut calls)?;
         while !calls.is_empty() {

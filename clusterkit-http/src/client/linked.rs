@@ -23,7 +23,8 @@ impl HttpClient {
         request: HttpRequest,
     ) -> Result<HttpResponse, HttpError> {
         let after = request.deadline();
-        let (deadline, pool) = (clock::deadline(after), self.pool(address, request.expect()));
+        let deadline = clock::deadline(after);
+        let pool = self.pool(address, request.expect());
         let permit = pool.acquire(address, deadline).await?;
         let sending = async {
             let Some((mut link, mut heads)) = pool.links.take() else {
@@ -138,7 +139,8 @@ impl HttpClient {
     #[cfg(feature = "tower")]
     pub(crate) async fn shared_link(&self, address: &str) -> Result<Option<Link>, HttpError> {
         let request = offering(HttpRequest::get(link::PATH));
-        let (deadline, expect) = (clock::deadline(request.deadline()), request.expect());
+        let deadline = clock::deadline(request.deadline());
+        let expect = request.expect();
         let message = request.build(address)?;
         let mut connection = self.connect(address, expect, deadline).await?;
         let upgrading = async {

@@ -92,7 +92,8 @@ impl<T: Reusable> Idle<T> {
 
     /// Takes the newest usable connection of the current runtime.
     pub(super) fn take(&self) -> Option<T> {
-        let (mut all, runtime) = (self.unexpired(), current_runtime());
+        let mut all = self.unexpired();
+        let runtime = current_runtime();
         while let Some(index) = all.iter().rposition(|kept| kept.runtime == runtime) {
             let mut connection = all.remove(index).connection;
             if connection.is_usable() {
@@ -120,7 +121,8 @@ impl<T: Reusable> Idle<T> {
     }
 
     fn unexpired(&self) -> MutexGuard<'_, Vec<Kept<T>>> {
-        let (mut kept, now) = (lock(&self.kept), clock::now());
+        let mut kept = lock(&self.kept);
+        let now = clock::now();
         let expired = kept.partition_point(|kept| kept.expiry < now);
         kept.drain(..expired);
         kept

@@ -248,7 +248,8 @@ impl Reader {
 
 impl ClusterApi {
     pub(super) fn reader(&self, head: &Request) -> Reader {
-        let (backend, mut head) = (Arc::clone(&self.backend), head.clone());
+        let backend = Arc::clone(&self.backend);
+        let mut head = head.clone();
         // A stream must not keep these alive.
         (head.body, head.streamed, head.upgrade) = Default::default();
         Reader { backend, head }

@@ -206,7 +206,8 @@ struct Context {
 fn details(formed: &Formed, known: &Context) -> Vec<NodeDetailDocument> {
     let Formed { control, view } = formed;
     let leader = known.leader;
-    let (state, topology) = (&view.state, &view.topology);
+    let state = &view.state;
+    let topology = &view.topology;
     let stats = control.stats();
     let halvings = |node: &Node| state.primary_share_halvings(node.raft_id, state.planned_at());
     let document = |node: &Arc<Node>| NodeDetailDocument {

@@ -125,7 +125,8 @@ impl ClusterApi {
             let message = format!("value has {size} bytes, the limit is {DATA_VALUE_MAX_BYTES}");
             return Err(Problem::new(ProblemCode::BodyTooLarge, message));
         }
-        let (value, expected) = (Arc::from(&put.value[..]), expected(put.expected_version));
+        let value = Arc::from(&put.value[..]);
+        let expected = expected(put.expected_version);
         let written = self.write_data(request, put.key, Some(value), expected);
         let version = written.await?.index.value();
         Ok(unary(&proto::PutDataResponse { version }))

@@ -56,7 +56,8 @@ impl ClusterApi {
         balancing.threshold_percent = change
             .threshold_percent
             .unwrap_or(balancing.threshold_percent);
-        let (balancer, operator) = (self.balancer()?, self.operator(request)?);
+        let balancer = self.balancer()?;
+        let operator = self.operator(request)?;
         let applied = balancer.set(balancing, operator.as_deref()).await?;
         self.changed(&applied).await
     }
@@ -64,7 +65,8 @@ impl ClusterApi {
     /// `POST /v1/move`.
     pub(super) async fn move_partition(&self, request: &Request) -> RouteResult {
         let dry_run = params::flag(request, "dry_run")?;
-        let (balancer, operator) = (self.balancer()?, self.operator(request)?);
+        let balancer = self.balancer()?;
+        let operator = self.operator(request)?;
         let partition = requested_partition(request, &self.formed()?.view.topology)?;
         let partition =
             partition.ok_or_else(|| Problem::invalid("partition", "", "given, or `key`"))?;

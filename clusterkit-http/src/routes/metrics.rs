@@ -105,7 +105,8 @@ impl ClusterApi {
             info.last_sync.value(),
         );
         for figure in self.backend.figures() {
-            let (name, help) = (figure.name, figure.help);
+            let name = figure.name;
+            let help = figure.help;
             match figure.value {
                 MetricData::Counter(value) => counter(&mut registry, name, help, value),
                 MetricData::Gauge(value) => gauge(&mut registry, name, help, value),
@@ -126,10 +127,8 @@ impl ClusterApi {
             event_metrics(&mut registry, view.state.last_event().value(), format);
             status_metrics(&mut registry, &self.backend.status(&view));
             if let Some(at) = view.state.last_backup_at() {
-                let (help, at) = (
-                    "Time at which the last backup was complete, since 1970",
-                    Duration::from_millis(at.value()),
-                );
+                let help = "Time at which the last backup was complete, since 1970";
+                let at = Duration::from_millis(at.value());
                 seconds(&mut registry, "last_backup_timestamp", help, at);
             }
             let this = self.backend.identity().raft_id;
@@ -221,9 +220,11 @@ fn status_metrics(registry: &mut Registry, status: &StatusDocument) {
 }
 
 fn operation_metrics(registry: &mut Registry, operations: &[Operation], now: UnixMillis) {
-    let (mut counts, mut oldest) = (BTreeMap::new(), BTreeMap::new());
+    let mut counts = BTreeMap::new();
+    let mut oldest = BTreeMap::new();
     for operation in operations {
-        let (kind, state) = (operation.kind.as_str(), operation.state.as_str());
+        let kind = operation.kind.as_str();
+        let state = operation.state.as_str();
         *counts
             .entry([("kind", kind), ("state", state)])
             .or_insert(0) += 1;

@@ -19,7 +19,8 @@ pub(super) fn check(request: &Request, known: &[&str]) -> Result<(), Problem> {
     let Some(name) = names.find(|name| !known.contains(&&**name)) else {
         return Ok(());
     };
-    let (path, method) = (request.path(), request.method());
+    let path = request.path();
+    let method = request.method();
     let takes = match known {
         [] => String::from("no parameters"),
         known => known.join(", "),

@@ -56,7 +56,8 @@ impl ClusterApi {
         match request.header(WIRE) {
             Some(spoken) if wire::have_common(spoken, &wire::VERSIONS) => {}
             spoken => {
-                let (spoken, read) = (spoken.unwrap_or("nothing"), wire::text(&wire::VERSIONS));
+                let spoken = spoken.unwrap_or("nothing");
+                let read = wire::text(&wire::VERSIONS);
                 let message = format!("{WIRE} is `{spoken}`, this node reads {read}");
                 return Err(Problem::new(ProblemCode::WireMismatch, message));
             }

@@ -166,9 +166,11 @@ impl Service {
             usage.clone(),
         );
         let shared = Arc::clone(&self.shared);
-        let (known, same) = (usage.clone(), Arc::clone(&state));
+        let known = usage.clone();
+        let same = Arc::clone(&state);
         let service = service_fn(move |request| {
-            let (shared, state) = (Arc::clone(&shared), Arc::clone(&same));
+            let shared = Arc::clone(&shared);
+            let state = Arc::clone(&same);
             let mut in_flight = known.request(&shared.clock);
             async move {
                 let response = shared.respond(request, &state, &mut in_flight).await;
@@ -178,7 +180,8 @@ impl Service {
         #[cfg(feature = "tower")]
         match self.shared.is_http2(&mut guarded, &ending).await {
             Some(true) => {
-                let (limits, guarded) = (&self.shared.limits, guarded.for_http2());
+                let limits = &self.shared.limits;
+                let guarded = guarded.for_http2();
                 if let Err(error) = http2::serve(guarded, service, limits, &ending).await {
                     tracing::trace!(%address, %error, "HTTP/2 connection ended early");
                 }

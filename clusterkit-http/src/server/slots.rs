@@ -56,7 +56,8 @@ impl Slots {
 
     /// Returns a slot for a new connection from `site`, if there is one.
     pub(crate) async fn acquire(&mut self, site: IpAddr) -> Option<Slot> {
-        let (size, free) = (self.ordinary.size, self.ordinary.free.available_permits());
+        let size = self.ordinary.size;
+        let free = self.ordinary.free.available_permits();
         if let Some(permit) = self.ordinary.acquire_fairly(site).await {
             let usage = self.ordinary.track(self.service.usage(site, false));
             let lifetime =
@@ -99,7 +100,8 @@ impl Pool {
 
     /// Acquires a slot. One site gets about half of them.
     async fn acquire_fairly(&self, site: IpAddr) -> Option<OwnedSemaphorePermit> {
-        let (free, half) = (self.free.available_permits(), self.size / 2);
+        let free = self.free.available_permits();
+        let half = self.size / 2;
         let here = || self.usages.iter().filter(|usage| usage.is_from(site));
         let has_room = if free < half && here().count() >= half {
             Usage::evict_one(here())

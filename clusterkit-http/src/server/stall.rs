@@ -83,7 +83,8 @@ impl AsyncRead for StallGuard {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let (room, before) = (buffer.remaining(), buffer.filled().len());
+        let room = buffer.remaining();
+        let before = buffer.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
         let is_eof = room > 0 && buffer.filled().len() == before;
         if is_eof && self.usage.as_ref().is_none_or(Usage::has_request) {

@@ -97,7 +97,8 @@ impl Tunnel {
             copy(&mut from_server, &mut to_client).await?;
             to_client.shutdown().await
         };
-        let (mut upstream, mut downstream) = (Box::pin(upstream), Box::pin(downstream));
+        let mut upstream = Box::pin(upstream);
+        let mut downstream = Box::pin(downstream);
         tokio::select! {
             ended = &mut downstream => ended,
             ended = &mut upstream => match ended {

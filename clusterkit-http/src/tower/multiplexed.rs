@@ -137,7 +137,8 @@ impl Mux {
         body: &[u8],
     ) -> Option<Call> {
         let mut state = self.shared.lock();
-        let (id, now) = (state.last_id + 1, clock::now());
+        let id = state.last_id + 1;
+        let now = clock::now();
         if id == u32::MAX {
             state.close(Duration::ZERO);
         }
@@ -269,7 +270,8 @@ impl Drop for Driver {
         let mut state = self.0.lock();
         state.close(CLOSED_BACKOFF);
         for id in state.written_id + 1..=state.last_id {
-            let (kind, payload) = (Kind::Refused, Bytes::new());
+            let kind = Kind::Refused;
+            let payload = Bytes::new();
             state.receive(Frame { kind, id, payload });
         }
         state.waiting.clear();

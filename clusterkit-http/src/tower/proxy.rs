@@ -295,7 +295,8 @@ impl Proxy {
                 sleep(PROBE_INTERVAL).await;
             }
         };
-        let (begun, is_sent) = (clock::now(), AtomicBool::new(false));
+        let begun = clock::now();
+        let is_sent = AtomicBool::new(false);
         let sending = self.exchange(address, request, &is_sent);
         let mut sending = pin!(sending.map_ok(|mut response| {
             mark_refusal(response.status().as_u16(), response.headers_mut(), false);
@@ -420,7 +421,8 @@ impl Proxy {
             let message = Request::get(link::PATH).header(HOST, address);
             let message = message.header(link::TICKET, &ticket);
             let message = message.body(StreamedBody::default());
-            let (message, is_sent) = (message.map_err(io::Error::other)?, AtomicBool::new(false));
+            let message = message.map_err(io::Error::other)?;
+            let is_sent = AtomicBool::new(false);
             let response = self.client.begin(address, message, &is_sent).await;
             response.map_err(|error| io::Error::other(error.to_string()))
         };

@@ -62,7 +62,8 @@ mod tests {
     /// Nodes of different releases exchange these frames.
     #[test]
     fn the_bytes_of_frames_do_not_change() {
-        let (identity, to) = (Identity::default(), PeerAddress::member(RaftId(7), "a:1"));
+        let identity = Identity::default();
+        let to = PeerAddress::member(RaftId(7), "a:1");
         let joining = encode_request(RpcKind::Join, identity.headers(&to), b"\n");
         assert_eq!(joining, "join 1   7\n\n");
         identity.set(ClusterId::from_bytes([0xab; 16]), RaftId(2));

@@ -174,7 +174,8 @@ impl GrpcTransport {
     }
 
     async fn open(&self, to: &PeerAddress) -> Result<Protocol, HttpError> {
-        let ((host, port), expect) = (split_address(&to.address)?, rpc::expect(to));
+        let (host, port) = split_address(&to.address)?;
+        let expect = rpc::expect(to);
         let destination = Destination { host, port, expect };
         let mut connection = match Http2Connection::open(&*self.network, &destination).await {
             Ok(connection) => connection,

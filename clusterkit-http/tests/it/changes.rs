@@ -27,7 +27,8 @@ async fn unknown_paths_and_methods_are_refused() {
     let served = Cluster::default().serve().await;
     let check = |method, target: &str, code, message: &str| {
         let request = HttpRequest::new(method, target);
-        let (target, message) = (target.to_owned(), message.to_owned());
+        let target = target.to_owned();
+        let message = message.to_owned();
         let served = &served;
         async move {
             let answer = check_problem(served, request, code, &message).await;

@@ -180,7 +180,8 @@ async fn only_a_scraper_that_prefers_openmetrics_gets_it() {
             HttpRequest::get("/metrics").header("accept", accept),
         )
         .await;
-        let (scraped, kind) = (text(&answer), answer.header("content-type").unwrap());
+        let scraped = text(&answer);
+        let kind = answer.header("content-type").unwrap();
         let (prefix, lines) = if is_open {
             (
                 "application/openmetrics-text;",

@@ -52,7 +52,8 @@ const REQUESTS: [(&str, &str); 19] = [
 #[tokio::test]
 async fn no_damaged_request_breaks_a_node() {
     let panics = Arc::new(AtomicUsize::new(0));
-    let (counted, before) = (Arc::clone(&panics), std::panic::take_hook());
+    let counted = Arc::clone(&panics);
+    let before = std::panic::take_hook();
     // The server runs on this thread. Other tests of the process panic on purpose.
     let own = std::thread::current().id();
     std::panic::set_hook(Box::new(move |panic| {
@@ -67,7 +68,8 @@ async fn no_damaged_request_breaks_a_node() {
         let both = format!("{line}\n{body}");
         for both in damaged(both.as_bytes()) {
             let mut parts = both.splitn(2, |byte| *byte == b'\n');
-            let (line, body) = (parts.next().unwrap(), parts.next().unwrap_or_default());
+            let line = parts.next().unwrap();
+            let body = parts.next().unwrap_or_default();
             let head = format!(
                 " HTTP/1.1\r\nhost: {}\r\nconnection: close\r\ncontent-length: {}\r\n\r\n",
                 served.address,

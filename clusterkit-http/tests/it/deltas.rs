@@ -73,8 +73,10 @@ pub(crate) fn mutate(parts: &mut TopologyParts, rng: &mut Rng) {
 fn the_deltas_of_a_random_history_add_up_to_its_topology() {
     let mut deltas = 0;
     for seed in 0..20 {
-        let (mut rng, mut parts) = (Rng::with_seed(seed), first());
-        let (mut sent, mut client) = (built(&parts), built(&parts));
+        let mut rng = Rng::with_seed(seed);
+        let mut parts = first();
+        let mut sent = built(&parts);
+        let mut client = built(&parts);
         for _ in 0..100 {
             // A slow watcher skips epochs.
             for _ in 0..rng.u8(1..=3) {

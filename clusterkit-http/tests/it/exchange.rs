@@ -410,7 +410,8 @@ async fn slow_requests_leave_slots_for_short_ones_and_one_address_gets_half_of_a
     (limits.connections, limits.brief_timeout) = (32, Duration::from_millis(200));
     let (_server, echo, address) = start(limits).await;
     let address: SocketAddr = address.parse().unwrap();
-    let (mut answers, mut waiting) = (JoinSet::new(), Vec::new());
+    let mut answers = JoinSet::new();
+    let mut waiting = Vec::new();
     for host in [2, 3] {
         for _ in 0..20 {
             let asked = echo.asked.load(Ordering::SeqCst);

@@ -424,7 +424,8 @@ impl Backend for FakeNode {
         let mut kept = view.plans.newest_first();
         let recorded = kept.find(|record| record.concerns(partition, node));
         let recorded = recorded.map(|record| record.explain(partition, node).unwrap());
-        let (node, after) = (node.cloned(), view.plans.after());
+        let node = node.cloned();
+        let after = view.plans.after();
         let present = present.unwrap();
         Ok(ExplainDocument::new(
             partition, node, present, recorded, after,

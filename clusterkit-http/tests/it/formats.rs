@@ -84,7 +84,8 @@ fn the_limits_are_those_of_the_source() {
         ("length of such a key", config::DATA_KEY_MAX_BYTES),
         ("events", config::EVENTS_KEPT_MAX as usize),
     ] {
-        let (row, most) = (row(what), most.to_string());
+        let row = row(what);
+        let most = most.to_string();
         let cells: Vec<&str> = row.trim_matches('|').split('|').collect();
         let last = cells[cells.len() - 1].trim();
         assert!(last.split(' ').any(|word| word == most), "{row}: {most}");

@@ -57,7 +57,8 @@ fn peer_headers() -> Vec<(&'static str, String)> {
 #[tokio::test]
 async fn each_method_and_caller_gets_the_same_verdict_as_over_http() {
     let served = Cluster::default().serve().await;
-    let (mut grpc, http) = (served.grpc().await, HttpClient::default());
+    let mut grpc = served.grpc().await;
+    let http = HttpClient::default();
     grpc.metadata = peer_headers();
     // An admitted request fails on this key, and so changes nothing.
     let long_key = "k".repeat(513);
@@ -142,7 +143,8 @@ async fn each_method_and_caller_gets_the_same_verdict_as_over_http() {
 #[tokio::test]
 async fn topology_locate_and_status_agree_with_their_documents() {
     let served = Cluster::default().serve().await;
-    let (grpc, http) = (served.grpc().await, HttpClient::default());
+    let grpc = served.grpc().await;
+    let http = HttpClient::default();
     let epoch = served.node.control.view_epoch();
     let get = async |known_epoch| {
         let request = proto::GetTopologyRequest { known_epoch };
@@ -228,7 +230,8 @@ async fn custom_data_is_written_conditionally_and_within_its_limits() {
             .map_err(|status| status.code())
     };
     let get = |key: &str| {
-        let (key, consistent) = (key.into(), true);
+        let key = key.into();
+        let consistent = true;
         grpc.call::<proto::GetDataResponse>("GetData", proto::GetDataRequest { key, consistent })
     };
     let delete = async |key: &str, expected_version| {
@@ -394,7 +397,8 @@ async fn with_grpc_off_only_the_service_peer_is_the_nodes() {
     let status = grpc.call::<()>("GetStatus", ()).await.unwrap_err();
     assert_eq!(status.code(), Code::Unimplemented);
 
-    let (vote, body) = ("/clusterkit.v1.Peer/PreVote", Bytes::from(vec![9; 3 << 20]));
+    let vote = "/clusterkit.v1.Peer/PreVote";
+    let body = Bytes::from(vec![9; 3 << 20]);
     let message = proto::PeerMessage { body };
     let refused = grpc.call::<()>(vote, message.clone()).await.unwrap_err();
     assert_eq!(trailer(&refused, headers::CODE), "wire_mismatch");

@@ -68,7 +68,8 @@ async fn the_updates_of_a_random_history_add_up_to_get_topology() {
     let mut deltas = 0;
     for seed in 0..4 {
         let served = Cluster::default().serve().await;
-        let (mut rng, mut parts) = (Rng::with_seed(seed), first());
+        let mut rng = Rng::with_seed(seed);
+        let mut parts = first();
         served.node.control.show(built(&parts));
         let grpc = served.grpc().await;
         let mut watch = open(&grpc, 0).await.unwrap();
@@ -102,7 +103,8 @@ async fn a_failover_costs_at_most_128_bytes_per_moved_partition() {
         ..Cluster::default()
     };
     let served = cluster.serve().await;
-    let (grpc, control) = (served.grpc().await, &served.node.control);
+    let grpc = served.grpc().await;
+    let control = &served.node.control;
     let mut watch = open(&grpc, control.view_epoch()).await.unwrap();
     let down = Command::MarkDown {
         nodes: vec![control.some_follower()],
@@ -114,7 +116,8 @@ async fn a_failover_costs_at_most_128_bytes_per_moved_partition() {
         panic!("a client with the current epoch got the whole topology");
     };
     assert_eq!(delta.nodes[0].status(), proto::NodeStatus::Down);
-    let (bytes, rows) = (delta.encoded_len(), delta.rows.len());
+    let bytes = delta.encoded_len();
+    let rows = delta.rows.len();
     assert!((128..=384).contains(&rows), "{rows}");
     assert!(bytes <= 128 * rows, "{bytes} bytes for {rows} rows");
 }
@@ -124,7 +127,8 @@ async fn a_client_that_does_not_read_skips_epochs() {
     let served = Cluster::default().serve().await;
     let mut parts = first();
     served.node.control.show(built(&parts));
-    let (stuck, reading) = (served.grpc().await, served.grpc().await);
+    let stuck = served.grpc().await;
+    let reading = served.grpc().await;
     let mut stuck_watch = open(&stuck, 1).await.unwrap();
     let mut reading_watch = open(&reading, 1).await.unwrap();
     let mut client = proto::Topology::default();
@@ -136,7 +140,8 @@ async fn a_client_that_does_not_read_skips_epochs() {
         apply(&mut client, update(&mut reading_watch).await.unwrap());
         assert_eq!(client.epoch, epoch);
     }
-    let (mut client, mut received) = (proto::Topology::default(), 0);
+    let mut client = proto::Topology::default();
+    let mut received = 0;
     while client.epoch < 100 {
         apply(&mut client, update(&mut stuck_watch).await.unwrap());
         received += 1;
@@ -151,7 +156,8 @@ async fn a_watch_sends_keep_alives_and_ends_with_the_reason() {
     cluster.limits.keep_alive_interval = Duration::from_millis(20);
     cluster.limits.watchers = 1;
     let served = cluster.serve().await;
-    let (grpc, node) = (served.grpc().await, &served.node);
+    let grpc = served.grpc().await;
+    let node = &served.node;
     let epoch = node.control.view_epoch();
 
     let mut watch = open(&grpc, epoch).await.unwrap();

@@ -247,7 +247,8 @@ async fn a_peer_without_grpc_gets_http_until_it_is_upgraded() {
         append().await;
         advance(10).await;
         append().await;
-        let (http, grpc) = ("/peer/v1/append", "/clusterkit.v1.Peer/Append");
+        let http = "/peer/v1/append";
+        let grpc = "/clusterkit.v1.Peer/Append";
         assert_eq!(
             *peer.appends.lock().unwrap(),
             [http, http, grpc],

@@ -98,11 +98,13 @@ async fn a_watch_that_prefers_deltas_gets_them_once_its_base_is_known() {
         opened.unwrap()
     };
     let epoch = served.change();
-    let (mut current, mut stale) = (open(epoch).await, open(epoch - 1).await);
+    let mut current = open(epoch).await;
+    let mut stale = open(epoch - 1).await;
     let mut topology = document(&mut stale).await.to_topology().unwrap();
     for _ in 0..2 {
         served.change();
-        let (base, expected) = (topology.clone(), served.node.control.topology());
+        let base = topology.clone();
+        let expected = served.node.control.topology();
         for watch in [&mut current, &mut stale] {
             let event = watch.next().await.unwrap().unwrap();
             assert_eq!(event.kind, "delta");

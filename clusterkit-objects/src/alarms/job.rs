@@ -97,7 +97,8 @@ impl Job {
     async fn step(&self, census_at: &mut Instant) -> Result<(), ObjectError> {
         // Before the read, which then sees the result of every alarm that is not in this set.
         let ringing = self.context.activity.borrow().ringing.clone();
-        let (partition, now) = (self.owned.partition(), self.node().wall());
+        let partition = self.owned.partition();
+        let now = self.node().wall();
         planted!(AlarmRingsEarly => let now = now + ALARM_SCAN_INTERVAL);
         let takes_census = self.node().now() >= *census_at;
         let read = move |data: &DiskView| {

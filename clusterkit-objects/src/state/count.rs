@@ -28,7 +28,8 @@ pub(super) fn advance(data: &mut Transaction<'_>) {
         }) => (objects, object_key(&next)),
         Some(Count { next: None, .. }) => return,
     };
-    let (mut bytes, mut next) = (0, None);
+    let mut bytes = 0;
+    let mut next = None;
     for (key, value) in data
         .scan_from(start)
         .take_while(|(key, _)| key[0] == OBJECT)

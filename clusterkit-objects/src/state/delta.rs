@@ -18,7 +18,9 @@ pub(super) fn between(base: &[u8], value: &[u8]) -> Vec<Piece> {
         let slot = hash(block) % starts.len();
         starts[slot] = index * BLOCK;
     }
-    let (mut pieces, mut encoded, mut position) = (Vec::new(), 0, 0);
+    let mut pieces = Vec::new();
+    let mut encoded = 0;
+    let mut position = 0;
     let insert =
         |bytes: &[u8]| (!bytes.is_empty()).then(|| Piece::Insert(Bytes::copy_from_slice(bytes)));
     while let Some(block) = value[position..].first_chunk() {

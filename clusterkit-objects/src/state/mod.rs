@@ -78,7 +78,8 @@ impl DiskState for ObjectState {
     const VERSION: u32 = 1;
 
     fn apply(data: &mut Transaction<'_>, write: Write<Op>) -> Self::Answer {
-        let (version, time) = (write.position, write.time);
+        let version = write.position;
+        let time = write.time;
         match write.op {
             Op::Change(change) => return apply_change(data, change, version, time, false),
             Op::PackedChange(change) => return apply_change(data, change, version, time, true),
@@ -158,7 +159,8 @@ fn apply_change(
     time: UnixMillis,
     is_packed: bool,
 ) -> Option<ObjectWritten> {
-    let (object, request_id) = (&change.object, change.request_id.as_deref());
+    let object = &change.object;
+    let request_id = change.request_id.as_deref();
     if let Some(receipt) = request_id.and_then(|id| data.get(receipt_key(object, id))) {
         let Receipt { found, version, .. } = decode(receipt);
         // A concurrent attempt that has read another version would give its client another response.
@@ -298,7 +300,8 @@ pub(crate) fn list(
 ) -> Result<ObjectPage, ObjectError> {
     let prefix = [&[OBJECT], prefix.as_bytes()].concat();
     let successor = after.map(|after| [object_key(after), vec![0]].concat());
-    let (mut page, mut bytes) = (ObjectPage::default(), 0);
+    let mut page = ObjectPage::default();
+    let mut bytes = 0;
     for record in data.scan_from(successor.unwrap_or_default().max(prefix.clone())) {
         let (key, value) = record?;
         if !key.starts_with(&prefix) {

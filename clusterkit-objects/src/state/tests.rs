@@ -134,7 +134,8 @@ fn put_packed(value: &[u8], id: usize) -> Op {
 }
 
 fn reschedule(set_by: u64, strikes: u32, failures: u32) -> Op {
-    let (at, due) = (UnixMillis(1_500), UnixMillis(7_000));
+    let at = UnixMillis(1_500);
+    let due = UnixMillis(7_000);
     Op::Reschedule {
         object: room(),
         alarm: ObjectAlarm {
@@ -263,11 +264,13 @@ fn strikes_park_an_alarm_and_no_late_claim_takes_them_back() {
 fn a_delta_restores_any_edit() {
     let mut rng = fastrand::Rng::with_seed(1);
     for _ in 0..500 {
-        let (length, letters) = (rng.usize(..400), rng.u8(1..4));
+        let length = rng.usize(..400);
+        let letters = rng.u8(1..4);
         let base = Vec::from_iter((0..length).map(|_| rng.u8(..letters)));
         let mut value = base.clone();
         for _ in 0..rng.usize(..4) {
-            let (start, inserted) = (rng.usize(..=value.len()), rng.usize(..9));
+            let start = rng.usize(..=value.len());
+            let inserted = rng.usize(..9);
             let end = value.len().min(start + rng.usize(..50));
             value.splice(start..end, noise(&mut rng, inserted));
         }
@@ -277,10 +280,8 @@ fn a_delta_restores_any_edit() {
 
 #[test]
 fn the_receipts_of_small_changes_to_a_large_value_are_small() {
-    let (mut partition, middle) = (
-        Partition::new(),
-        noise(&mut fastrand::Rng::with_seed(1), 200_000),
-    );
+    let mut partition = Partition::new();
+    let middle = noise(&mut fastrand::Rng::with_seed(1), 200_000);
     let value = |id: usize| [id.to_string().as_bytes(), &middle, &vec![b'x'; id]].concat();
     for id in 0..200 {
         partition.apply(put_packed(&value(id), id));
@@ -298,7 +299,8 @@ fn the_receipts_of_small_changes_to_a_large_value_are_small() {
 
 #[test]
 fn rewrites_displace_old_values_but_no_request_id_and_all_of_it_expires() {
-    let (mut partition, mut rng) = (Partition::new(), fastrand::Rng::with_seed(1));
+    let mut partition = Partition::new();
+    let mut rng = fastrand::Rng::with_seed(1);
     for id in 0..7 {
         partition.time = partition.time + FORGET_PERIOD;
         partition.apply(put_packed(&vec![rng.u8(..); 700_000], id));
@@ -393,7 +395,8 @@ fn operations_and_records_keep_their_bytes_and_their_key() {
 
 /// Returns the bytes of `ops`, and of the records that they leave.
 fn transcript(ops: impl IntoIterator<Item = Op>) -> String {
-    let (mut partition, mut lines) = (Partition::new(), String::new());
+    let mut partition = Partition::new();
+    let mut lines = String::new();
     for op in ops {
         lines += &format!("{}\n", encode(&op).escape_ascii());
         partition.apply(op);

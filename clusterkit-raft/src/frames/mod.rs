@@ -368,10 +368,8 @@ impl Framed for TransferLeaderRequest<TypeConfig> {
     }
 
     fn from_frame(frame: TransferV1) -> Result<Self, InvalidFrame> {
-        let (vote, last) = (
-            Framed::from_frame(frame.vote)?,
-            Framed::from_frame(frame.last)?,
-        );
+        let vote = Framed::from_frame(frame.vote)?;
+        let last = Framed::from_frame(frame.last)?;
         Ok(Self::new(vote, frame.to, last))
     }
 }

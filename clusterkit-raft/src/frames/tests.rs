@@ -83,7 +83,8 @@ fn stored_frames_stay_readable() {
 
 #[test]
 fn requests_between_members_stay_readable() {
-    let (last, vote) = (Some(log_id(299)), vote(true));
+    let last = Some(log_id(299));
+    let vote = vote(true);
     check(
         "append",
         &AppendEntriesRequest::<TypeConfig> {
@@ -116,7 +117,8 @@ fn requests_between_members_stay_readable() {
 
 #[test]
 fn answers_between_members_stay_readable() {
-    let (last, vote) = (Some(log_id(299)), vote(true));
+    let last = Some(log_id(299));
+    let vote = vote(true);
     check(
         "append-answer",
         &vec![

@@ -91,7 +91,8 @@ impl FsyncMonitor {
 
     /// Keeps [`Self::stalled`] up to date. Never returns.
     pub(crate) async fn detect_stalls(self: Arc<Self>, storage: Arc<dyn Storage>) {
-        let (mut known, mut ticks) = ((0, 0), 0);
+        let mut known = (0, 0);
+        let mut ticks = 0;
         loop {
             if !self.is_stalled() {
                 self.writing().await;

@@ -238,9 +238,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             let reply = match entry.payload {
                 EntryPayload::Blank => None,
                 EntryPayload::Normal(command) => {
-                    let (view, has_proposer) = (Arc::clone(&self.shared.view), responder.is_some());
+                    let view = Arc::clone(&self.shared.view);
+                    let has_proposer = responder.is_some();
                     let applying = self.execution_for(&applied.state).run(move || {
-                        let (index, wake) = (log_id.index(), || view.wake_all_next());
+                        let index = log_id.index();
+                        let wake = || view.wake_all_next();
                         let result =
                             apply_command(&mut applied, index, &command, has_proposer, &wake);
                         (applied, result)

@@ -331,7 +331,8 @@ mod tests {
         let storage = Arc::new(Late::default());
         let writer = Writer::start(storage.clone(), Execution::Threads).unwrap();
         for value in ["first", "last"] {
-            let (key, value) = ("key", Bytes::from(value));
+            let key = "key";
+            let value = Bytes::from(value);
             writer.defer(WriteOp::SetMeta { key, value });
         }
         writer.write(record(0)).await.unwrap();

@@ -27,7 +27,9 @@ impl Local {
         &self,
         request: AppendEntriesRequest<TypeConfig>,
     ) -> Result<AppendResponse, PeerError> {
-        let (vote, prev, last) = (request.vote, request.prev_log_id, request.last_log_id());
+        let vote = request.vote;
+        let prev = request.prev_log_id;
+        let last = request.last_log_id();
         let entries = request.entries.iter().map(RaftEntry::log_id);
         self.check_leader(vote, prev.into_iter().chain(entries))?;
         let silence = if self.has_heard() {

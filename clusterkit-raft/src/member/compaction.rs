@@ -35,7 +35,8 @@ pub(crate) async fn compact(local: Arc<Local>) {
             let trigger = local.raft.trigger();
             if let Some(snapshot) = snapshot.filter(|_| snapshot != checked.1) {
                 stored_bytes = live_bytes;
-                let (index, entries) = (snapshot.index(), local.options.log_kept);
+                let index = snapshot.index();
+                let entries = local.options.log_kept;
                 if let Some(index) = local.log.purge_point(index, entries, KEPT_BYTES) {
                     // An error means that Raft has stopped, which ends this loop below.
                     let _ = trigger.purge_log(index).await;

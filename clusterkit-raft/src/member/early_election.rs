@@ -27,7 +27,8 @@ impl Local {
         let delay = lease + options.heartbeat / MARGIN_PART + options.heartbeat * rank;
         let ends_at = clock::now() + options.election_min;
         loop {
-            let (heard, now) = (self.last_heard(), clock::now());
+            let heard = self.last_heard();
+            let now = clock::now();
             let is_usual_due = heard + options.election_min <= now;
             if is_usual_due || heard + delay >= ends_at || self.leader() != Some(leader) {
                 return;

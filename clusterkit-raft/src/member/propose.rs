@@ -170,7 +170,8 @@ impl Local {
         if !(1..term).contains(&named) {
             return None;
         }
-        let (node, at) = (self.options.raft_id, self.options.wall_clock.wall());
+        let node = self.options.raft_id;
+        let at = self.options.wall_clock.wall();
         self.encode(&Command::Lead { node, term, at }).ok()
     }
 

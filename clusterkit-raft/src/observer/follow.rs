@@ -140,7 +140,8 @@ impl Follower {
     /// Returns the time at which this node starts to poll sources, if no leader sends anything before.
     /// Returns `None` for the only voter, and for a node that knows that it was removed.
     fn polls_at(&self) -> Option<Instant> {
-        let (local, this) = (&self.local, self.local.options.raft_id);
+        let local = &self.local;
+        let this = self.local.options.raft_id;
         let metrics = local.raft.metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();

@@ -29,10 +29,8 @@ impl Local {
     /// Checks a snapshot from a leader before it replaces the log.
     pub(crate) async fn check_snapshot(&self, message: &SnapshotMessage) -> Result<(), PeerError> {
         self.check_leader(message.vote, message.snapshot.meta.last_log_id.into_iter())?;
-        let (ours, bytes) = (
-            Arc::clone(&self.view.current().state),
-            message.snapshot.snapshot.clone(),
-        );
+        let ours = Arc::clone(&self.view.current().state);
+        let bytes = message.snapshot.snapshot.clone();
         if ours.cluster().is_none() || self.log.vote_and_committed().0 > Some(message.vote) {
             return Ok(());
         }
@@ -185,7 +183,8 @@ pub(crate) async fn audit(local: Arc<Local>) {
         let Ok(Some(Audit { end, .. })) = found else {
             return;
         };
-        let (mut upto, mut backoff) = (end, BACKOFF.0);
+        let mut upto = end;
+        let mut backoff = BACKOFF.0;
         loop {
             match local.compare(upto).await {
                 Some(applied) if upto == end && applied >= end => break,

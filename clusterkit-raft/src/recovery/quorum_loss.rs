@@ -90,8 +90,8 @@ fn write_order(storage: &dyn Storage, order: Vec<u8>) -> Result<(), StorageError
 
 /// Returns the term of the last elected leader (0 if the node has voted since), and the stored commit index.
 fn progress(storage: &dyn Storage) -> Result<(u64, u64), StorageError> {
-    let (vote, committed): (Option<Vote>, Option<LogId>) =
-        (load(storage, VOTE_KEY)?, load(storage, COMMITTED_KEY)?);
+    let vote: Option<Vote> = load(storage, VOTE_KEY)?;
+    let committed: Option<LogId> = load(storage, COMMITTED_KEY)?;
     let term = vote
         .filter(|vote| vote.committed)
         .map_or(0, |vote| vote.leader_id.term);

@@ -63,7 +63,8 @@ pub fn is_reverted(storage: &dyn Storage, member: RaftId) -> Result<bool, Storag
 /// # Errors
 /// [`StorageError`] when the storage fails.
 pub fn clear_reverted(storage: &dyn Storage) -> Result<(), StorageError> {
-    let (key, value) = (REVERTED_KEY, Bytes::new());
+    let key = REVERTED_KEY;
+    let value = Bytes::new();
     storage.write(&[WriteOp::SetMeta { key, value }])?;
     storage.forget_lost_writes()
 }

@@ -53,7 +53,8 @@ impl Grace {
     /// Returns whether the delay of this process may explain the silence of the leader, or of its followers. The member
     /// then neither requests nor grants a pre-vote.
     pub(crate) fn excuses_silence(&self) -> bool {
-        let (grace, contact) = (self.get(), *self.contact());
+        let grace = self.get();
+        let contact = *self.contact();
         !grace.is_zero() && contact.is_some_and(|at| clock::now() < at + self.leader_lease + grace)
     }
 

@@ -155,15 +155,11 @@ impl Link {
         &mut self,
         rpc: &AppendEntriesRequest<TypeConfig>,
     ) -> RpcResult<AppendResponse> {
-        let (begun, timeout) = (
-            clock::now(),
-            self.network.grace.extend(self.heartbeat_timeout),
-        );
+        let begun = clock::now();
+        let timeout = self.network.grace.extend(self.heartbeat_timeout);
         let response = self.call(RpcKind::Append, rpc, timeout).await;
-        let (took, connect) = (
-            clock::now().saturating_duration_since(begun),
-            self.network.connect_timeout(),
-        );
+        let took = clock::now().saturating_duration_since(begun);
+        let connect = self.network.connect_timeout();
         let shortest = if response.is_ok() {
             self.network.heartbeat
         } else {
@@ -267,7 +263,9 @@ impl RaftNetworkV2<TypeConfig> for Link {
         rpc: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
     ) -> RpcResult<AppendResult<TypeConfig>> {
-        let (term, prev, last) = (rpc.vote.leader_id.term, rpc.prev_log_id, rpc.last_log_id());
+        let term = rpc.vote.leader_id.term;
+        let prev = rpc.prev_log_id;
+        let last = rpc.last_log_id();
         let acked = self.network.last_ack(term, self.target);
         let acked = acked.and_then(|(end, _)| end);
         let response = if self.sends_heartbeats {

@@ -37,7 +37,8 @@ pub(crate) struct TermLeap {
 
 /// Checks the terms in `message` against `known`, the highest term that this member knows.
 pub(crate) fn check(message: &impl Terms, known: u64) -> Result<(), TermLeap> {
-    let (term, limit) = (message.highest(), known.saturating_add(TERM_LEAP_MAX));
+    let term = message.highest();
+    let limit = known.saturating_add(TERM_LEAP_MAX);
     match term <= limit {
         true => Ok(()),
         false => Err(TermLeap { term, limit }),
@@ -213,7 +214,8 @@ mod tests {
     }
 
     async fn formed(network: &ChannelNetwork) -> RaftControlPlane {
-        let (storage, transport) = (MemoryStorage::new(), network.transport("n1:1"));
+        let storage = MemoryStorage::new();
+        let transport = network.transport("n1:1");
         let options = options(RaftId::BOOTSTRAP.0, "n1");
         let opened = RaftControlPlane::open(Arc::new(storage), Arc::new(transport), options);
         let member = opened.await.unwrap();

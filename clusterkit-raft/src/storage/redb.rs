@@ -214,10 +214,8 @@ impl RedbStorage {
         self.with(|database| {
             let transaction = database.begin_read()?;
             // The writer may have committed the next checkpoint, and wait for the lock.
-            let (is_current, none) = (
-                checkpoint_of(&transaction)? == recent.checkpoint,
-                Recent::default(),
-            );
+            let is_current = checkpoint_of(&transaction)? == recent.checkpoint;
+            let none = Recent::default();
             work(&transaction, if is_current { &recent } else { &none })
         })
     }
@@ -406,7 +404,8 @@ impl Storage for RedbStorage {
                 .log
                 .range(from..until)
                 .filter(|(index, _)| Some(**index) > last);
-            let (mut records, mut total) = (Vec::new(), 0);
+            let mut records = Vec::new();
+            let mut total = 0;
             for item in stored.chain(later.map(|(index, bytes)| Ok((*index, bytes.clone())))) {
                 let (index, bytes) = item?;
                 total += SUM_BYTES + bytes.len();

@@ -183,7 +183,8 @@ async fn no_command_overtakes_the_name_of_a_new_leader() {
     let lab = Lab::of(3, usual).await;
     let node = lab.until_leader().await;
     let former = &lab.members[&node];
-    let (term, at) = (former.view().leadership.term, UnixMillis(1));
+    let term = former.view().leadership.term;
+    let at = UnixMillis(1);
     let lead = Command::Lead { node, term, at };
     former.propose_as_leader(term, lead).await.unwrap();
     lab.until_alike().await;
@@ -366,7 +367,8 @@ async fn a_survivor_goes_on_without_a_majority_and_the_others_follow_it() {
     let before = lab.until_alike().await;
     let voters = lab.until_voters(5).await;
     // The second one stays as it is, and follows.
-    let (chosen, lost) = (voters[0], &voters[2..]);
+    let chosen = voters[0];
+    let lost = &voters[2..];
     for &id in lost {
         lab.stop(id).await;
     }
@@ -430,7 +432,8 @@ async fn an_order_to_recover_is_dropped_when_the_majority_has_returned() {
     put(lab.any(), "before").await;
     lab.until_alike().await;
     let ids: Vec<RaftId> = lab.members.keys().copied().collect();
-    let (chosen, lost) = (ids[0], &ids[1..]);
+    let chosen = ids[0];
+    let lost = &ids[1..];
     lab.stop(chosen).await;
     {
         let storage = RedbStorage::open(lab.path(chosen)).unwrap();

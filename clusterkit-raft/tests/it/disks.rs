@@ -43,7 +43,8 @@ async fn a_leader_is_elected_and_commits_with_one_second_per_fsync() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_log_and_custom_data_are_bounded_in_bytes() {
     let mut lab = Lab::form(|options| options.propose_timeout = 3 * LIMIT).await;
-    let (first, id) = (RaftId::BOOTSTRAP, lab.admit("n2").await);
+    let first = RaftId::BOOTSTRAP;
+    let id = lab.admit("n2").await;
     let storage = Arc::new(MemoryStorage::new());
     lab.start_on(id, storage.clone()).await;
     let value: Arc<[u8]> = vec![7; 1 << 20].into();
@@ -83,7 +84,8 @@ async fn the_log_and_custom_data_are_bounded_in_bytes() {
 async fn a_member_stops_when_a_restored_quorum_has_another_history() {
     let mut lab = Lab::of(3, |_| {}).await;
     let ids: Vec<RaftId> = lab.members.keys().copied().collect();
-    let (restored, intact) = (&ids[..2], ids[2]);
+    let restored = &ids[..2];
+    let intact = ids[2];
     for id in &ids {
         lab.stop(*id).await;
     }
@@ -192,7 +194,8 @@ impl DiskFile for Full<Box<dyn DiskFile>> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_starts_and_commits_on_a_full_disk() {
-    let (mut lab, id) = (Lab::form(|_| {}).await, RaftId::BOOTSTRAP);
+    let mut lab = Lab::form(|_| {}).await;
+    let id = RaftId::BOOTSTRAP;
     lab.stop(id).await;
     let full = Full {
         inner: OsDirectory::new(lab.path(id)),

@@ -101,7 +101,8 @@ async fn a_lost_reply_is_an_unknown_outcome_and_never_retried() {
     let leader = lab.until_leader().await;
     let follower = lab.members.keys().copied().find(|id| *id != leader);
     let follower = &lab.members[&follower.unwrap()];
-    let (from, to) = (lab.address(follower.raft_id()), lab.address(leader));
+    let from = lab.address(follower.raft_id());
+    let to = lab.address(leader);
     lab.network.break_link(&from, &to, LinkFault::LoseReplies);
     let outcome = put_result(follower, "once").await;
     assert_matches!(outcome, Err(ProposeError::Unknown { .. }));

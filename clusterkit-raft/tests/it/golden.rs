@@ -63,7 +63,8 @@ fn spec(number: u8) -> NodeSpec {
 
 /// Returns one command of most kinds, with different values in its fields.
 fn commands() -> Vec<Command> {
-    let (node, at) = (RaftId(7), AT);
+    let node = RaftId(7);
+    let at = AT;
     let by = Some(Arc::from("alice"));
     let stages = vec![(P, StageId(40)), (PartitionId(200), StageId(70_000))];
     let promotions = vec![(P, RaftId(9))];
@@ -303,7 +304,8 @@ fn commands() -> Vec<Command> {
 
 /// Returns one command of each kind that [`commands`] lacks. They have a golden file of their own.
 fn upkeep_commands() -> Vec<Command> {
-    let (nodes, at) = (vec![RaftId(2), RaftId(7)], AT);
+    let nodes = vec![RaftId(2), RaftId(7)];
+    let at = AT;
     vec![
         Command::ActivateAll { nodes, at },
         Command::CondenseEvents { at },
@@ -340,7 +342,9 @@ fn safety_commands() -> Vec<Command> {
         .iter()
         .map(|kind| Alarm::new(*kind, "text", 2, AT))
         .collect();
-    let (node, at, by) = (RaftId(1), AT, Some(Arc::from("alice")));
+    let node = RaftId(1);
+    let at = AT;
+    let by = Some(Arc::from("alice"));
     let incarnation = history().0.node(node).unwrap().incarnation;
     let mut report = clusterkit_core::health::ApplicationReport::default();
     report.versions.insert("default".into(), 2);
@@ -425,8 +429,11 @@ fn liveness_commands() -> Vec<Command> {
 
 /// Returns one rejection of every kind.
 fn refusals() -> Vec<Rejected> {
-    let (id, node, address) = (node_id(2), RaftId(7), Arc::<str>::from("10.0.0.2:8080"));
-    let (given, current) = (Incarnation::first(1), Incarnation::first(2));
+    let id = node_id(2);
+    let node = RaftId(7);
+    let address = Arc::<str>::from("10.0.0.2:8080");
+    let given = Incarnation::first(1);
+    let current = Incarnation::first(2);
     vec![
         Rejected::AlreadyFormed {
             cluster: ClusterId::from_bytes([5; 16]),

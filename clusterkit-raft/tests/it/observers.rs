@@ -483,7 +483,8 @@ async fn rule_08_observers_do_not_need_the_leader_as_their_source() {
     let leader = lab.until_leader().await;
     // Observers can follow the log without reaching the leader. They need it only for proposals.
     for id in lab.observers() {
-        let (own, leads) = (lab.address(id), lab.address(leader));
+        let own = lab.address(id);
+        let leads = lab.address(leader);
         lab.network.break_link(&own, &leads, LinkFault::Cut);
         lab.network.break_link(&leads, &own, LinkFault::Cut);
     }

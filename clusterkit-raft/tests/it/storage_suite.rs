@@ -246,7 +246,8 @@ impl Storage for Planted {
             self.has(Flaw::RangeIncludesItsEnd) && from < until,
         ));
         let page = self.limit(Flaw::ReadHasAPageLimit, 4_096);
-        let (mut records, mut total) = (Vec::new(), 0);
+        let mut records = Vec::new();
+        let mut total = 0;
         for (&index, bytes) in memory.log.range(from..until).take(page) {
             let is_full = match self.flaw {
                 Some(Flaw::ReadIgnoresMaxBytes) => false,

@@ -60,7 +60,9 @@ impl Backups {
         partition: PartitionId,
         nodes: &[RaftId],
     ) -> Result<Survey, Problem> {
-        let (drift, view, mut survey) = (&self.machine.drift, self.host.view(), Survey::default());
+        let drift = &self.machine.drift;
+        let view = self.host.view();
+        let mut survey = Survey::default();
         if !self.machine.stores().any(AnyStore::may_keep) {
             return Ok(survey);
         }
@@ -89,7 +91,8 @@ impl Backups {
 
     /// Returns false if the rollout has not ended.
     async fn align(self: &Arc<Self>, partition: PartitionId) -> Result<bool, StoreError> {
-        let (drift, view) = (&self.machine.drift, self.host.view());
+        let drift = &self.machine.drift;
+        let view = self.host.view();
         let (Some(mark), Some(record), Some(me)) =
             (drift.get(partition), view.partition(partition), view.me())
         else {

@@ -33,7 +33,8 @@ impl Backups {
         partition: PartitionId,
         transfer: u64,
     ) -> Result<Option<Comparison>, Problem> {
-        let (comparisons, backups) = (&self.comparisons, Arc::clone(self));
+        let comparisons = &self.comparisons;
+        let backups = Arc::clone(self);
         let comparing = async move { backups.compare_replicas(partition, transfer, None).await };
         self.poll_job(comparisons, (partition, transfer), comparing)
             .await
@@ -50,7 +51,8 @@ impl Backups {
         self.refuse_during_restore()
             .map_err(|problem| try_again(partition, problem.message))?;
         let (_, applied) = self.catch_up_as_owner(partition).await?;
-        let (me, view) = (self.host.node().node_id(), self.host.view());
+        let me = self.host.node().node_id();
+        let view = self.host.view();
         let record = view.partition(partition);
         let record = record.ok_or_else(|| try_again(partition, "it is not placed"))?;
         let others = only.map_or_else(|| record.members().collect(), |node| vec![node]);

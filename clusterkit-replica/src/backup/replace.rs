@@ -81,13 +81,15 @@ impl Backups {
         let partitions = &self.partitions;
         let data = partitions.finish_pages(upload.data).await;
         let data = data.map_err(|error| try_again(partition, describe(&*error)))?;
-        let (position, bytes) = (data.position, upload.offset);
+        let position = data.position;
+        let bytes = upload.offset;
         // The followers still have the old log, whose positions this primary must not use again.
         let fallback = Position {
             seq: position.seq + 1,
             ..position
         };
-        let (mut previous, mut copied_at) = (FetchedSnapshot::empty_at(fallback, data.time), None);
+        let mut previous = FetchedSnapshot::empty_at(fallback, data.time);
+        let mut copied_at = None;
         let may_revert = !upload.is_checked && !self.machine.is_damaged(partition);
         let reason = if may_revert {
             Reason::UncheckedRestore
@@ -184,7 +186,8 @@ impl Backups {
         partition: PartitionId,
         replacement: Replacement,
     ) -> Result<bool, Problem> {
-        let (backups, position) = (Arc::clone(self), replacement.position);
+        let backups = Arc::clone(self);
+        let position = replacement.position;
         let installing = async move {
             let data = backups
                 .fetch_replacement(primary, partition, replacement)
@@ -261,7 +264,9 @@ impl Backups {
         previous: FetchedSnapshot,
     ) -> Result<(), Problem> {
         let partitions = &self.partitions;
-        let (position, time, fallback) = (data.position, data.time, previous.position);
+        let position = data.position;
+        let time = data.time;
+        let fallback = previous.position;
         let is_due = |replica: &ReplicaState| replica.accepts_replacement(position);
         let Err(error) = discarded.replace(data, is_due).await else {
             return Ok(());

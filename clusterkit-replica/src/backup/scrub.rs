@@ -35,10 +35,8 @@ const CANNOT_COMPARE: &str = "the scrub cannot compare replicas, so a divergence
 impl Backups {
     pub(crate) async fn scrub(self: Arc<Self>, monitor: Arc<Monitor>, disk: Option<Arc<Disk>>) {
         let node = self.host.node();
-        let (interval, count) = (
-            self.host.handle().scrub_interval(),
-            node.topology().partition_count(),
-        );
+        let interval = self.host.handle().scrub_interval();
+        let count = node.topology().partition_count();
         if interval.is_zero() {
             return self.host.warn(IS_OFF);
         }
@@ -49,7 +47,8 @@ impl Backups {
         for turn in first >> 1..u64::MAX {
             sleep(interval / (count + 1)).await;
             let step = u32::try_from(turn % u64::from(count + 1)).unwrap_or(count);
-            let (partition, begun) = (PartitionId(step), self.host.now());
+            let partition = PartitionId(step);
+            let begun = self.host.now();
             let scrubbed = match &disk {
                 Some(disk) if step == count => {
                     self.scrub_wal(disk).await.and(self.drop_caches(disk).await)
@@ -116,7 +115,8 @@ impl Backups {
             let alarm = LocalFinding::alarm(AlarmKind::Divergence, text, 1);
             self.host.handle().report("scrub", [alarm]);
         }
-        let (own, odd) = (self.host.node().node_id(), comparison.differing());
+        let own = self.host.node().node_id();
+        let odd = comparison.differing();
         let Some(primary) = comparison
             .replicas
             .iter()
@@ -150,7 +150,8 @@ impl Backups {
                 .await??,
         );
         while let Some(scrub) = rest {
-            let (disk, begun) = (Arc::clone(disk), self.host.now());
+            let disk = Arc::clone(disk);
+            let begun = self.host.now();
             rest = self
                 .host
                 .execution

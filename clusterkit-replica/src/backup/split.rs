@@ -21,10 +21,8 @@ impl Backups {
         let Some(mut rest) = chunk.strip_prefix(&[SPLIT_PREFIX]) else {
             return Ok(None);
         };
-        let (before, count) = (
-            rest.try_get_u32().unwrap_or(0),
-            self.host.node().topology().partition_count(),
-        );
+        let before = rest.try_get_u32().unwrap_or(0);
+        let count = self.host.node().topology().partition_count();
         if !count.is_multiple_of(before) {
             return Err(format!(
                 "it is one of {before} partitions, must be a divisor of {count}"
@@ -41,10 +39,8 @@ impl Backups {
         Split(before): Split,
         page: Bytes,
     ) -> Result<Option<Bytes>, Problem> {
-        let (wall, window) = (
-            self.host.handle().checked_wall(),
-            self.host.handle().request_id_window(),
-        );
+        let wall = self.host.handle().checked_wall();
+        let window = self.host.handle().request_id_window();
         let topology = self.host.node().topology();
         let reduction = self.host.view().reduction();
         let splitting = self.machine.call_store(move |machine| {

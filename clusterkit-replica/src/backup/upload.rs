@@ -29,7 +29,8 @@ impl Backups {
         offset: u64,
         mut chunk: Bytes,
     ) -> Result<bool, Problem> {
-        let (uploads, length) = (&self.uploads, chunk.len() as u64);
+        let uploads = &self.uploads;
+        let length = chunk.len() as u64;
         let upload = match offset {
             0 => Some(self.begin_upload(partition, run, &mut chunk).await?),
             _ => uploads.take(partition, transfer),
@@ -124,7 +125,8 @@ impl Backups {
         offset: u64,
         mut chunk: Bytes,
     ) -> Result<bool, Problem> {
-        let (checks, end) = (&self.checks, offset + chunk.len() as u64);
+        let checks = &self.checks;
+        let end = offset + chunk.len() as u64;
         let (split, mut decoder) = match checks.take(partition, transfer) {
             _ if offset == 0 => {
                 let split = self
@@ -162,7 +164,8 @@ impl Backups {
         page: Bytes,
     ) -> Result<(Vec<Bytes>, bool), Problem> {
         let checked = self.machine.call_store(move |machine| {
-            let (pages, mut is_checked) = (machine.import(&page)?, true);
+            let pages = machine.import(&page)?;
+            let mut is_checked = true;
             for page in &pages {
                 is_checked &= machine.check_page(page)?;
             }

@@ -75,7 +75,8 @@ impl Engine {
         if is_adopted.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let (view, query) = (self.host.view(), Query::Outcomes(partition, Some(entry)));
+        let view = self.host.view();
+        let query = Query::Outcomes(partition, Some(entry));
         let replies = join_all(view.live_peers().into_iter().map(async |node| {
             (
                 &node.id,
@@ -99,13 +100,15 @@ impl Engine {
         if state.is_used() {
             return Ok(());
         }
-        let (view, query) = (self.host.view(), Query::State(state.name.clone()));
+        let view = self.host.view();
+        let query = Query::State(state.name.clone());
         let others = view.live_peers().into_iter();
         let replies = join_all(others.map(async |node| {
             let reply = self.peers.query(node.raft_id, &query, QUERY_TIMEOUT).await;
             (&node.id, reply)
         }));
-        let (mut is_used, mut obstacle) = (false, None);
+        let mut is_used = false;
+        let mut obstacle = None;
         for (node, reply) in replies.await {
             match reply {
                 Some(QueryReply::State(has_data)) => is_used |= has_data,

@@ -19,7 +19,8 @@ const INTERVAL: Duration = Duration::from_millis(500);
 impl Engine {
     /// Moves partitions between the write budgets, and measures the lag of each peer.
     pub(super) async fn watch_peers(self: Arc<Self>) {
-        let (mut published, mut health) = (BTreeMap::new(), LocalHealth::default());
+        let mut published = BTreeMap::new();
+        let mut health = LocalHealth::default();
         let mut onsets = Onsets::new();
         // What all primaries together retain for a bypassed node that cannot keep up.
         let retained_max = self.machine.memory.share(Pool::Retained) / 2;
@@ -31,7 +32,8 @@ impl Engine {
             // Dropped at the end: writes that they wake must not take the second budget before all operations have
             // moved.
             let mut released = Vec::new();
-            let (mut lags, mut retained) = (BTreeMap::new(), 0);
+            let mut lags = BTreeMap::new();
+            let mut retained = 0;
             let mut log_bytes = 0;
             for record in view.partitions() {
                 let mut required = record.in_sync().chain(record.joining());

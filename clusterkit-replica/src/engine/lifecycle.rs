@@ -29,7 +29,8 @@ impl Engine {
     pub(crate) async fn start(options: Options, machine: Machine) -> Result<Arc<Self>, Error> {
         let settings = options.validate_for_start().map_err(StartError::Config)?;
         settings.check_directory()?;
-        let (directory, execution) = (settings.directory(), settings.execution());
+        let directory = settings.directory();
+        let execution = settings.execution();
         let path = directory.path();
         let storage_error = |source: StoreError| StartError::Storage { path, source };
         let partitions = (0..settings.partitions()).map(PartitionId);
@@ -225,7 +226,8 @@ impl Engine {
         let on_durable = move |partition, mark| {
             partitions.update(partition, |local| local.replica.handle_persisted(mark));
         };
-        let (host, calls) = (Arc::clone(&self.host), Arc::clone(&self.machine.calls));
+        let host = Arc::clone(&self.host);
+        let calls = Arc::clone(&self.machine.calls);
         disk.write_changes(host, calls, on_durable).await;
         // Fail the writes that wait for an fsync which will never complete.
         self.partitions.update_all();

@@ -57,7 +57,8 @@ pub(crate) struct Engine {
 
 impl Engine {
     fn new(machine: Machine, disk: Option<Arc<Disk>>, execution: Execution) -> Self {
-        let (machine, host) = (machine.run_on(execution), Host::new(execution));
+        let machine = machine.run_on(execution);
+        let host = Host::new(execution);
         let peers = Peers::new(&host);
         let partitions = Partitions::new(&machine, disk.as_ref(), &host, &peers);
         let monitor = Monitor::new(&machine, disk.as_ref(), &host, &partitions);

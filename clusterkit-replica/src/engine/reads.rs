@@ -43,7 +43,8 @@ impl Engine {
         let Some(position) = self.oldest_allowed(partition, fresh).await? else {
             return self.read_latest(partition, async { view() }).await;
         };
-        let (begun, mut view) = (self.host.now(), Some(view));
+        let begun = self.host.now();
+        let mut view = Some(view);
         let found = self.partitions.wait_for(partition, WAIT_TIMEOUT, |local| {
             // The lock is held, so the replica cannot be deleted between the check and the read.
             view.take_if(|_| local.is_readable(position))
@@ -142,7 +143,8 @@ impl Engine {
         partition: PartitionId,
         reading: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, Error> {
-        let (attempt, mut result) = (self.host.attempt(self.host.now()), None);
+        let attempt = self.host.attempt(self.host.now());
+        let mut result = None;
         // `guard` checks the ownership again after the read: a node that was paused must not return stale data.
         let read = async |token: OwnershipToken| {
             let read = match self.partitions.read_barrier(partition, token.epoch()).await {

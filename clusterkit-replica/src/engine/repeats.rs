@@ -207,7 +207,8 @@ impl Engine {
             return Some(answer);
         }
         // The store has kept the operation, and this node crashed before its WAL had the answer.
-        let (view, query) = (self.host.view(), Query::Write(partition, id));
+        let view = self.host.view();
+        let query = Query::Write(partition, id);
         let me = view.me();
         let others = view.partition(partition)?.members();
         let others = others.filter(|member| Some(*member) != me);

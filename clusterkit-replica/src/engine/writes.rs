@@ -88,7 +88,8 @@ impl Engine {
         state: usize,
         mut ops: &[Encoded],
     ) -> Batched<Written<AnyAnswer>> {
-        let (begun, mut outcomes) = (self.host.now(), Vec::with_capacity(ops.len()));
+        let begun = self.host.now();
+        let mut outcomes = Vec::with_capacity(ops.len());
         if let Err(error) = self.admit_state(state).await {
             return self.record_write(begun, Err(error));
         }
@@ -122,7 +123,8 @@ impl Engine {
         ack: Option<Ack>,
         begun: Instant,
     ) -> Batched<Written<AnyAnswer>> {
-        let (attempt, mut batch) = (self.host.attempt(begun), None);
+        let attempt = self.host.attempt(begun);
+        let mut batch = None;
         let write = async |token: OwnershipToken| {
             let submitted = self.submit_all(partition, token.epoch(), ops, ack).await;
             first_error(batch.insert(submitted)).is_some()
@@ -344,7 +346,8 @@ impl Engine {
             Ack::Primary if local.replica.is_held_back() => Ack::All,
             ack => ack,
         };
-        let (have, need) = (local.replica.isr_size(), local.needs(waits_as));
+        let have = local.replica.isr_size();
+        let need = local.needs(waits_as);
         if have < need {
             return Err(Error::TooFewCopies {
                 partition,
@@ -353,7 +356,8 @@ impl Engine {
             });
         }
         let mut appended: Vec<Result<Appended, Error>> = Vec::with_capacity(ops.len());
-        let (mut admitted, mut client_log) = (None, None);
+        let mut admitted = None;
+        let mut client_log = None;
         for (index, op) in ops.iter().enumerate() {
             if op.needs_previous && appended.last().is_some_and(Result::is_err) {
                 appended.push(Err(Error::Busy { partition }));

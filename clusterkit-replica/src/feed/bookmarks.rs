@@ -97,7 +97,8 @@ impl Feeds {
                         segment = self.next_segment(cursor, None);
                     }
                 }
-                let (key, cursor) = (segment.key, cursor.clone());
+                let key = segment.key;
+                let cursor = cursor.clone();
                 recent.truncate(RECENT_MAX - 1);
                 recent.push_front(Arc::new(Base { key, cursor }));
             }
@@ -112,7 +113,8 @@ impl Feeds {
 
     /// Returns the segment that stores `cursor`: in the chain of `last` while that is short and young, and otherwise in a new one.
     fn next_segment(&self, cursor: &Cursor, last: Option<&Base>) -> Arc<Segment> {
-        let (bases, node) = (&self.machine.bases, self.host.node());
+        let bases = &self.machine.bases;
+        let node = self.host.node();
         let topology = node.topology();
         // Each node prefers a partition of its own, which spreads the bases over the cluster.
         let rank = |home: &PartitionId| {
@@ -149,7 +151,8 @@ impl Feeds {
 
     /// Sends `segment` to its holders. Returns whether another node has its chain, or this one is enough.
     async fn replicate_base(&self, segment: &Arc<Segment>) -> bool {
-        let (topology, home) = (self.host.node().topology(), segment.key.home);
+        let topology = self.host.node().topology();
+        let home = segment.key.home;
         let send = async |node| {
             if self.send_bases(node, vec![Arc::clone(segment)]).await? {
                 return Some(true);
@@ -170,7 +173,8 @@ impl Feeds {
     }
 
     fn other_holders(&self, home: PartitionId) -> Vec<RaftId> {
-        let (me, topology) = (self.host.node().node_id(), self.host.node().topology());
+        let me = self.host.node().node_id();
+        let topology = self.host.node().topology();
         let others = holders(&topology, home).filter(|node| node.id != *me);
         others.map(|node| node.raft_id).collect()
     }
@@ -229,7 +233,8 @@ impl Feeds {
         if let Some(chain) = self.machine.bases.chain(key) {
             return Ok(chain);
         }
-        let (node, partition) = (self.host.node(), key.home);
+        let node = self.host.node();
+        let partition = key.home;
         let exists = partition.value() < node.topology().partition_count();
         let mut is_gone = node.is_ready() && (!exists || node.primary(partition).is_some());
         let _slot = self.fetches.acquire().await;
@@ -282,7 +287,8 @@ impl Feeds {
         let mut left = self.machine.bases.segments();
         left.retain(|segment| segment.key.home == home);
         while !left.is_empty() {
-            let (mut page, mut bytes) = (Vec::new(), 0);
+            let mut page = Vec::new();
+            let mut bytes = 0;
             while bytes < PAGE_BYTES
                 && let Some(segment) = left.pop()
             {

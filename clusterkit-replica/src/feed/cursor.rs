@@ -82,13 +82,16 @@ impl Cursor {
         if checksum(content) != *sum {
             return None;
         }
-        let (cluster, mut positions) = (take_number(&mut rest)?, Vec::new());
-        let (mut next, mut epoch) = (0_u32, 0);
+        let cluster = take_number(&mut rest)?;
+        let mut positions = Vec::new();
+        let mut next = 0_u32;
+        let mut epoch = 0;
         while !rest.is_empty() {
             next = next.checked_add(take_number(&mut rest)?.try_into().ok()?)?;
             for _ in 0..take_number(&mut rest)? {
                 epoch ^= take_number(&mut rest)?;
-                let (epoch, seq) = (Epoch(epoch), take_number(&mut rest)?);
+                let epoch = Epoch(epoch);
+                let seq = take_number(&mut rest)?;
                 positions.push((PartitionId(next), Position { epoch, seq }));
                 next = next.checked_add(1)?;
             }
@@ -102,12 +105,14 @@ impl fmt::Display for Cursor {
         let mut bytes = Vec::with_capacity(32 + 5 * self.positions.len());
         bytes.push(VERSION);
         put_number(&mut bytes, self.cluster);
-        let (mut next, mut epoch) = (0, 0);
+        let mut next = 0;
+        let mut epoch = 0;
         for run in self
             .positions
             .chunk_by(|a, b| a.0.value() + 1 == b.0.value())
         {
-            let (first, length) = (u64::from(run[0].0.value()), run.len() as u64);
+            let first = u64::from(run[0].0.value());
+            let length = run.len() as u64;
             put_number(&mut bytes, first - next);
             put_number(&mut bytes, length);
             next = first + length;

@@ -69,7 +69,8 @@ impl Feeds {
     /// Asks for each partition, until a replica serves it or all have been asked.
     pub(super) async fn fetch_round(&self, state: usize, wanted: Vec<Wanted>) -> Round {
         let view = self.host.view();
-        let (me, mut round) = (view.me(), Round::default());
+        let me = view.me();
+        let mut round = Round::default();
         (round.seen.view, round.seen.local) = (view.version(), self.own_history(state).version());
         // The partitions that are left, each with the number of replicas that have evicted its position.
         let mut left: Vec<(Wanted, usize)> =

@@ -203,7 +203,8 @@ impl Subscriber {
         if let Some(partition) = self.expired {
             return Err(Error::CursorExpired { partition });
         }
-        let (feeds, (not_before, seen)) = (&self.feeds, &self.next_round);
+        let feeds = &self.feeds;
+        let (not_before, seen) = &self.next_round;
         let due = async {
             match not_before.saturating_since(feeds.host.now()) {
                 Duration::ZERO => tokio::task::yield_now().await,
@@ -331,7 +332,8 @@ impl Feeds {
         state: usize,
         mut cursor: Cursor,
     ) -> Result<Feed<Op, Answer>, Error> {
-        let (cluster, count) = (self.open_feed(state).await?, self.partitions.count());
+        let cluster = self.open_feed(state).await?;
+        let count = self.partitions.count();
         let last = cursor.positions.last().map(|entry| entry.0);
         let is_foreign = ![0, cluster].contains(&cursor.cluster);
         match last {

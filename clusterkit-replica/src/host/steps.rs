@@ -57,7 +57,8 @@ mod tests {
     const DAY: u64 = 86_400;
 
     fn lead(steps: &mut Steps, wall: u64, now: u64) -> Lead {
-        let (wall, now) = (UnixMillis(wall * 1_000), Instant::from_millis(now * 1_000));
+        let wall = UnixMillis(wall * 1_000);
+        let now = Instant::from_millis(now * 1_000);
         steps.lead(wall, now, Duration::from_secs(60))
     }
 

@@ -71,7 +71,9 @@ impl Holdback {
         name: &str,
         ttl: Duration,
     ) -> Duration {
-        let (view, now, grace) = (host.view(), host.now(), host.handle().lock_grace());
+        let view = host.view();
+        let now = host.now();
+        let grace = host.handle().lock_grace();
         let mut left_of = |loss: Option<Loss>, wait: Duration| {
             let Loss { epoch, at, .. } = loss?;
             let (met, age) = *self

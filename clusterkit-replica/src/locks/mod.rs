@@ -133,12 +133,15 @@ async fn acquire(
     key: OwnedKey,
     uri: Uri,
 ) -> Result<Response, Error> {
-    let (name, holder) = (text(&uri, "name")?, text(&uri, "holder")?);
+    let name = text(&uri, "name")?;
+    let holder = text(&uri, "holder")?;
     let ttl_ms = number(&uri, "ttl_ms", TTL_MS, None)?;
     let wait = Duration::from_millis(number(&uri, "wait_ms", WAIT_MS, Some(0))?);
     let waited_ms = number(&uri, "waited_ms", 0..=u64::MAX, Some(0))?;
-    let (node, cluster) = (&service.node, service.node.cluster());
-    let (partition, deadline) = (key.partition(), cluster.now() + wait);
+    let node = &service.node;
+    let cluster = service.node.cluster();
+    let partition = key.partition();
+    let deadline = cluster.now() + wait;
     let mut waiter = Waiter {
         service: &service,
         ticket: service
@@ -146,7 +149,8 @@ async fn acquire(
             .join(&name, &holder, waited_ms, cluster.now()),
         keeps_place: !wait.is_zero(),
     };
-    let (mut has_written, mut has_place) = (false, true);
+    let mut has_written = false;
+    let mut has_place = true;
     loop {
         // Before the read, which then sees the grant to the previous waiter.
         let now = cluster.now();
@@ -217,7 +221,8 @@ async fn renew(
     key: OwnedKey,
     uri: Uri,
 ) -> Result<Response, Error> {
-    let (name, token) = (text(&uri, "name")?, token(&uri)?);
+    let name = text(&uri, "name")?;
+    let token = token(&uri)?;
     let ttl_ms = number(&uri, "ttl_ms", TTL_MS, None)?;
     write(
         &service,
@@ -233,7 +238,8 @@ async fn release(
     key: OwnedKey,
     uri: Uri,
 ) -> Result<Response, Error> {
-    let (name, token) = (text(&uri, "name")?, token(&uri)?);
+    let name = text(&uri, "name")?;
+    let token = token(&uri)?;
     write(&service, key.partition(), &name, Action::Release { token }).await
 }
 

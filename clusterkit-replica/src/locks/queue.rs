@@ -166,7 +166,9 @@ impl Queues {
 impl Queue {
     /// Returns the first place with a request, and for how long the places before it keep their turn.
     fn first(&mut self, now: Instant) -> Option<(&Place, Duration)> {
-        let (mut first, mut reserved, mut passed) = (None, Duration::ZERO, Vec::new());
+        let mut first = None;
+        let mut reserved = Duration::ZERO;
+        let mut passed = Vec::new();
         for place in self.order.values().map(|holder| &self.by_holder[holder]) {
             if place.requests > 0 {
                 first = Some((place, reserved));

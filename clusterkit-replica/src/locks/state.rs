@@ -121,7 +121,8 @@ impl State for Locks {
     type Answer = Option<u64>;
 
     fn apply(&mut self, write: Write<Self::Op>) -> Option<u64> {
-        let ((name, action), epoch) = (write.op, write.position.epoch);
+        let (name, action) = write.op;
+        let epoch = write.position.epoch;
         let (grant, ttl_ms) = match (action, self.grants.get_mut(&name)) {
             (Action::Acquire { holder, ttl_ms }, None) => {
                 self.last_token = (self.last_token + 1).max(first_token(write.time));
@@ -231,13 +232,15 @@ mod tests {
     use crate::position::Position;
 
     fn apply(locks: &mut Locks, (epoch, time): (u64, u64), action: Action) -> Option<u64> {
-        let (epoch, seq) = (Epoch(epoch), 1);
+        let epoch = Epoch(epoch);
+        let seq = 1;
         let op = (String::from("lock"), action);
         locks.apply(Write::new(Position { epoch, seq }, UnixMillis(time), op))
     }
 
     fn acquire(holder: &str) -> Action {
-        let (holder, ttl_ms) = (holder.into(), 100);
+        let holder = holder.into();
+        let ttl_ms = 100;
         Action::Acquire { holder, ttl_ms }
     }
 
@@ -323,7 +326,8 @@ mod tests {
     fn only_the_end_of_a_grant_wakes_its_waiter() {
         let locks = &mut Locks::default();
         apply(locks, (1, 0), acquire("ann"));
-        let (end, _snapshot) = (locks.watch_end("lock").unwrap(), locks.clone());
+        let end = locks.watch_end("lock").unwrap();
+        let _snapshot = locks.clone();
         apply(locks, (1, 5), acquire("ann"));
         assert!(!end.has_changed().unwrap());
         apply(locks, (1, 105), Action::Expire);

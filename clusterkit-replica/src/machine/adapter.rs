@@ -326,7 +326,8 @@ impl<S: Store> Adapter<S> {
         let _call = self.calls.begin("Store::apply_batch");
         self.set_last(partition, Some(last.position));
         let answers = self.checked(self.store.apply_batch(partition, writes)?)?;
-        let (found, expected) = (answers.len(), batch.len());
+        let found = answers.len();
+        let expected = batch.len();
         if found != expected {
             return Err(
                 format!("apply_batch returned {found} results for {expected} operations").into(),

@@ -125,7 +125,8 @@ mod tests {
     fn the_oldest_chain_is_evicted_and_no_part_of_it_is_returned() {
         let bases = Bases::new(0);
         let add = |stamp, hash, parent| {
-            let (home, text) = (PartitionId(0), "x".repeat(LIMIT_MIN_BYTES / 4));
+            let home = PartitionId(0);
+            let text = "x".repeat(LIMIT_MIN_BYTES / 4);
             let key = BaseKey { stamp, home, hash };
             assert!(bases.insert(&Arc::new(Segment { key, parent, text })));
             key

@@ -60,11 +60,9 @@ pub(crate) fn decode_header(encoded: &mut Bytes) -> Result<(Position, UnixMillis
             "it must begin with a header of {HEADER_BYTES} bytes"
         ));
     }
-    let (version, epoch, seq) = (
-        encoded.get_u8(),
-        Epoch(encoded.get_u64()),
-        encoded.get_u64(),
-    );
+    let version = encoded.get_u8();
+    let epoch = Epoch(encoded.get_u64());
+    let seq = encoded.get_u64();
     if version != VERSION {
         return Err(format!(
             "it has version {version}, this build reads version {VERSION}"
@@ -93,7 +91,8 @@ impl PageDecoder {
     /// Returns the next page, or `None` if the bytes so far have no further one.
     pub(crate) fn next_page(&mut self) -> Result<Option<Bytes>, String> {
         while let Some(mut header) = self.input.get(..FRAME_HEADER_BYTES) {
-            let (kind, length) = (header.get_u8(), header.get_u32() as usize);
+            let kind = header.get_u8();
+            let length = header.get_u32() as usize;
             if self.has_ended || kind > SNAPSHOT_ENDS || length > FRAME_MAX_BYTES {
                 return Err(format!(
                     "it has an unexpected frame of kind {kind} and {length} bytes"
@@ -138,7 +137,8 @@ mod tests {
     fn decode(encoded: &[u8], step: usize) -> Result<Option<Vec<Bytes>>, String> {
         let mut encoded = Bytes::copy_from_slice(encoded);
         assert_eq!(decode_header(&mut encoded)?, AT);
-        let (mut decoder, mut pages) = (PageDecoder::default(), Vec::new());
+        let mut decoder = PageDecoder::default();
+        let mut pages = Vec::new();
         for piece in encoded.chunks(step) {
             decoder.push(piece);
             while let Some(page) = decoder.next_page()? {

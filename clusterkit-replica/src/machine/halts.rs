@@ -173,7 +173,8 @@ impl Halts {
         if known.is_some_and(|halt| halt.position <= *position) {
             return;
         }
-        let (error, cure) = (describe(&**source), cure(partition, *position));
+        let error = describe(&**source);
+        let cure = cure(partition, *position);
         tracing::error!(%partition, %position, error, "the store cannot apply an entry, so this replica halts: {cure}");
         let cause = Cause::Error {
             is_undone: *is_undone,

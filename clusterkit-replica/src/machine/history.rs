@@ -115,7 +115,8 @@ impl Slice {
             return None;
         }
         let end = self.records.partition_point(|record| record.at <= head);
-        let (mut older, mut records) = (self.records.range(..end), VecDeque::new());
+        let mut older = self.records.range(..end);
+        let mut records = VecDeque::new();
         while *room > 0
             && let Some(record) = older.next_back()
         {
@@ -152,7 +153,8 @@ impl Slice {
             NEAR => self.records.partition_point(|record| record.at <= after),
             count => self.records.len() - count,
         };
-        let (mut until, mut records) = (self.head, Vec::<Arc<Record>>::new());
+        let mut until = self.head;
+        let mut records = Vec::<Arc<Record>>::new();
         records.reserve_exact(NEAR.min(self.records.len() - first));
         for record in self.records.range(first..) {
             if *room == 0 {
@@ -212,7 +214,8 @@ impl History {
         let first =
             |slice: &Slice, partition| slice.arrivals.front().map(|arrival| (*arrival, partition));
         let slice = inner.slices.entry(partition).or_default();
-        let (before, (added, removed)) = (first(slice, partition), change(slice));
+        let before = first(slice, partition);
+        let (added, removed) = change(slice);
         if let Some(newest) = slice.records.back() {
             inner.latest = inner.latest.max(newest.time);
         }
@@ -282,8 +285,11 @@ impl History {
         let Some(all) = inner.slices.get(&partition) else {
             return Vec::new();
         };
-        let (mut older, mut slices) = (all.records.iter().rev().peekable(), Vec::new());
-        let (mut head, mut ends, mut room) = (all.head, all.ends.clone(), newest_bytes);
+        let mut older = all.records.iter().rev().peekable();
+        let mut slices = Vec::new();
+        let mut head = all.head;
+        let mut ends = all.ends.clone();
+        let mut room = newest_bytes;
         loop {
             let mut records = VecDeque::new();
             let may_exceed = |records: &VecDeque<_>| records.is_empty() && !slices.is_empty();
@@ -322,7 +328,8 @@ impl History {
         &self,
         starts: BTreeMap<PartitionId, Position>,
     ) -> Vec<(PartitionId, Slice)> {
-        let (inner, mut room) = (self.inner(), PAGE_BYTES);
+        let inner = self.inner();
+        let mut room = PAGE_BYTES;
         let older = starts.into_iter().filter_map(|(partition, start)| {
             Some((
                 partition,
@@ -367,7 +374,9 @@ impl History {
         &self,
         cursor: impl Iterator<Item = (PartitionId, Position)>,
     ) -> (BTreeMap<PartitionId, Found>, bool) {
-        let (inner, empty, mut room) = (self.inner(), Slice::default(), PAGE_BYTES);
+        let inner = self.inner();
+        let empty = Slice::default();
+        let mut room = PAGE_BYTES;
         let found = cursor.filter_map(|(partition, after)| {
             let slice = inner.slices.get(&partition).unwrap_or(&empty);
             Some((partition, slice.read(after, &mut room)?))
@@ -439,7 +448,8 @@ mod tests {
 
     #[test]
     fn a_restored_history_evicts_its_oldest_operations_first() {
-        let (history, copy) = (History::new(4_000), History::new(4_000));
+        let history = History::new(4_000);
+        let copy = History::new(4_000);
         for (partition, seq) in [(P, 1), (Q, 2), (Q, 3), (P, 4)] {
             push(&history, partition, at(1, seq), 1_000);
         }
@@ -455,7 +465,8 @@ mod tests {
 
     #[test]
     fn a_history_is_refilled_in_pages_and_only_from_the_same_log() {
-        let (history, copy) = (History::new(usize::MAX), History::new(usize::MAX));
+        let history = History::new(usize::MAX);
+        let copy = History::new(usize::MAX);
         for position in [at(1, 1), at(1, 2), at(3, 3), at(4, 4), at(4, 5)] {
             push(&history, P, position, PAGE_BYTES / 2);
         }

@@ -200,7 +200,8 @@ impl Ids {
 
     /// Adds the newest write of `partition`, or completes one that is pending.
     pub(super) fn insert(&self, partition: PartitionId, write: Remembered) {
-        let (added, oldest) = (write.size(), self.oldest_at(write.time));
+        let added = write.size();
+        let oldest = self.oldest_at(write.time);
         self.tables.with(partition, |table| {
             if write.is_sequenced {
                 return self.insert_command(&mut table.sessions, write);
@@ -306,7 +307,8 @@ impl Ids {
         let writes = self.tables.with_existing(partition, all);
         let mut writes = writes.unwrap_or_default();
         std::iter::from_fn(move || {
-            let (mut page, mut bytes) = (Vec::new(), 0);
+            let mut page = Vec::new();
+            let mut bytes = 0;
             while let Some(write) = writes.pop_front_if(|_| bytes < PAGE_BYTES) {
                 bytes += write.size();
                 page.push(write);
@@ -411,7 +413,8 @@ mod tests {
 
     #[test]
     fn the_counted_bytes_cover_the_memory_and_pages_have_every_id() {
-        let (ids, count) = (Ids::default(), 20_000);
+        let ids = Ids::default();
+        let count = 20_000;
         let fill = || (0..count).for_each(|number| ids.insert(P, write(number, number, 1)));
         let memory = allocation_counter::measure(fill);
         assert!(usize::try_from(memory.bytes_current).unwrap() < ids.bytes());

@@ -583,7 +583,8 @@ impl Machine {
         is_delete: bool,
         is_atomic: bool,
     ) -> Result<Encoded, Error> {
-        let (bytes, limit) = (record.len(), OPERATION_MAX_BYTES);
+        let bytes = record.len();
+        let limit = OPERATION_MAX_BYTES;
         if bytes > limit {
             return Err(Error::TooLarge { bytes, limit });
         }

@@ -229,7 +229,8 @@ mod tests {
             ),
         ];
         for (state, id, floor, bytes) in stored {
-            let (record, floor) = (b"\x02\x07", NonZeroU64::new(floor));
+            let record = b"\x02\x07";
+            let floor = NonZeroU64::new(floor);
             let operation = Operation {
                 id,
                 floor,

@@ -204,7 +204,8 @@ impl Machine {
                 parts.push(Box::new([Ok(page)].into_iter()));
                 continue;
             }
-            let (name, store) = (state.name.clone(), Arc::clone(&state.store));
+            let name = state.name.clone();
+            let store = Arc::clone(&state.store);
             parts.push(Box::new(pages_of(store.snapshot(partition)).map(
                 move |page| {
                     let page = page?;
@@ -229,7 +230,8 @@ impl Machine {
                 continue;
             };
             let newest_bytes = LOGGED_CHANGES_BYTES / count as usize;
-            let (name, has_all) = (state.name.clone(), purpose != Purpose::Compaction);
+            let name = state.name.clone();
+            let has_all = purpose != Purpose::Compaction;
             if !has_all && history.bytes() > 0 {
                 self.has_applied.store(true, Ordering::Relaxed);
             }

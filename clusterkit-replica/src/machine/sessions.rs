@@ -63,7 +63,9 @@ impl Sessions {
         );
         let room = room.max(SMALL_ANSWER_BYTES);
         write.answer.take_if(|answer| answer.len() > room);
-        let ([client, number], mut added, mut freed) = (write.id, write.size(), 0);
+        let [client, number] = write.id;
+        let mut added = write.size();
+        let mut freed = 0;
         let session = self.0.entry(client).or_insert_with(|| {
             added += SESSION_BYTES;
             Session::default()

@@ -63,7 +63,8 @@ impl Monitor {
         let Some(disk) = self.disk.as_ref().filter(|_| damaged != *listed) else {
             return;
         };
-        let (directory, mut text) = (Arc::clone(disk.directory()), String::new());
+        let directory = Arc::clone(disk.directory());
+        let mut text = String::new();
         for partition in &damaged {
             let _ = writeln!(text, "{}", partition.value());
         }

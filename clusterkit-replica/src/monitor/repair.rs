@@ -25,7 +25,8 @@ const LIST_INTERVAL: Duration = Duration::from_secs(1);
 impl Monitor {
     /// Reports damaged and stranded replicas as lost.
     pub(crate) async fn report_lost_replicas(self: Arc<Self>) {
-        let (node, mut listed) = (self.host.node(), self.recheck_listed_damage().await);
+        let node = self.host.node();
+        let mut listed = self.recheck_listed_damage().await;
         loop {
             let has_damage = tokio::select! {
                 biased;

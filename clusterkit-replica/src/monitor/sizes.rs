@@ -15,7 +15,8 @@ type Known = BTreeMap<PartitionId, (Position, Option<u64>)>;
 impl Monitor {
     /// Reports the sizes once in each load interval. Never returns.
     pub(crate) async fn report_sizes(self: Arc<Self>) {
-        let (load, mut known) = (self.host.node().load(), Known::new());
+        let load = self.host.node().load();
+        let mut known = Known::new();
         loop {
             let view = self.host.view();
             let me = view.me();

@@ -22,7 +22,8 @@ impl Monitor {
     /// Starts the watchdog. It runs until the tasks of the engine end.
     pub(crate) fn start_watchdog(self: &Arc<Self>) -> io::Result<()> {
         let monitor = Arc::clone(self);
-        let (mut reported, mut was_full) = (None, false);
+        let mut reported = None;
+        let mut was_full = false;
         let watchdog = repeat(
             self.host.execution,
             "clusterkit-watchdog",

@@ -188,7 +188,8 @@ mod tests {
 
     #[test]
     fn a_later_response_does_not_hide_a_request_that_hangs_or_has_failed() {
-        let (mut window, at) = (Window::default(), Instant::from_millis);
+        let mut window = Window::default();
+        let at = Instant::from_millis;
         window.begin(SMALL, at(10));
         window.begin(SMALL, at(20));
         window.end(1, Outcome::Accepted, at(100));

@@ -130,7 +130,8 @@ impl Buffer {
 
     /// Freezes partitions from `first` on, until they have `enough_bytes`. One that is frozen already stays as it is.
     pub(super) fn freeze(&mut self, first: PartitionId, enough_bytes: usize) {
-        let (mut chosen, mut bytes) = (Vec::new(), 0);
+        let mut chosen = Vec::new();
+        let mut bytes = 0;
         for (partition, changes) in self.in_turn(first) {
             chosen.push(partition);
             bytes += changes.bytes.max(PARTITION_MIN_BYTES);

@@ -154,13 +154,12 @@ impl Database {
         let database = self.database();
         // Under one lock, so that the file has no later operation than the layers, and lacks no earlier one.
         let buffer = self.buffer();
-        let (layers, transaction) = (
-            buffer.layers(partition),
-            guarded(|| Ok(database.get()?.begin_read()?)),
-        );
+        let layers = buffer.layers(partition);
+        let transaction = guarded(|| Ok(database.get()?.begin_read()?));
         drop(buffer);
         let records = guarded(|| {
-            let (transaction, tables) = (transaction?, Tables::of(partition));
+            let transaction = transaction?;
+            let tables = Tables::of(partition);
             let data = open_existing(&transaction, tables.data())?;
             match (data, open_existing(&transaction, tables.checksums())?) {
                 (Some(data), Some(checksums)) => Ok(Some(Records { data, checksums })),
@@ -357,8 +356,8 @@ impl Database {
             let mut writer = self.writer();
             let transaction = self.begin_write()?;
             self.guarded(|| {
-                let (before, tables) =
-                    (self.database().get()?.begin_read()?, Tables::of(partition));
+                let before = self.database().get()?.begin_read()?;
+                let tables = Tables::of(partition);
                 discard(&before, &transaction, tables.data())?;
                 discard(&before, &transaction, tables.checksums())?;
                 drop(before);

@@ -46,7 +46,8 @@ fn read(
     database: &redb::Database,
     table: Positions,
 ) -> Result<BTreeMap<PartitionId, Position>, Fault> {
-    let (transaction, mut positions) = (database.begin_write()?, BTreeMap::new());
+    let transaction = database.begin_write()?;
+    let mut positions = BTreeMap::new();
     for row in transaction.open_table(table)?.iter()? {
         let (partition, position) = row?;
         let (epoch, seq) = position.value();

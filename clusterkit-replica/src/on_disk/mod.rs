@@ -208,7 +208,8 @@ impl<T: DiskState> OnDisk<T> {
         let settings = options.validate_for_start().map_err(StartError::Config)?;
         settings.check_directory()?;
         let directory = settings.directory();
-        let (path, memory) = (directory.path(), settings.store_memory());
+        let path = directory.path();
+        let memory = settings.store_memory();
         let opened = settings
             .execution()
             .run(move || Self::open_file(&directory, &file, memory));
@@ -389,7 +390,8 @@ impl<T: DiskState> Store for OnDisk<T> {
         if page.first() == Some(&PAGE_FORMAT) {
             return Ok(vec![page]);
         }
-        let (empty, mut changes) = (DiskView::of(Changes::default()), Changes::default());
+        let empty = DiskView::of(Changes::default());
+        let mut changes = Changes::default();
         Transaction::on(
             Target::Memory {
                 before: &empty,
@@ -476,7 +478,8 @@ struct Pages {
 
 impl Snapshot for Pages {
     fn next_page(&mut self, max_bytes: usize) -> Result<Option<Bytes>, StoreError> {
-        let (mut page, mut last_key) = (vec![PAGE_FORMAT], None);
+        let mut page = vec![PAGE_FORMAT];
+        let mut last_key = None;
         for record in self.view.scan_from(&self.next_key) {
             let (key, value) = record?;
             if last_key.is_some() && page.len() + 8 + key.len() + value.len() > max_bytes {

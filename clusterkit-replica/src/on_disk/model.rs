@@ -29,7 +29,8 @@ enum Op {
 
 impl Op {
     fn draw(rng: &mut Rng) -> Self {
-        let (mut key, mut value) = (vec![0; rng.index(3)], vec![0; rng.index(900)]);
+        let mut key = vec![0; rng.index(3)];
+        let mut value = vec![0; rng.index(900)];
         rng.fill(&mut key);
         rng.fill(&mut value);
         key.iter_mut().for_each(|byte| *byte %= 6);
@@ -197,13 +198,12 @@ fn the_buffer_changes_no_result_and_a_crash_or_a_full_disk_leaves_a_kept_positio
     } else {
         6
     };
-    let (mut crashes, mut full_disks) = (0, 0);
+    let mut crashes = 0;
+    let mut full_disks = 0;
     for seed in 0..seeds {
-        let (disk, mut rng, mut models) = (
-            SimDisk::new("disk", Rng::new(seed)),
-            Rng::new(seed),
-            models(),
-        );
+        let disk = SimDisk::new("disk", Rng::new(seed));
+        let mut rng = Rng::new(seed);
+        let mut models = models();
         for _ in 0..6 {
             let store =
                 OnDisk::open_file(&disk.directory(), "replica.store", 4_096 << rng.index(7))
@@ -236,7 +236,8 @@ fn a_flush_on_another_thread_changes_no_result() {
     let has_flushed = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| {
-            let (mut models, mut rng) = (models(), Rng::new(1));
+            let mut models = models();
+            let mut rng = Rng::new(1);
             while !has_flushed.load(Ordering::Relaxed) {
                 run_steps(&store, &mut models, 500, &mut rng).unwrap();
             }
@@ -252,7 +253,8 @@ fn a_flush_on_another_thread_changes_no_result() {
 #[test]
 fn operations_continue_while_a_flush_has_the_file() {
     let store = OnDisk::open_in(&SimDisk::new("disk", Rng::new(1)).directory()).unwrap();
-    let (partition, key) = (PartitionId(0), vec![1]);
+    let partition = PartitionId(0);
+    let key = vec![1];
     apply(&store, partition, 1, vec![Op::Put(key.clone(), vec![7])]).unwrap();
     assert!(store.database.freeze(partition));
     let pop = || apply(&store, partition, 2, vec![Op::Pop(Vec::new()); 2]).unwrap();

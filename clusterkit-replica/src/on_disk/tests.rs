@@ -154,7 +154,8 @@ fn use_and_repair(file: &[u8]) -> Option<usize> {
 
 #[test]
 fn no_flipped_bit_and_no_lost_or_outdated_page_changes_what_is_read() {
-    let ([old, file], mut rng) = (two_versions(), Rng::new(1));
+    let [old, file] = two_versions();
+    let mut rng = Rng::new(1);
     let mut outcomes = BTreeMap::new();
     for (start, page) in (0..).step_by(PAGE).zip(file.chunks(PAGE)) {
         let used: Vec<usize> = (0..page.len()).filter(|at| page[*at] != 0).collect();
@@ -201,7 +202,8 @@ fn a_key_that_is_changed_wherever_it_occurs_is_not_taken_for_a_missing_one() {
 
 #[test]
 fn damage_in_one_partition_of_a_flush_costs_no_partition_an_operation() {
-    let (disk, all) = (new_disk(None), [0, 1, 2].map(PartitionId));
+    let disk = new_disk(None);
+    let all = [0, 1, 2].map(PartitionId);
     let key = |partition| format!("key-of-{partition}");
     let write = |store: &OnDisk<Texts>, partition, seq: u64| {
         write_all(
@@ -305,7 +307,8 @@ fn fill_without_checksums(disk: &SimDisk, partition: PartitionId, seq: u64, data
 
 #[test]
 fn a_file_without_checksums_gets_them_whenever_its_migration_is_interrupted() {
-    let (old, expected) = (new_disk(None), data(30, ""));
+    let old = new_disk(None);
+    let expected = data(30, "");
     for partition in PARTITIONS {
         fill_without_checksums(&old, partition, 1, &expected);
     }
@@ -328,7 +331,8 @@ fn a_file_without_checksums_gets_them_whenever_its_migration_is_interrupted() {
 #[test]
 fn a_partition_of_several_batches_gets_its_checksums_beside_one_that_has_them() {
     let [_, file] = two_versions();
-    let (disk, large) = (new_disk(Some(&file)), data(4_100, "?"));
+    let disk = new_disk(Some(&file));
+    let large = data(4_100, "?");
     fill_without_checksums(&disk, PARTITIONS[1], 3, &large);
     let store = open(&disk).unwrap();
     assert_eq!(scan(&store, PARTITIONS[0]).unwrap(), data(100, "!"));
@@ -353,7 +357,9 @@ fn damage_in_a_file_without_checksums_is_refused_and_no_record_is_deleted() {
 
 #[test]
 fn damage_under_the_cache_is_found_once_the_cache_is_dropped() {
-    let (disk, partition, expected) = (new_disk(None), PARTITIONS[0], data(100, "!"));
+    let disk = new_disk(None);
+    let partition = PARTITIONS[0];
+    let expected = data(100, "!");
     let store = open(&disk).unwrap();
     fill(&store, partition, 1, &expected);
     write_all(
@@ -363,10 +369,8 @@ fn damage_under_the_cache_is_found_once_the_cache_is_dropped() {
         [("not".into(), "synced".into(), false)].into_iter(),
     )
     .unwrap();
-    let (file, bytes) = (
-        disk.directory().open(FILE).unwrap().unwrap(),
-        content(&disk),
-    );
+    let file = disk.directory().open(FILE).unwrap().unwrap();
+    let bytes = content(&disk);
     for at in (0..bytes.len()).filter(|at| bytes[*at..].starts_with(b"42vvv")) {
         file.write(at as u64, b"?").unwrap();
     }

@@ -78,7 +78,8 @@ impl DiskView {
         let Some(records) = self.records.as_ref().ok()? else {
             return Some(buffered);
         };
-        let (mut count, mut bytes) = (0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
         for record in records.scan_from(&[]).take(SAMPLED_RECORDS) {
             let (key, value) = record.ok()?;
             (count, bytes) = (count + 1, bytes + key.len() + value.len());

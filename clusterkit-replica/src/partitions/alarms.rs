@@ -112,7 +112,8 @@ impl Timing {
     }
 
     pub(super) fn record_firing(&mut self, partition: PartitionId, timer: &Timer) {
-        let (last, identity) = (self.fired.entry(timer.state).or_default(), timer.identity());
+        let last = self.fired.entry(timer.state).or_default();
+        let identity = timer.identity();
         let repeats = if last.identity == identity {
             last.repeats.saturating_add(1)
         } else {

@@ -49,8 +49,9 @@ impl Partitions {
             return Ok(());
         };
         data.spooled.insert(keeper);
-        let (spools, spool, position) =
-            (Arc::clone(disk.spools()), data.spool.take(), data.position);
+        let spools = Arc::clone(disk.spools());
+        let spool = data.spool.take();
+        let position = data.position;
         let adding = self.machine.call_store(move |_| {
             let mut spool = spool.map_or_else(|| spools.create(partition, position), Ok)?;
             spool.add_page(page)?;
@@ -84,7 +85,8 @@ impl Partitions {
             .open_snapshot((partition, Purpose::Backup), (), |_| Ok(()))
             .await?;
         let mut copy = FetchedSnapshot::empty_at(position, snapshot.time);
-        let (mut chunks, mut page) = (snapshot.chunks, BytesMut::new());
+        let mut chunks = snapshot.chunks;
+        let mut page = BytesMut::new();
         loop {
             let chunk;
             (chunk, chunks) = self
@@ -116,7 +118,8 @@ impl Partitions {
             is_due(&local.replica).then(|| self.reset_to_snapshot(partition, local, &mut data))
         });
         begun.flatten().ok_or(NOT_NEEDED)?;
-        let (partitions, (done, result)) = (Arc::clone(self), oneshot::channel());
+        let partitions = Arc::clone(self);
+        let (done, result) = oneshot::channel();
         self.host.tasks.spawn(async move {
             let restored = partitions.restore_snapshot(partition, data).await;
             drop((exclusive, replacing));

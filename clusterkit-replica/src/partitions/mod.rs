@@ -187,7 +187,8 @@ impl Partitions {
         };
         let view = self.host.view();
         let mut local = slot.local.lock().unwrap_or_else(PoisonError::into_inner);
-        let (was_assigned, quorum) = (local.replica.is_assigned(), local.replica.quorum());
+        let was_assigned = local.replica.is_assigned();
+        let quorum = local.replica.quorum();
         local.observe(&view);
         // Before `work`, which may be a write that a suspect must not take as the primary.
         self.schedule_verdict(partition, &mut local);

@@ -115,7 +115,8 @@ impl Partitions {
     ) -> Result<Option<T>, StoreError> {
         let partitions = Arc::clone(self);
         let calling = self.machine.call_store(move |machine| {
-            let (_shared, call) = (shared, |applied| call(machine, applied));
+            let _shared = shared;
+            let call = |applied| call(machine, applied);
             Ok(partitions.between_operations(partition, |local| local.replica.applied(), call))
         });
         calling.await

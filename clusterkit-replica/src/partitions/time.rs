@@ -22,7 +22,8 @@ impl Partitions {
         let node = self.host.node();
         self.upgrade_once_clock_is_checked().await;
         loop {
-            let (mut view, wall) = (self.host.view(), node.wall());
+            let mut view = self.host.view();
+            let wall = node.wall();
             let reset_at = view.time_reset_at();
             // The order is about the present, not about later accidents.
             let resets =

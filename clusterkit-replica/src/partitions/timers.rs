@@ -157,7 +157,8 @@ impl Partitions {
                 return;
             };
             (timing.holds_writes, timing.rang_at) = (false, now);
-            let (timers, last) = (std::mem::take(&mut timing.next), local.replica.last());
+            let timers = std::mem::take(&mut timing.next);
+            let last = local.replica.last();
             for timer in &timers {
                 let Some(epoch) = epoch.filter(|_| self.fires_at(&timing, timer) <= now) else {
                     continue;

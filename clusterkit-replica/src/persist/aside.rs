@@ -55,7 +55,8 @@ pub(crate) fn set_aside(
     };
     let unfinished = format!("{name}.new");
     let mut write = || -> Result<(), StoreError> {
-        let (file, mut length) = (directory.create(&unfinished)?, 0);
+        let file = directory.create(&unfinished)?;
+        let mut length = 0;
         loop {
             let chunk = chunks.next_chunk()?;
             encode_chunk(&chunk, &mut encoded);

@@ -53,7 +53,8 @@ impl Disk {
         mut start: Start,
         unsynced: &mut usize,
     ) -> Result<u64, StoreError> {
-        let (position, mut pages) = (start.position, Vec::new());
+        let position = start.position;
+        let mut pages = Vec::new();
         if let Some(mut snapshot) = start.snapshot {
             while let Some(page) = unless_panic(|| snapshot.next_page(PAGE_BYTES))? {
                 pages.push(page);

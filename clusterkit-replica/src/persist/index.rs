@@ -78,7 +78,8 @@ impl Index {
 
     pub(super) fn add(&mut self, change: Change, check: CheckOperation<'_>) {
         self.changes += 1;
-        let (number, size) = (self.changes, change.size());
+        let number = self.changes;
+        let size = change.size();
         let empty = |was_emptied| Indexed {
             since: number,
             was_emptied,
@@ -261,7 +262,8 @@ mod tests {
 
     #[test]
     fn a_log_that_ends_before_the_pages_of_its_snapshot_continues_after_them() {
-        let (partition, epoch) = (PartitionId(1), Epoch(3));
+        let partition = PartitionId(1);
+        let epoch = Epoch(3);
         let at = |seq| Position { epoch, seq };
         let log = |after| Change::Log(partition, after, vec![Entry(epoch, UnixMillis(0), None)]);
         for (later, last) in [

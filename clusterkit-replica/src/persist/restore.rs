@@ -79,7 +79,8 @@ pub(crate) fn restore(
     }
     spools.into_iter().for_each(Spool::delete);
 
-    let (mut reader, mut number) = (disk.wal().reader()?.0, 0);
+    let mut reader = disk.wal().reader()?.0;
+    let mut number = 0;
     let limits = LogLimits::new(machine.memory, replicas.len(), 0);
     while let Some(bytes) = reader.read()? {
         let changes = record::decode(&bytes)?;
@@ -241,14 +242,17 @@ impl Replay {
             return Ok(());
         }
         let last_valid = self.index.position.seq + self.index.surviving(number);
-        let (partition, pages_at) = (self.partition, self.index.layout.pages_at.seq);
+        let partition = self.partition;
+        let pages_at = self.index.layout.pages_at.seq;
         // What one store has applied is committed, or a quorum has it.
         let starts = (0..self.sources.len()).map(|state| self.start_of(state));
         let newest = starts.fold(pages_at, u64::max);
-        let (target, mut batch) = (self.committed().max(newest), Vec::new());
+        let target = self.committed().max(newest);
+        let mut batch = Vec::new();
         let before = self.applied;
         for entry in entries.into_iter().skip(self.index.covered(after)) {
-            let (epoch, seq) = (entry.epoch(), self.log.last().seq + 1);
+            let epoch = entry.epoch();
+            let seq = self.log.last().seq + 1;
             if seq > last_valid {
                 break;
             }
@@ -305,7 +309,8 @@ impl Replay {
 
     fn finish(self) -> Result<ReplicaState, StoreError> {
         let partition = self.partition;
-        let (found, expected) = (self.log.last(), self.index.last());
+        let found = self.log.last();
+        let expected = self.index.last();
         if found != expected {
             return Err(format!(
                 "{FILE} has changed while it was read: partition {partition} ends at {found}, not at {expected}"
@@ -332,7 +337,8 @@ fn find_source(
     is_spooled: bool,
 ) -> Result<Source, StoreError> {
     let expected = index.layout.kept.iter().find(|entry| entry.0 == state.name);
-    let (kept, expected) = (state.store.kept(partition)?, expected.map(|entry| entry.1));
+    let kept = state.store.kept(partition)?;
+    let expected = expected.map(|entry| entry.1);
     // Pages may bring the position with them, before the last page has arrived.
     let is_usable = |kept: &Position| match expected {
         Some(expected) => (!is_spooled && *kept == expected) || index.has_entry(*kept),
@@ -354,7 +360,9 @@ fn find_source(
                 || String::from("nothing"),
                 |position| format!("operation {position}"),
             );
-            let (store, after, count) = (describe(state), index.position, index.count);
+            let store = describe(state);
+            let after = index.position;
+            let count = index.count;
             Err(format!(
                 "{store} has kept {has} of partition {partition}, but {FILE} has only the {count} entries after \
                  operation {after}: {ADVICE}; if other nodes have all partitions, you can also move the stores of all states and {FILE} aside"

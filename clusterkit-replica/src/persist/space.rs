@@ -348,7 +348,8 @@ impl Space {
         bytes: usize,
         is_needed: bool,
     ) -> bool {
-        let (old, new) = (self.size(partition), signed(bytes));
+        let old = self.size(partition);
+        let new = signed(bytes);
         let limit = match is_needed || new <= old - old / 8 {
             true => (self.headroom() + self.reserve() / 4 * 3).max(0),
             false => self.headroom(),
@@ -418,7 +419,8 @@ impl Space {
 
     /// Starts a compaction if one is due. Returns whether it has.
     pub(crate) fn start_compaction(&mut self) -> bool {
-        let (is_large, is_wanted) = (self.wal > self.wal_limit(), self.wants_compaction());
+        let is_large = self.wal > self.wal_limit();
+        let is_wanted = self.wants_compaction();
         let is_due = self.compaction.is_none() && (is_large || (is_wanted && self.may_reclaim()));
         if is_due {
             (self.is_dirty, self.is_requested, self.failed_with) = (false, false, None);
@@ -470,7 +472,9 @@ mod tests {
     #[test]
     fn a_needed_follower_keeps_room_for_its_store_and_a_compaction_but_takes_deletes() {
         const ENTRY: usize = 1 << 20;
-        let (mut space, partition, mut count) = (Space::default(), PartitionId(0), 0);
+        let mut space = Space::default();
+        let partition = PartitionId(0);
+        let mut count = 0;
         space.set_buffer_capacity(ENTRY);
         space.measured(Some(40 << 20), 0, 0);
         while space.accepts_entries(ENTRY, true) {

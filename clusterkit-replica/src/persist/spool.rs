@@ -110,7 +110,8 @@ impl Spools {
                 continue;
             };
             self.free().retain(|free_number| *free_number != number);
-            let (spools, is_needed) = (Arc::clone(self), true);
+            let spools = Arc::clone(self);
+            let is_needed = true;
             let name = Name {
                 spools,
                 number,

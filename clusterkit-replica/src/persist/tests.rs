@@ -214,7 +214,8 @@ fn entries_after_a_gap_are_not_renumbered() {
 #[tokio::test]
 async fn a_corrupted_wal_that_cannot_be_opened_does_not_count_as_deleted() {
     let fixture = Fixture::new();
-    let (disk, damaged) = (fixture.open(), fixture.0.path().join("replica.log.damaged"));
+    let disk = fixture.open();
+    let damaged = fixture.0.path().join("replica.log.damaged");
     assert_eq!(disk.has_damaged_wal().await, Some(false));
     std::os::unix::fs::symlink(&damaged, &damaged).unwrap();
     assert_eq!(disk.has_damaged_wal().await, None);
@@ -224,8 +225,10 @@ async fn a_corrupted_wal_that_cannot_be_opened_does_not_count_as_deleted() {
 #[test]
 fn exactly_the_committed_entries_that_survive_all_truncations_are_applied() {
     for seed in 0..60 {
-        let (mut rng, fixture) = (fastrand::Rng::with_seed(seed), Fixture::new());
-        let (mut changes, mut reference) = (Vec::new(), Vec::<(u64, char)>::new());
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let fixture = Fixture::new();
+        let mut changes = Vec::new();
+        let mut reference = Vec::<(u64, char)>::new();
         for epoch in 1..10 {
             reference.truncate(reference.len().saturating_sub(rng.usize(..4)));
             let new: Vec<_> = (0..rng.usize(1..5))
@@ -238,7 +241,8 @@ fn exactly_the_committed_entries_that_survive_all_truncations_are_applied() {
             reference.extend(new);
         }
         let count = rng.usize(1..=reference.len());
-        let (epoch, seq) = (Epoch(reference[count - 1].0), count as u64);
+        let epoch = Epoch(reference[count - 1].0);
+        let seq = count as u64;
         changes.push(checkpoint(P, Position { epoch, seq }));
         fixture.open().write(&changes).unwrap();
         let mut expected: String = reference.iter().map(|(_, letter)| letter).collect();
@@ -250,7 +254,8 @@ fn exactly_the_committed_entries_that_survive_all_truncations_are_applied() {
 #[test]
 fn a_restart_holds_neither_the_log_nor_all_snapshots_in_memory() {
     const MIB: u64 = 1 << 20;
-    let (fixture, value) = (Fixture::new(), "v".repeat(256 << 10));
+    let fixture = Fixture::new();
+    let value = "v".repeat(256 << 10);
     let disk = fixture.open();
     for partition in (0..16).map(PartitionId) {
         let snapshot = Change::Again(partition, at(1), TIME, pages(&value));
@@ -302,7 +307,8 @@ fn a_compaction_preserves_the_replicas() {
     disk.write(&[log(P, 2, "cd")]).unwrap();
     write_compacted(&disk, Change::Again(Q, at(0), TIME, Vec::new()));
     disk.write(&[log(Q, 0, "x")]).unwrap();
-    let (path, backup) = (disk.wal().path(), fixture.0.path().join("copy"));
+    let path = disk.wal().path();
+    let backup = fixture.0.path().join("copy");
     std::fs::copy(&path, &backup).unwrap();
     assert!(disk.wal().finish_compaction().unwrap());
     drop(disk);

@@ -109,7 +109,8 @@ impl Wal {
                 match magic.strip_prefix(MAGIC) {
                     Some([FORMAT]) => {}
                     Some([found]) if *found > FORMAT => {
-                        let (found, known) = (*found, FORMAT);
+                        let found = *found;
+                        let known = FORMAT;
                         let path = path.clone();
                         return Err(StorageError::NewerFormat { path, found, known });
                     }

@@ -44,7 +44,8 @@ fn check<T: Serialize + DeserializeOwned + Debug>(name: &str, samples: &[T]) {
 }
 
 fn entries() -> Vec<Entry> {
-    let (epoch, at) = (Epoch(11), UnixMillis(1_767_607_200_000));
+    let epoch = Epoch(11);
+    let at = UnixMillis(1_767_607_200_000);
     let op = Bytes::from_static(b"\x02\xa1a");
     vec![Entry(epoch, at, None), Entry(epoch, at, Some(op))]
 }
@@ -208,7 +209,8 @@ fn files_of_every_level_are_read() {
 
 #[test]
 fn queries_and_pages_of_every_level_are_read() {
-    let (name, answer) = (|| String::from("accounts"), Bytes::from_static(b"answer"));
+    let name = || String::from("accounts");
+    let answer = Bytes::from_static(b"answer");
     let record = Record::new(AT, UnixMillis(7), "op".into(), answer.clone());
     let write = Remembered {
         id: [1, 2],

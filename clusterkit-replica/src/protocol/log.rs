@@ -115,7 +115,8 @@ impl Log {
 
     /// Returns the entries that were not returned before, and the sequence number before them.
     pub(crate) fn take_unpersisted(&mut self) -> Option<(u64, Vec<Entry>)> {
-        let (after, last) = (self.submitted, self.last().seq);
+        let after = self.submitted;
+        let last = self.last().seq;
         debug_assert!(after <= last, "the WAL would miss a truncation");
         self.submitted = last;
         (last > after).then(|| (after, self.slice(after, usize::MAX)))

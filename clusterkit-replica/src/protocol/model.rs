@@ -470,7 +470,8 @@ impl World {
             return Ok(());
         }
         let mut newest = (self.nodes[node].replica.last(), node);
-        let (mut responded, mut intact) = (0, 0);
+        let mut responded = 0;
+        let mut intact = 0;
         for other in others {
             let is_lost = !self.is_restored && self.chance(30);
             let other_node = &mut self.nodes[other];
@@ -500,7 +501,8 @@ impl World {
                 Some(known) => known,
                 None if !self.is_source(other)? => return Ok(()),
                 None => {
-                    let (position, data) = (source.replica.applied(), source.data.clone());
+                    let position = source.replica.applied();
+                    let data = source.data.clone();
                     let entries = source
                         .replica
                         .entries_after(position, usize::MAX)
@@ -670,7 +672,8 @@ impl World {
 
     /// Lets the primary write for a while without faults. The last operations do not reach one of the nodes.
     fn calm(&mut self) -> Verdict {
-        let (slow, rounds) = (self.rng.usize(0..NODES), self.rng.usize(8..30));
+        let slow = self.rng.usize(0..NODES);
+        let rounds = self.rng.usize(8..30);
         for left in (0..rounds).rev() {
             if left < 12 {
                 (0..NODES).for_each(|node| self.write(node));
@@ -753,7 +756,8 @@ fn schedules() -> u64 {
 }
 
 fn run(world: &mut World) -> Verdict {
-    let (restores, victim) = (world.chance(15), world.rng.usize(0..3));
+    let restores = world.chance(15);
+    let victim = world.rng.usize(0..3);
     world.loses_disk = !restores && world.chance(50);
     let mut old = None;
     for step in 0..STEPS {
@@ -782,7 +786,8 @@ fn run(world: &mut World) -> Verdict {
         }
     }
     let lengths: Vec<usize> = world.nodes.iter().map(|node| node.data.len()).collect();
-    let (record, applied) = (world.record(), world.order.len());
+    let record = world.record();
+    let applied = world.order.len();
     Err(format!(
         "the copies have {lengths:?} of {applied} operations: {record:?}"
     ))

@@ -161,7 +161,8 @@ impl ReplicaState {
     /// Checks the order of the positions, in debug builds. Two orders do not hold: a quorum write is applied before it
     /// is committed, and after a loss of data, a new primary may truncate the log below the commit index.
     pub(crate) fn assert_positions(&self) {
-        let (base, durable) = (self.log.base().seq, self.durable_seq());
+        let base = self.log.base().seq;
+        let durable = self.durable_seq();
         debug_assert!(
             base <= self.completed_seq(),
             "an incomplete entry was dropped"
@@ -369,7 +370,8 @@ impl ReplicaState {
 
     /// As [`Self::reset_to`], but keeps the later entries and the commit index.
     pub(crate) fn skip_to(&mut self, position: Position) {
-        let (entries, commit) = (self.log.slice(position.seq, usize::MAX), self.commit);
+        let entries = self.log.slice(position.seq, usize::MAX);
+        let commit = self.commit;
         self.checks.restart(true);
         self.restart_log(position);
         entries.into_iter().for_each(|entry| self.log.push(entry));

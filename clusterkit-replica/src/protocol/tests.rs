@@ -49,7 +49,8 @@ fn replica(assignment: Assignment) -> ReplicaState {
 
 /// Replicates to `to`, the follower on `node`. Returns false if it needs a snapshot.
 fn send(from: &mut ReplicaState, to: &mut ReplicaState, node: u64) -> bool {
-    let (node, now) = (RaftId(node), Instant::ZERO);
+    let node = RaftId(node);
+    let now = Instant::ZERO;
     while let Some(append) = from.next_append(P, node, 1 << 20) {
         let sent = append.sent();
         let reply = to.handle_append(append);
@@ -94,7 +95,8 @@ fn an_operation_is_committed_when_the_whole_isr_has_it() {
 #[test]
 fn requests_in_flight_carry_each_entry_once_and_may_overtake_each_other() {
     for overtakes in [false, true] {
-        let (node, now) = (RaftId(2), Instant::ZERO);
+        let node = RaftId(2);
+        let now = Instant::ZERO;
         let mut primary = replica(assignment(1, true, &[2], &[]));
         let mut follower = replica(assignment(1, false, &[], &[]));
         assert!(send(&mut primary, &mut follower, 2));
@@ -108,7 +110,8 @@ fn requests_in_flight_carry_each_entry_once_and_may_overtake_each_other() {
         for append in appends {
             assert_eq!(append.entries.len(), 1);
             assert!(primary.next_append(P, node, 1 << 20).is_none());
-            let (sent, reply) = (append.sent(), follower.handle_append(append));
+            let sent = append.sent();
+            let reply = follower.handle_append(append);
             assert!(primary.handle_reply(node, sent, reply, now));
         }
         assert_eq!(primary.is_fully_replicated(), !overtakes);
@@ -211,7 +214,8 @@ fn a_follower_is_admitted_although_a_write_arrives_during_each_round_trip() {
         assert!(!slow.is_admitted(StageId(7), Epoch(1)));
         let append = primary.next_append(P, RaftId(2), 1 << 20).unwrap();
         write(&mut primary, b"b");
-        let (sent, reply) = (append.sent(), slow.handle_append(append));
+        let sent = append.sent();
+        let reply = slow.handle_append(append);
         assert!(primary.handle_reply(RaftId(2), sent, reply, Instant::ZERO));
     }
     assert!(slow.is_admitted(StageId(7), Epoch(1)));
@@ -219,7 +223,8 @@ fn a_follower_is_admitted_although_a_write_arrives_during_each_round_trip() {
 
 #[test]
 fn a_follower_is_required_from_its_admission_on() {
-    let (stage, node) = (StageId(7), RaftId(2));
+    let stage = StageId(7);
+    let node = RaftId(2);
     let mut primary = replica(assignment(1, true, &[], &[(2, 7)]));
     let mut other = replica(assignment(1, false, &[], &[]));
     write(&mut primary, b"a");
@@ -239,7 +244,8 @@ fn a_follower_is_required_from_its_admission_on() {
 
 #[test]
 fn a_repeated_follow_request_keeps_the_admission() {
-    let (stage, node) = (StageId(7), RaftId(2));
+    let stage = StageId(7);
+    let node = RaftId(2);
     let mut primary = replica(assignment(1, true, &[], &[(2, 7)]));
     let mut other = replica(assignment(1, false, &[], &[]));
     let before = other.applied_and_last();
@@ -308,7 +314,8 @@ fn an_fsync_from_before_a_truncation_is_ignored() {
 
 #[test]
 fn a_follower_that_restarts_continues_after_its_log() {
-    let (stage, node) = (StageId(7), RaftId(2));
+    let stage = StageId(7);
+    let node = RaftId(2);
     let mut primary = replica(assignment(1, true, &[2], &[]));
     let mut other = ReplicaState::from_wal(Position::default(), Vec::new());
     other.set_assignment(assignment(1, false, &[], &[]));
@@ -364,7 +371,8 @@ fn a_stale_replica_adopts_the_newest_log_before_it_acts_as_primary() {
 
 #[test]
 fn a_late_reply_about_an_earlier_stage_does_not_end_the_next_one() {
-    let (node, now) = (RaftId(2), Instant::ZERO);
+    let node = RaftId(2);
+    let now = Instant::ZERO;
     let mut primary = replica(assignment(1, true, &[], &[(2, 7)]));
     let mut other = replica(assignment(1, false, &[], &[]));
     let follow = |primary: &mut ReplicaState, other: &ReplicaState, stage| {
@@ -378,7 +386,8 @@ fn a_late_reply_about_an_earlier_stage_does_not_end_the_next_one() {
     // The reply to this admission is in flight while the follower is reported as lagging and gets a new stage.
     follow(&mut primary, &other, 7);
     let late = primary.next_append(P, node, 1 << 20).unwrap();
-    let (sent, reply) = (late.sent(), other.handle_append(late));
+    let sent = late.sent();
+    let reply = other.handle_append(late);
     assert!(sent.has_admission);
     primary.set_assignment(assignment(1, true, &[], &[(2, 8)]));
     follow(&mut primary, &other, 8);
@@ -389,12 +398,14 @@ fn a_late_reply_about_an_earlier_stage_does_not_end_the_next_one() {
 
 #[test]
 fn a_late_reply_of_a_process_that_has_ended_does_not_count_for_the_next_one() {
-    let (node, now) = (RaftId(2), Instant::ZERO);
+    let node = RaftId(2);
+    let now = Instant::ZERO;
     let mut primary = replica(assignment(1, true, &[2], &[]));
     let mut other = replica(assignment(1, false, &[], &[]));
     write(&mut primary, b"a");
     let append = primary.next_append(P, node, 1 << 20).unwrap();
-    let (sent, reply) = (append.sent(), other.handle_append(append));
+    let sent = append.sent();
+    let reply = other.handle_append(append);
     // Node 2 restarts without its data, and follows again before the reply is read.
     let mut other = replica(assignment(1, false, &[], &[]));
     primary.set_assignment(assignment(1, true, &[], &[(2, 7)]));
@@ -425,7 +436,8 @@ fn time_does_not_run_backwards_after_a_snapshot() {
 fn the_log_stays_pinned_during_a_snapshot_transfer_but_not_beyond_its_limit() {
     static MEBIBYTE: [u8; 1 << 20] = [0; 1 << 20];
     let can_follow = |asks: bool, mebibytes: usize| {
-        let (stage, node) = (StageId(7), RaftId(2));
+        let stage = StageId(7);
+        let node = RaftId(2);
         let mut primary = replica(assignment(1, true, &[], &[(2, 7)]));
         apply(&mut primary);
         let at = primary.pin_log(node, stage, false, Instant::ZERO).unwrap();
@@ -562,7 +574,8 @@ fn the_last_replica_serves_reads_after_a_restart_only_if_it_knows_what_was_ackno
 
 #[test]
 fn a_primary_that_cannot_commit_admits_the_replica_that_ends_the_wait() {
-    let (node, stage) = (RaftId(2), StageId(7));
+    let node = RaftId(2);
+    let stage = StageId(7);
     let mut primary = replica(assignment(2, true, &[3], &[(2, 7)]));
     let unresponsive = BTreeMap::from([(RaftId(3), Instant::ZERO)]);
     let now = Instant::ZERO + LAG_TIMEOUT;

@@ -126,9 +126,11 @@ impl<S: Store> Replica<S> {
     where
         F: Future<Output = Result<(), Error>> + Send + 'static,
     {
-        let (replica, job) = (self.clone(), Arc::new(job));
+        let replica = self.clone();
+        let job = Arc::new(job);
         let job = move |owned: clusterkit::Owned| {
-            let (replica, job) = (replica.clone(), Arc::clone(&job));
+            let replica = replica.clone();
+            let job = Arc::clone(&job);
             async move {
                 tokio::select! {
                     biased;
@@ -219,7 +221,8 @@ impl<S: Store> OwnedPartition<S> {
     /// # Cancel safety
     /// If the future is dropped, it is not known whether the operation is written.
     pub async fn write(&self, op: S::Op) -> Result<Written<S::Answer>, Error> {
-        let (engine, op) = (&self.replica.0.engine, self.replica.encode(&op, None)?);
+        let engine = &self.replica.0.engine;
+        let op = self.replica.encode(&op, None)?;
         let begun = engine.host().now();
         let writing = async {
             engine.adopt(self.replica.0.state).await?;
@@ -252,7 +255,8 @@ impl<S: Store> OwnedPartition<S> {
         &self,
         read: impl FnOnce(&S::View) -> T + Send + 'static,
     ) -> Result<T, Error> {
-        let (store, partition) = (Arc::clone(&self.replica.0.store), self.partition());
+        let store = Arc::clone(&self.replica.0.store);
+        let partition = self.partition();
         let view = move || store.view(partition, read);
         match self.read_barrier().await? {
             Some(shared) => self.replica.0.engine.view_on_pool(shared, view).await,
@@ -262,7 +266,8 @@ impl<S: Store> OwnedPartition<S> {
 
     /// Waits until the store has the latest data. Returns the lock on it, if the store may block.
     async fn read_barrier(&self) -> Result<Option<OwnedRwLockReadGuard<()>>, Error> {
-        let (engine, partition) = (&self.replica.0.engine, self.partition());
+        let engine = &self.replica.0.engine;
+        let partition = self.partition();
         engine.host().pass_fence().await?;
         let seen = engine
             .partitions()

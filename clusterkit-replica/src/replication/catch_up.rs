@@ -66,7 +66,8 @@ pub(crate) struct Transfer {
 impl Replication {
     /// Catches up under the stage of `copying`, until the replica is admitted or no longer needed.
     pub(crate) async fn catch_up(self: Arc<Self>, copying: Copying) {
-        let (partition, stage) = (copying.partition(), copying.stage());
+        let partition = copying.partition();
+        let stage = copying.stage();
         let mut begun = self.host.now();
         let epoch = loop {
             // A request to a paused primary would only end with its timeout.
@@ -322,7 +323,8 @@ impl Replication {
         transfer: Option<Transfer>,
         is_for_comparison: bool,
     ) -> Result<FetchedSnapshot, StoreError> {
-        let (mut page, mut data) = (BytesMut::new(), FetchedSnapshot::default());
+        let mut page = BytesMut::new();
+        let mut data = FetchedSnapshot::default();
         let stage = transfer.map(|transfer| transfer.stage);
         let mut size = 0;
         for part in 0.. {

@@ -60,8 +60,9 @@ enum Retry {
 impl Replication {
     pub(crate) async fn resolve_halts(self: Arc<Self>, disk: Option<Arc<Disk>>) {
         let halts = &self.machine.halts;
-        let (mut saved, mut backoff, mut has_reported_replay) =
-            (Suspects::default(), BACKOFF.0, false);
+        let mut saved = Suspects::default();
+        let mut backoff = BACKOFF.0;
+        let mut has_reported_replay = false;
         let mut drift = self.machine.drift.changed.subscribe();
         let mut next_change = async || {
             tokio::select! {
@@ -70,7 +71,8 @@ impl Replication {
                 _ = drift.changed() => {}
             }
         };
-        let (mut waiting, mut volunteers) = (BTreeMap::new(), Volunteers::default());
+        let mut waiting = BTreeMap::new();
+        let mut volunteers = Volunteers::default();
         let mut retry_at = self.host.now();
         loop {
             let mut halted = halts.all();
@@ -103,7 +105,8 @@ impl Replication {
                         .update(partition, |_| halts.request_retry(partition));
                 }
             }
-            let (view, now) = (self.host.view(), self.host.node().wall());
+            let view = self.host.view();
+            let now = self.host.node().wall();
             let succession = |partition| Succession::of(&view, partition, now);
             let moment = |partition, halt: &Halt| {
                 (
@@ -162,7 +165,8 @@ impl Replication {
         self.machine.halts.is_full.store(is_full, Ordering::Relaxed);
         self.report_unreadable();
         let lasting = Vec::from_iter(halted.iter().filter(|(_, halt)| halt.cause.is_lasting()));
-        let (node, view) = (self.host.node(), self.host.view());
+        let node = self.host.node();
+        let view = self.host.view();
         self.host.handle().report_halted(
             lasting
                 .iter()
@@ -230,10 +234,8 @@ impl Replication {
             Cause::Entry(bytes) => Some(bytes.clone()),
             _ => None,
         };
-        let (query, others) = (
-            &Query::Outcomes(partition, entry),
-            Vec::from_iter(record.members().filter(|node| *node != me)),
-        );
+        let query = &Query::Outcomes(partition, entry);
+        let others = Vec::from_iter(record.members().filter(|node| *node != me));
         let asking = others
             .iter()
             .filter(|node| view.is_live(**node))
@@ -400,7 +402,8 @@ impl Replication {
     ) -> Result<bool, StoreError> {
         let _slot = self.fetch_slot().await?;
         let mut data = self.fetch_snapshot(source, partition, None).await?;
-        let (pages, position) = (data.pages.clone(), data.position);
+        let pages = data.pages.clone();
+        let position = data.position;
         if !self
             .machine
             .call_store(move |machine| Ok(pages.iter().all(|page| machine.can_read_page(page))))

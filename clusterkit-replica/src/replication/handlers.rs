@@ -205,7 +205,8 @@ impl Answerer for RequestHandler {
             _ => replication.host.execution,
         };
         let permit = Arc::clone(&replication.handlers).acquire_owned().await;
-        let (permit, handler) = (permit.map_err(|_| STOPPED)?, Arc::clone(&replication));
+        let permit = permit.map_err(|_| STOPPED)?;
+        let handler = Arc::clone(&replication);
         let handling = execution.run(move || {
             let response = handler.handle_request(from, request);
             drop((handler, permit));

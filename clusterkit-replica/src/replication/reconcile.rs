@@ -78,7 +78,8 @@ impl Reconciliation {
         view: &ClusterView<'_>,
         found: &[(LogStatus, RaftId)],
     ) -> Option<Obstacle> {
-        let (replica, record) = (&local.replica, view.partition(self.partition)?);
+        let replica = &local.replica;
+        let record = view.partition(self.partition)?;
         let awaits = |members, are_down| Some(Obstacle::Awaits { members, are_down });
         if !self.is_due(replica) {
             return awaits(Vec::new(), false);
@@ -134,7 +135,8 @@ impl Reconciliation {
 impl Replication {
     /// Reconciles partitions whenever that is due.
     pub(crate) async fn reconcile_logs(self: Arc<Self>) {
-        let (mut deadline, mut alarm_at) = (None, None);
+        let mut deadline = None;
+        let mut alarm_at = None;
         // The partitions whose peers are all down, and may be given up: since when, and after how long.
         let mut limited: BTreeMap<(PartitionId, Epoch), (Instant, Duration)> = BTreeMap::new();
         loop {
@@ -154,8 +156,11 @@ impl Replication {
             });
             let due: Vec<Reconciliation> = due.collect();
             let responses = self.query_members(&due).await;
-            let (mut pending, mut without_quorum, mut lost) = (Vec::new(), Vec::new(), Vec::new());
-            let (mut awaited, mut still_limited) = (BTreeSet::new(), BTreeMap::new());
+            let mut pending = Vec::new();
+            let mut without_quorum = Vec::new();
+            let mut lost = Vec::new();
+            let mut awaited = BTreeSet::new();
+            let mut still_limited = BTreeMap::new();
             for reconciliation in due {
                 let partition = reconciliation.partition;
                 let response = |node: &RaftId| Some((*responses.get(&(partition, *node))?, *node));
@@ -195,7 +200,8 @@ impl Replication {
                     pending.push(partition);
                 }
             }
-            let (node, now) = (self.host.node(), self.host.now());
+            let node = self.host.node();
+            let now = self.host.now();
             limited = still_limited;
             if awaited.is_empty() {
                 alarm_at = None;
@@ -305,7 +311,8 @@ impl Replication {
             }
             let responses = partitions.into_iter().zip(responses);
             let responses = responses.filter_map(|((partition, _), last)| {
-                let (last, is_intact) = (last?, intact.contains(&partition));
+                let last = last?;
+                let is_intact = intact.contains(&partition);
                 Some(((partition, node), LogStatus { last, is_intact }))
             });
             responses.collect::<Vec<_>>()

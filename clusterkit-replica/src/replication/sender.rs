@@ -37,7 +37,8 @@ impl Replication {
 
     async fn send_to(self: Arc<Self>, node: RaftId, outbox: Arc<Outbox>) {
         // Both have the requests in the same order.
-        let (mut window, mut exchanges) = (Window::default(), Vec::new());
+        let mut window = Window::default();
+        let mut exchanges = Vec::new();
         loop {
             tokio::select! {
                 biased;
@@ -74,7 +75,8 @@ impl Replication {
         outbox: &Outbox,
         room: BatchSize,
     ) -> (Vec<Append>, BatchSize) {
-        let (mut batch, mut bytes) = (Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut bytes = 0;
         for partition in outbox.due.take(room.partitions) {
             if bytes >= room.bytes {
                 outbox.due.add([partition]);
@@ -125,7 +127,8 @@ impl Replication {
         self.host
             .handle()
             .record_append(node, now.saturating_since(sent_at));
-        let (mut need_snapshot, mut outcome) = (Vec::new(), Outcome::Accepted);
+        let mut need_snapshot = Vec::new();
+        let mut outcome = Outcome::Accepted;
         for ((partition, sent), reply) in sent.into_iter().zip(replies) {
             if matches!(reply, Reply::Later | Reply::Refused) {
                 outcome = Outcome::Rejected;

@@ -170,7 +170,8 @@ impl Replication {
         };
         transfer.next += 1;
         transfer.requested_at = now;
-        let (position, time) = (transfer.position, transfer.time);
+        let position = transfer.position;
+        let time = transfer.time;
         let chunks = Arc::clone(&transfer.chunks);
         drop(transfers);
         let chunk = chunks
@@ -219,7 +220,8 @@ mod tests {
 
     #[test]
     fn a_receiver_that_abandons_every_transfer_leaves_room_for_others() {
-        let (mut transfers, mut now) = (Vec::<Usage>::new(), Instant::ZERO);
+        let mut transfers = Vec::<Usage>::new();
+        let mut now = Instant::ZERO;
         for partition in 0..100 {
             now = now + Duration::from_millis(1);
             let abandoned = oldest_beyond_share(&transfers, SICK);

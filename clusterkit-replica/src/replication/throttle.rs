@@ -82,7 +82,8 @@ impl Replication {
         bytes: u64,
         requested_at: Instant,
     ) -> Option<Duration> {
-        let (view, now) = (self.host.view(), self.host.now());
+        let view = self.host.view();
+        let now = self.host.now();
         // Otherwise the partition takes no write without this replica, or may lose its other ones first.
         let record = view
             .partition(partition)

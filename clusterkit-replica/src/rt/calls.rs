@@ -47,7 +47,9 @@ impl Calls {
     pub(crate) fn begin(&self, what: &'static str) -> Call<'_> {
         let mut table = self.table();
         table.begun += 1;
-        let (id, since, thread) = (table.begun, table.ticks, THREAD.with(|id| *id));
+        let since = table.ticks;
+        let thread = THREAD.with(|id| *id);
+        let id = table.begun;
         table.running.insert(
             id,
             Running {

@@ -56,19 +56,19 @@ where
     F: Future<Output = Result<Replica<Old>, Error>> + Send + 'static,
     G: Future<Output = Result<Replica<New>, Error>> + Send + 'static,
 {
-    let ((start_old, old_op), (start_new, new_op)) = (old, new);
-    let (old_op, new_op, is_new) = (
-        Arc::new(old_op),
-        Arc::new(new_op),
-        Arc::new(AtomicBool::new(false)),
-    );
+    let (start_old, old_op) = old;
+    let (start_new, new_op) = new;
+    let old_op = Arc::new(old_op);
+    let new_op = Arc::new(new_op);
+    let is_new = Arc::new(AtomicBool::new(false));
     let starts_new = Arc::clone(&is_new);
     let start = move |_, options: Options| {
         let options = options
             .partitions(PARTITIONS)
             .profile(Profile::Lan)
             .hold_version(starts_new.load(Ordering::SeqCst));
-        let (old_op, new_op) = (Arc::clone(&old_op), Arc::clone(&new_op));
+        let old_op = Arc::clone(&old_op);
+        let new_op = Arc::clone(&new_op);
         if starts_new.load(Ordering::SeqCst) {
             start_new(options)
                 .map_ok(|replica| Instance(Arc::new((replica, new_op))))
@@ -79,10 +79,8 @@ where
                 .boxed()
         }
     };
-    let (mut cluster, numbers) = (
-        TestCluster::start_application(NODES, start).await?,
-        AtomicU64::new(0),
-    );
+    let mut cluster = TestCluster::start_application(NODES, start).await?;
+    let numbers = AtomicU64::new(0);
     let mut roll = async || -> Result<(), StoreError> {
         is_new.fetch_not(Ordering::SeqCst);
         let mut running =

@@ -33,10 +33,8 @@ fn split_origin(request_id: &[u8]) -> Option<(&[u8], u32, &[u8])> {
 
 impl Batch {
     pub(super) async fn run_commands(self, requests: Vec<CallRequest>) {
-        let (mut taken, mut ops) = (
-            Vec::with_capacity(requests.len()),
-            Vec::with_capacity(requests.len()),
-        );
+        let mut taken = Vec::with_capacity(requests.len());
+        let mut ops = Vec::with_capacity(requests.len());
         for known in requests
             .into_iter()
             .filter_map(|request| self.resolve(request, true))
@@ -73,7 +71,8 @@ impl Batch {
                     .for_each(|taken| self.refuse(&taken.known, &refusal));
             }
         };
-        let (ended, mut results) = (self.engine.host().now(), Vec::new());
+        let ended = self.engine.host().now();
+        let mut results = Vec::new();
         for taken in taken {
             results.clear();
             match self.collect(
@@ -182,7 +181,8 @@ impl Batch {
         outcomes: impl Iterator<Item = Outcome>,
         results: &mut Vec<Result<Bytes, CallRefusal>>,
     ) -> Result<(), CallRefusal> {
-        let (mut refused, mut must_retry) = (None, false);
+        let mut refused = None;
+        let mut must_retry = false;
         for outcome in outcomes {
             match outcome {
                 Ok(written) => results.push(catching(500, || {

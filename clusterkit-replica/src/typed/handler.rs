@@ -72,7 +72,8 @@ impl Place<'_> {
     /// Checks that `key` belongs here, and counts its use.
     pub(super) fn take_key(self, key: Option<&[u8]>) -> Result<(), CallRefusal> {
         let Some(key) = key else { return Ok(()) };
-        let (own, given) = (self.node.partition(key), self.partition);
+        let own = self.node.partition(key);
+        let given = self.partition;
         if own != given {
             let reason =
                 format_args!("partition is `{given}`, must be {own}, the partition of the key");

@@ -52,7 +52,8 @@ pub(super) fn query<'a, Q: TypedQuery>(
 
 /// Returns an array with the answers in the order of their partitions, or the first error.
 async fn join(mut answers: BoxStream<'_, (PartitionId, Json)>) -> Json {
-    let (mut all, mut bytes) = (Vec::new(), 0);
+    let mut all = Vec::new();
+    let mut bytes = 0;
     while let Some((partition, answer)) = answers.next().await {
         let answer = answer?;
         bytes += answer.len();

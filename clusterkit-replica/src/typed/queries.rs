@@ -19,7 +19,8 @@ impl Batch {
         );
         // The pool for blocking work may need both.
         let shared = Arc::new((self, known));
-        let ((batch, known), mut done) = (&*shared, 0);
+        let (batch, known) = &*shared;
+        let mut done = 0;
         let fresh = max_age.map_or(Fresh::Latest, Fresh::Within);
         while done < known.len() {
             let lent = Arc::clone(&shared);
@@ -37,7 +38,8 @@ impl Batch {
                         .for_each(|known| batch.refuse(known, &refusal));
                 }
             };
-            let (load, ended) = (batch.place().node.load(), batch.engine.host().now());
+            let load = batch.place().node.load();
+            let ended = batch.engine.host().now();
             load.add_batched(
                 batch.partition,
                 answers.len().saturating_sub(1),
@@ -55,7 +57,8 @@ impl Batch {
 
     /// Answers the first `queries`, while the connection has room for the answers.
     fn answer(&self, queries: &[Known]) -> Vec<Result<Bytes, CallRefusal>> {
-        let (mut answers, mut room) = (Vec::with_capacity(queries.len()), self.replies.room());
+        let mut answers = Vec::with_capacity(queries.len());
+        let mut room = self.replies.room();
         for known in queries {
             if room == 0 {
                 break;

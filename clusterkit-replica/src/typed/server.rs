@@ -111,10 +111,8 @@ impl Batch {
                 && matches!(handler.kind, Kind::Command(_)) == is_command
         });
         let Some(handler) = found else {
-            let (node, kind) = (
-                self.place().node,
-                if is_command { "command" } else { "query" },
-            );
+            let node = self.place().node;
+            let kind = if is_command { "command" } else { "query" };
             let reason = format_args!(
                 "the build of {} has no {kind} `{}`",
                 node.node_id(),

@@ -138,7 +138,8 @@ async fn a_backup_under_load_is_restored_onto_another_number_of_nodes() {
         nodes
     };
     let new = start().await;
-    let (client, path) = (backups(&new[3]), directory.path().to_owned());
+    let client = backups(&new[3]);
+    let path = directory.path().to_owned();
     let mut task = tokio::task::JoinSet::new();
     task.spawn(async move { client.restore(path).await });
     task.join_next().await.unwrap().unwrap().unwrap();
@@ -231,7 +232,8 @@ async fn an_interrupted_restore_stops_the_application_until_it_is_run_again() {
     shutdown(nodes).await;
 
     let nodes = cluster(&machines, |options| options.partitions(16)).await;
-    let (client, directory) = (backups(&nodes[0]), tempfile::tempdir().unwrap());
+    let client = backups(&nodes[0]);
+    let directory = tempfile::tempdir().unwrap();
     let last = PartitionId(15);
     let (written, found, another_restore, another_backup) = tokio::join!(
         nodes[0].write(last, (15, value(1))),
@@ -241,7 +243,8 @@ async fn an_interrupted_restore_stops_the_application_until_it_is_run_again() {
     );
     assert_matches!(written, Err(Error::RestoreInProgress));
     assert_matches!(found, Err(Error::RestoreInProgress));
-    let (http, address) = (HttpClient::default(), nodes[0].cluster().address());
+    let http = HttpClient::default();
+    let address = nodes[0].cluster().address();
     let status = http.send(address, HttpRequest::get("/v1/status")).await;
     let status = String::from_utf8_lossy(status.unwrap().body()).into_owned();
     assert!(status.contains("a restore is unfinished"), "{status}");
@@ -275,7 +278,8 @@ async fn a_restore_survives_the_loss_of_a_primary_that_only_some_replicas_have_f
     assert_eq!(read(&nodes, 0).await, None);
     let is_primary = |node: &Node| node.cluster().topology().is_primary(P);
     let primary = nodes.iter().position(is_primary).unwrap();
-    let (fast, slow) = ((primary + 1) % 3, (primary + 2) % 3);
+    let fast = (primary + 1) % 3;
+    let slow = (primary + 2) % 3;
     machines[slow].restore.set_closed(true);
     let failing_over = async {
         until("a follower has it", async || {
@@ -305,7 +309,8 @@ async fn a_restore_survives_the_loss_of_a_primary_that_only_some_replicas_have_f
 async fn other_data_is_replaced_only_on_request() {
     let backup = small_backup(8).await;
     let nodes = cluster(&machines(2), |options| options).await;
-    let (node, client) = (nodes[0].cluster(), backups(&nodes[0]));
+    let node = nodes[0].cluster();
+    let client = backups(&nodes[0]);
     assert!(write(&nodes, 101, value(1)).await);
     node.set_data("other", &b"x"[..]).await.unwrap();
     for found in [
@@ -349,7 +354,8 @@ async fn other_partitions_or_another_hash_are_refused_with_the_options_to_set() 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restore_ends_after_all_followers_have_missed_its_snapshot() {
-    let (backup, machines) = (small_backup(1).await, machines(3));
+    let backup = small_backup(1).await;
+    let machines = machines(3);
     let nodes = cluster(&machines, |options| options.partitions(1).min_in_sync(2)).await;
     assert_eq!(read(&nodes, 0).await, None);
     let followers = || {
@@ -437,7 +443,8 @@ async fn a_split_that_would_lose_data_is_refused_before_anything_changes() {
                 .await
                 .unwrap()
         };
-        let (old, backup) = (start(2).await, tempfile::tempdir().unwrap());
+        let old = start(2).await;
+        let backup = tempfile::tempdir().unwrap();
         // Some of these keys belong to the other partition.
         for number in 0..16 {
             old.write(P, number.into()).await.unwrap();
@@ -476,7 +483,8 @@ async fn a_split_that_would_lose_data_is_refused_before_anything_changes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_backup_of_another_application_is_refused_before_anything_changes() {
-    let (backup, machine) = (small_backup(1).await, Machine::large());
+    let backup = small_backup(1).await;
+    let machine = Machine::large();
     let node = sum_of_three(&machine).await;
     let client = node.cluster().admin().backups().overwrite(true);
     let error = client.restore(&backup).await.unwrap_err();
@@ -489,7 +497,8 @@ async fn the_backup_of_another_application_is_refused_before_anything_changes() 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_that_cannot_check_a_backup_keeps_its_data_when_it_rejects_it() {
-    let (backup, machine) = (tempfile::tempdir().unwrap(), Machine::large());
+    let backup = tempfile::tempdir().unwrap();
+    let machine = Machine::large();
     let other = sum_of_three(&machine).await;
     other
         .cluster()
@@ -518,14 +527,16 @@ async fn a_store_that_cannot_check_a_backup_keeps_its_data_when_it_rejects_it() 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_secured_cluster_needs_the_role_operate_and_its_backup_has_no_secrets() {
-    let (backup, machines) = (small_backup(8).await, machines(2));
+    let backup = small_backup(8).await;
+    let machines = machines(2);
     let first = Arc::clone(&machines[0])
         .start(options(1, None).secure())
         .await;
     let join = options(2, Some(&first)).token(&first.cluster().join_token().unwrap());
     let nodes = [Arc::clone(&machines[1]).start(join).await, first];
     settled(&nodes).await;
-    let (node, directory) = (nodes[1].cluster(), tempfile::tempdir().unwrap());
+    let node = nodes[1].cluster();
+    let directory = tempfile::tempdir().unwrap();
     let token = node
         .admin()
         .create_token(Grant::Use(Permission::Data), "app")
@@ -613,7 +624,8 @@ async fn a_job_that_has_read_the_replaced_data_is_cancelled() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_run_that_was_taken_over_changes_nothing_more() {
-    let (stale, current) = (small_backup(16).await, tempfile::tempdir().unwrap());
+    let stale = small_backup(16).await;
+    let current = tempfile::tempdir().unwrap();
     let machines = machines(1);
     let nodes = cluster(&machines, |options| options.partitions(16)).await;
     let node = nodes[0].cluster();
@@ -650,7 +662,8 @@ async fn a_run_that_was_taken_over_changes_nothing_more() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_partition_that_is_lost_during_a_restore_is_sent_again() {
-    let (backup, port) = (small_backup(16).await, ReservedPort::any());
+    let backup = small_backup(16).await;
+    let port = ReservedPort::any();
     let directory = tempfile::tempdir().unwrap();
     let start = async || {
         let options = Options::new("node-1", port.address()).profile(Profile::Wan);
@@ -675,7 +688,8 @@ async fn a_partition_that_is_lost_during_a_restore_is_sent_again() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_without_replication_prevents_a_restore_before_it_changes_anything() {
-    let (backup, bare) = (small_backup(8).await, tempfile::tempdir().unwrap());
+    let backup = small_backup(8).await;
+    let bare = tempfile::tempdir().unwrap();
     let machines = machines(2);
     let first = options(1, None).replication_factor(1);
     let other = ClusterKit::start(first.directory(machines[0].disk()))

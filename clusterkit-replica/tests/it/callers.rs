@@ -93,7 +93,8 @@ async fn proxy(listener: TcpListener, upstream: String) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn json_calls_pass_a_proxy_that_refuses_upgrades_and_a_client_names_it() {
     let ports = [ReservedPort::any(), ReservedPort::any()];
-    let (mut proxies, mut addresses) = (JoinSet::new(), Vec::new());
+    let mut proxies = JoinSet::new();
+    let mut addresses = Vec::new();
     for port in &ports {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         addresses.push(listener.local_addr().unwrap().to_string());

@@ -156,7 +156,8 @@ async fn hang(gate: impl Fn(&Machine) -> &Gate, call: &str) {
     let starting = Arc::clone(&machine).start(options(3, nodes.first()));
     nodes.push(runtime.spawn(starting).await.unwrap());
     settled(&nodes).await;
-    let (others, victim) = (&nodes[..2], &nodes[2]);
+    let others = &nodes[..2];
+    let victim = &nodes[2];
     gate(&machine).set_closed(true);
     let writes = (0..8).map(|key| write(others, key, value(1)));
     let written = futures_util::future::join_all(writes).await;

@@ -372,7 +372,8 @@ pub(crate) fn partition_of(node: &Node, key: u32) -> PartitionId {
 
 /// Writes to the primary of `key`, with retries. Returns false if a disk is full.
 pub(crate) async fn write(nodes: &[Node], key: u32, value: Option<Bytes>) -> bool {
-    let (mut turns, mut is_written) = (nodes.iter().cycle(), false);
+    let mut turns = nodes.iter().cycle();
+    let mut is_written = false;
     until("a write is acknowledged or refused", async || {
         let node = turns.next().unwrap();
         let written = node.write(partition_of(node, key), (key, value.clone()));
@@ -386,7 +387,8 @@ pub(crate) async fn write(nodes: &[Node], key: u32, value: Option<Bytes>) -> boo
 
 /// Returns the length of the value of `key` on its primary.
 pub(crate) async fn read(nodes: &[Node], key: u32) -> Option<usize> {
-    let (mut turns, mut length) = (nodes.iter().cycle(), None);
+    let mut turns = nodes.iter().cycle();
+    let mut length = None;
     until("a read succeeds", async || {
         let node = turns.next().unwrap();
         let find = |values: &Values| values.0.get(&key).map(Bytes::len);
@@ -407,7 +409,8 @@ pub(crate) fn unhealthy(viewer: &Node, node: &Node) -> Option<String> {
 
 /// Returns the body of the response to `GET path`, or the error.
 pub(crate) async fn get(node: &Replica<impl Store>, path: &str) -> String {
-    let (client, request) = (HttpClient::default(), HttpRequest::get(path));
+    let client = HttpClient::default();
+    let request = HttpRequest::get(path);
     match client.send(node.cluster().address(), request).await {
         Ok(response) => String::from_utf8(response.into_body().to_vec()).unwrap(),
         Err(error) => format!("{error:?}"),

@@ -132,10 +132,8 @@ async fn an_expired_cursor_is_refused_and_a_read_gives_a_position_to_continue_at
     let written = write(&cluster, 1).await;
     assert_eq!(read(&mut feed, 1).await[&P], [(written[&P][0].0, sum + 1)]);
 
-    let (backup, backups) = (
-        tempfile::tempdir().unwrap(),
-        node.cluster().admin().backups(),
-    );
+    let backup = tempfile::tempdir().unwrap();
+    let backups = node.cluster().admin().backups();
     backups.backup(&backup).await.unwrap();
     backups.overwrite(true).restore(&backup).await.unwrap();
     assert!(is_expired(feed.next().await.unwrap_err()));

@@ -91,7 +91,8 @@ async fn after_a_restart_a_store_gets_only_what_it_has_not_kept() {
 #[tokio::test]
 async fn a_store_and_a_wal_that_do_not_match_are_refused_and_left_unchanged() {
     let [own, other] = [(); 2].map(|()| tempfile::tempdir().unwrap());
-    let (own, other) = (own.path(), other.path());
+    let own = own.path();
+    let other = other.path();
     let node = start(own, 1).await.unwrap();
     write(&node, 100, 100_000).await;
     until_compacted(own, 8 << 20).await;

@@ -10,7 +10,8 @@ const PREFIX: &str = "clusterkit_replica_";
 
 /// Returns the value of `series`, whose name is given without the prefix.
 pub(crate) fn sample(text: &str, series: &str) -> f64 {
-    let (name, text) = (format!("{PREFIX}{series} "), text.replace("{}", ""));
+    let name = format!("{PREFIX}{series} ");
+    let text = text.replace("{}", "");
     let value = text.lines().find_map(|line| line.strip_prefix(&name));
     value.map_or(0.0, |number| number.parse().unwrap())
 }

@@ -301,7 +301,8 @@ async fn a_damaged_replica_is_never_read_and_is_fetched_again() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_only_replica_keeps_its_intact_records_and_is_not_backed_up_with_damage() {
-    let (machine, backup) = (Machine::large(), tempfile::tempdir().unwrap());
+    let machine = Machine::large();
+    let backup = tempfile::tempdir().unwrap();
     let node = start(&machine, 1, None).await;
     node.write(P, put("damaged", 100)).await.unwrap();
     node.write(P, put("intact", 1)).await.unwrap();

@@ -159,7 +159,8 @@ async fn too_much_at_once_waits_and_a_panic_costs_one_operation() {
 /// them get no write budget.
 fn refused(partitions: u32, each: u32, afterwards: impl AsyncFnOnce(&Replica<Texts>)) -> usize {
     let runtime = || Builder::new_current_thread().enable_all().build().unwrap();
-    let (own, directory) = (runtime(), tempfile::tempdir().unwrap());
+    let own = runtime();
+    let directory = tempfile::tempdir().unwrap();
     let barrier = Arc::new(Barrier::new(2));
     let options = Options::new("node-1", "127.0.0.1:0").partitions(partitions + 1);
     let store = Texts(Mutex::default(), Some(Arc::clone(&barrier)));

@@ -72,7 +72,8 @@ async fn an_unresponsive_peer_does_not_take_the_write_budget_of_other_partitions
         options.strategy(Arc::new(Rendezvous::new()))
     };
     let nodes = cluster(&machines, adjust).await;
-    let (node, silent) = (&nodes[0], &nodes[2]);
+    let node = &nodes[0];
+    let silent = &nodes[2];
     let primaries = |uses_silent: bool| {
         let all = node.cluster().topology().partitions();
         all.filter(|partition| {
@@ -81,7 +82,8 @@ async fn an_unresponsive_peer_does_not_take_the_write_budget_of_other_partitions
         .collect::<Vec<_>>()
     };
     // These lists would change when the unresponsive node gives up its primaries.
-    let (stalled, others) = (primaries(true), primaries(false));
+    let stalled = primaries(true);
+    let others = primaries(false);
     machines[2].wal_fsync.set_closed(true);
     // Eight of these operations leave less than 1 MiB of a budget.
     let mut in_flight = 0;

@@ -170,10 +170,8 @@ impl State for Text {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_compacted_write_of_a_lone_primary_is_set_aside_after_a_takeover() {
-    let (directory, ports) = (
-        tempfile::tempdir().unwrap(),
-        [(); 3].map(|()| ReservedPort::any()),
-    );
+    let directory = tempfile::tempdir().unwrap();
+    let ports = [(); 3].map(|()| ReservedPort::any());
     let start = async |id: usize| {
         let options = Options::new(id.to_string(), ports[id].address())
             .data_dir(directory.path().join(id.to_string()))
@@ -188,7 +186,8 @@ async fn a_compacted_write_of_a_lone_primary_is_set_aside_after_a_takeover() {
     };
     let mut nodes = futures_util::future::join_all((0..3).map(&start)).await;
     nodes[0].cluster().wait_settled(TIMEOUT).await.unwrap();
-    let (partition, topology) = (nodes[0].partition(b"a"), nodes[0].cluster().topology());
+    let partition = nodes[0].partition(b"a");
+    let topology = nodes[0].cluster().topology();
     let primary: usize = topology
         .primary(partition)
         .unwrap()

@@ -45,7 +45,8 @@ async fn no_acknowledged_note_is_lost_when_nodes_are_killed() {
     const WRITERS: usize = 6;
     let kills =
         std::env::var("KILLS").map_or_else(|_| repetitions(4, 8), |kills| kills.parse().unwrap());
-    let (mut fleet, written) = (start("notes"), RefCell::default());
+    let mut fleet = start("notes");
+    let written = RefCell::default();
     let writers = (0..WRITERS).map(|writer| {
         let address = fleet.ports[writer % NODES].address();
         write_notes(address, writer.to_string(), &written)

@@ -133,7 +133,8 @@ async fn poison(node: &Replica<Counter>, database: &Database) -> Position {
     let large = "x".repeat(100_000);
     let writes = [&large, POISON, &large].map(|op| node.write(SICK, op.to_owned()));
     // A replica that has halted would refuse the last write.
-    let (gate, mut writes) = (database.gate.lock().await, join_all(writes));
+    let gate = database.gate.lock().await;
+    let mut writes = join_all(writes);
     assert!((&mut writes).now_or_never().is_none());
     drop(gate);
     for outcome in &writes.await[1..] {
@@ -186,7 +187,8 @@ async fn a_store_that_undoes_its_batch_halts_one_replica_until_a_retry_succeeds(
 
 #[tokio::test]
 async fn any_other_store_stops_its_node_once_and_an_operator_can_skip_the_entry() {
-    let (directory, database) = (tempfile::tempdir().unwrap(), Arc::default());
+    let directory = tempfile::tempdir().unwrap();
+    let database = Arc::default();
     let node = start(&directory, &database, None).await;
     let position = poison(&node, &database).await;
     node.cluster().left().await;

@@ -77,7 +77,8 @@ pub(crate) async fn primary<S: Store>(cluster: &Cluster<S>) -> usize {
 
 /// Writes to the default state of another partition than [`P`], until every node has compacted its WAL.
 pub(crate) async fn compact<S: TallyStore>(cluster: &Cluster<S>) {
-    let (padding, mut written) = (Bytes::from(vec![0; 1 << 20]), 0.0);
+    let padding = Bytes::from(vec![0; 1 << 20]);
+    let mut written = 0.0;
     until("the WALs are compacted", async || {
         let pad =
             async |node: &Replica<S>| node.write(PartitionId(1), Op::Pad(padding.clone())).await;

@@ -98,7 +98,8 @@ impl State for Stuck {
 #[tokio::test]
 async fn a_timer_that_its_operation_does_not_move_is_slowed_down() {
     let start = |_, options| Replica::start_in_memory(options, InMemory::<Stuck>::default());
-    let (cluster, mut times) = (cluster(1, start).await, Vec::new());
+    let cluster = cluster(1, start).await;
+    let mut times = Vec::new();
     until("it has fired often", async || {
         let read = async |node: &Replica<InMemory<Stuck>>| {
             node.read(P, Fresh::Latest, |stuck| stuck.0.clone()).await

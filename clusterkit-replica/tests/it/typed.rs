@@ -130,10 +130,8 @@ async fn check_applied_once<S: TallyStore, F>(
             .await
     };
     let mut cluster = cluster(3, start).await;
-    let (client, (sums, mut answered)) = (
-        connect(&cluster).await,
-        tokio::sync::watch::channel(Vec::new()),
-    );
+    let client = connect(&cluster).await;
+    let (sums, mut answered) = tokio::sync::watch::channel(Vec::new());
     let call = client.typed().partition(P);
     let adding = join_all((0..8).map(async |_| {
         while !sums.is_closed() {
@@ -437,10 +435,8 @@ async fn a_slow_partition_and_large_answers_delay_no_other_call() {
     })
     .await;
     let client = connect(&cluster).await;
-    let (slow, other) = (
-        client.typed().partition(P),
-        client.typed().partition(PartitionId(1)),
-    );
+    let slow = client.typed().partition(P);
+    let other = client.typed().partition(PartitionId(1));
     assert_eq!(other.write(&Add(1)).await, Ok(1));
     gate.set_closed(true);
     let mut waiting = Box::pin(slow.read(&Slow(())));
@@ -494,7 +490,8 @@ async fn json_answers_that_nobody_reads_stay_within_their_memory() {
 async fn a_dropped_command_is_never_applied_after_a_later_one() {
     let cluster = in_memory(3).await;
     let client = connect(&cluster).await;
-    let (call, mut last) = (client.typed().partition(P), 0);
+    let call = client.typed().partition(P);
+    let mut last = 0;
     for _ in 0..100 {
         assert!(call.write(&Add(1)).now_or_never().is_none());
         let sum = call.write(&Add(1)).await.unwrap();
@@ -547,10 +544,8 @@ async fn a_node_calls_with_its_identity_and_a_client_needs_a_token_for_data() {
             .await
             .unwrap()
     };
-    let (reader, user) = (
-        with_token(Permission::Read, "reader").await,
-        with_token(Permission::Data, "user").await,
-    );
+    let reader = with_token(Permission::Read, "reader").await;
+    let user = with_token(Permission::Data, "user").await;
     let status = async |client: &Client| match client.typed().partition(P).read(&Sum(())).await {
         Err(TypedCallError::Refused { status, .. }) => status,
         other => other.map_or(503, |_| 200),
@@ -619,7 +614,8 @@ async fn a_command_that_another_build_cannot_read_stays_out_of_the_log() {
 async fn a_test_advances_the_time_and_a_handler_waits_for_the_change() {
     let mut cluster = in_memory(3).await;
     let client = connect(&cluster).await;
-    let (call, day) = (client.typed().partition(P), Duration::from_secs(86_400));
+    let call = client.typed().partition(P);
+    let day = Duration::from_secs(86_400);
     call.write(&SetAlarm(86_400_000)).await.unwrap();
     cluster.advance(day / 2);
     let killed = cluster.kill_primary(b"any key").await;

@@ -112,7 +112,8 @@ impl<T: State<Answer = u64>> DiskState for Records<T> {
     type Answer = ();
 
     fn apply(data: &mut Transaction<'_>, write: Write<T::Op>) {
-        let (key, mut record) = (write.position.to_string(), T::default());
+        let key = write.position.to_string();
+        let mut record = T::default();
         record.apply(write);
         data.put(
             key,
@@ -238,7 +239,8 @@ async fn the_check_finds_a_new_rule_that_changes_only_records() {
 
 #[tokio::test]
 async fn a_stored_field_is_deleted_only_if_it_is_declared_as_removed() {
-    let (directory, backup) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let directory = tempfile::tempdir().unwrap();
+    let backup = tempfile::tempdir().unwrap();
     let new = serving::<Tipped>(alone(&directory)).await;
     new.write(P, TippedOp::Deposit { cents: 100, tip: 7 })
         .await
@@ -342,7 +344,8 @@ async fn an_unknown_operation_halts_its_replica_until_an_operator_skips_it() {
 
 #[tokio::test]
 async fn nothing_is_stored_that_does_not_read_back() {
-    let (directory, backup) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let directory = tempfile::tempdir().unwrap();
+    let backup = tempfile::tempdir().unwrap();
     let node = serving::<Tipped>(alone(&directory)).await;
     let refusal = node
         .write(P, TippedOp::Note(Some(Sparse::default())))
@@ -461,10 +464,8 @@ async fn a_version_takes_effect_when_it_is_no_longer_held() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_that_panics_alone_halts_until_a_restart_heals_it() {
-    let ([first, second], port) = (
-        [(); 2].map(|()| tempfile::tempdir().unwrap()),
-        ReservedPort::any(),
-    );
+    let [first, second] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let port = ReservedPort::any();
     let sound = serving::<Sum>(alone(&first)).await;
     let options = Options::new("node-2", port.address())
         .data_dir(second.path())

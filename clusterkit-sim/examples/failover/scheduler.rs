@@ -65,7 +65,8 @@ impl Scheduler {
 
     /// Returns hooks that record the primary of each epoch of a job.
     fn hooks(&self, process: &Process) -> Hooks {
-        let (seen, observer) = (Arc::clone(&self.seen), process.observer());
+        let seen = Arc::clone(&self.seen);
+        let observer = process.observer();
         Hooks::new().on_partition_change(move |change| {
             // Here a real program would load the state of the job, if it does not have it.
             lock(&seen).hand_over(&change, observer.true_time());
@@ -92,7 +93,8 @@ impl Scheduler {
                 }
             };
             if counts {
-                let (node, to) = (process.number(), process.true_time());
+                let node = process.number();
+                let to = process.true_time();
                 self.seen().note(job, Step { node, from, to });
             }
         }

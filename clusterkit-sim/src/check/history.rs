@@ -333,7 +333,8 @@ impl fmt::Display for ClientOperation {
         write!(f, "c{} {} ", self.client, self.call)?;
         match self.returned_at {
             Some(at) => {
-                let (from, to) = (self.invoked_at.as_secs_f64(), at.as_secs_f64());
+                let from = self.invoked_at.as_secs_f64();
+                let to = at.as_secs_f64();
                 write!(f, "[{from:.6} to {to:.6}] {}", self.outcome)
             }
             None => write!(f, "[{:.6} on] open", self.invoked_at.as_secs_f64()),

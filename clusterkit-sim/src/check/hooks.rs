@@ -534,7 +534,8 @@ impl<'a> Checker<'a> {
         (seq, _): Place,
         why: &str,
     ) -> Result<(), Violation> {
-        let (node, told) = (self.node, call.told);
+        let node = self.node;
+        let told = call.told;
         let detail = format!("a hook of node {node} received event {seq} {why}: {told:?}");
         Err(Violation::new(rule, detail, call.from))
     }

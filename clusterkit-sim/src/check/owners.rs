@@ -73,7 +73,8 @@ fn check_partition(tokens: &[&PrimaryClaim]) -> Result<(), Violation> {
     };
     let mut newest = first;
     // The two claims with the latest ends, held by different nodes.
-    let (mut longest, mut second): (&PrimaryClaim, Option<&PrimaryClaim>) = (first, None);
+    let mut longest: &PrimaryClaim = first;
+    let mut second: Option<&PrimaryClaim> = None;
     for &token in rest {
         let other = if longest.node == token.node {
             second
@@ -105,7 +106,8 @@ fn check_partition(tokens: &[&PrimaryClaim]) -> Result<(), Violation> {
 
 impl fmt::Display for PrimaryClaim {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (from, until) = (self.from.as_secs_f64(), self.until.as_secs_f64());
+        let from = self.from.as_secs_f64();
+        let until = self.until.as_secs_f64();
         let Self {
             node,
             partition,

@@ -112,7 +112,8 @@ pub fn check_final(
             continue;
         };
         if let Some((other, differs)) = copies.iter().find(|(_, other)| *other != value) {
-            let (one, two) = (named(value), named(*differs));
+            let one = named(value);
+            let two = named(*differs);
             let detail = format!("key `{key}` is {one} on node {first} and {two} on node {other}");
             return Err(Violation::new("replicas-differ", detail, at));
         }

@@ -212,7 +212,8 @@ pub(super) fn history(all: &[Planned]) -> History {
     let mut history = History::new();
     let mut tickets = BTreeMap::new();
     for (at, is_end, number) in steps {
-        let (op, at) = (&all[number], Duration::from_millis(at));
+        let op = &all[number];
+        let at = Duration::from_millis(at);
         if is_end {
             history.ended(tickets[&number], at, op.outcome);
         } else {

@@ -268,7 +268,8 @@ impl SimDisk {
     /// Flips one bit in the durable content of the file `name`. Returns its position.
     pub fn corrupt(&self, name: &str) -> Option<u64> {
         let mut guard = self.lock();
-        let (at, bit) = (guard.rng.u64(), guard.rng.below(8));
+        let at = guard.rng.u64();
+        let bit = guard.rng.below(8);
         let file = guard.names.get(name)?;
         let offset = lock(file).corrupt(at, u8::try_from(bit).unwrap_or(0));
         drop(guard);

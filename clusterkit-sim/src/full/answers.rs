@@ -34,7 +34,8 @@ impl World {
 }
 
 fn check_verdict(cluster: &ClusterKit) -> Result<(), (Checker, String)> {
-    let (status, document) = (cluster.status(), cluster.status_document());
+    let status = cluster.status();
+    let document = cluster.status_document();
     let worst = status.findings.iter().map(|finding| finding.severity).max();
     let verdict = match worst.filter(|worst| *worst > Severity::Warning) {
         Some(worst) => worst.as_str(),
@@ -57,8 +58,10 @@ fn check_verdict(cluster: &ClusterKit) -> Result<(), (Checker, String)> {
 }
 
 fn check_stops(cluster: &ClusterKit) -> Result<(), (Checker, String)> {
-    let (view, voters) = (cluster.log_view(), cluster.metrics().log.voters);
-    let (state, may_fail) = (&*view.state, cluster.status().may_fail);
+    let view = cluster.log_view();
+    let voters = cluster.metrics().log.voters;
+    let state = &*view.state;
+    let may_fail = cluster.status().may_fail;
     for node in state.nodes().filter(|node| node.status.is_live()) {
         let name = &node.id;
         let Ok(answer) = may_stop(state, std::slice::from_ref(name), &voters) else {

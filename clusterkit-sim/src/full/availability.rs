@@ -87,7 +87,8 @@ impl World {
                 _ => return None,
             });
         }
-        let (state, voters) = (self.oracle.newest()?, self.first_voters.as_ref()?);
+        let state = self.oracle.newest()?;
+        let voters = self.first_voters.as_ref()?;
         let numbers = voters
             .iter()
             .filter_map(|&voter| number(&state.name_of(voter)));

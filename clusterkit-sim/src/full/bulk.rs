@@ -68,7 +68,8 @@ impl World {
         }
         disk.full(Some(disk.used_bytes() + LEFT_BYTES));
         self.wait(REACTION)?;
-        let (checker, left) = (Checker::BallastIsSpent, ballast());
+        let checker = Checker::BallastIsSpent;
+        let left = ballast();
         for (_, status) in self.statuses() {
             checker.ran();
             let told = wording(&status);

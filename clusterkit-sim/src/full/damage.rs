@@ -106,7 +106,8 @@ impl World {
             return;
         }
         self.damage = Some(Damage::Done(index));
-        let (mut rng, disk) = (self.rng.split("damage"), self.nodes[index].disk.clone());
+        let mut rng = self.rng.split("damage");
+        let disk = self.nodes[index].disk.clone();
         let mut names = disk.names_with_content();
         names.retain(|name| name != CURSOR_FILE);
         let (name, places) =

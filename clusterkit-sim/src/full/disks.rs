@@ -87,7 +87,8 @@ impl World {
     /// Copies the data directory of `node`, for [`Self::restore_directory`].
     pub(super) fn back_up(&mut self, node: u32) {
         if let Some(index) = self.running(node) {
-            let (rng, node) = (self.rng.split("backup"), &mut self.nodes[index]);
+            let rng = self.rng.split("backup");
+            let node = &mut self.nodes[index];
             if node.probe.cluster().is_some() {
                 let backup = node.disk.duplicate(format!("node-{}", node.number), rng);
                 node.backups.push((self.now, backup));
@@ -183,7 +184,8 @@ impl World {
             self.crash(index, Unsynced::Kept);
             self.plan(self.now + lasts / 2, Change::Start(index));
         }
-        let (host, zone) = (self.new_host(), self.nodes[index].zone);
+        let host = self.new_host();
+        let zone = self.nodes[index].zone;
         let rng = self.rng.split_at("copy", self.nodes.len() as u64);
         let disk = self.nodes[index]
             .disk

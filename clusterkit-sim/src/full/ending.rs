@@ -130,7 +130,8 @@ impl World {
         F: Future<Output: Send> + Send + 'static,
     {
         let verdict = Arc::new(Mutex::new(None));
-        let (working, said) = (work(self.client(AUDITOR)), Arc::clone(&verdict));
+        let working = work(self.client(AUDITOR));
+        let said = Arc::clone(&verdict);
         let mut machine = Machine::default();
         machine.start(self.now, &mut self.rng.split("audit"), || async move {
             let found = working.await;

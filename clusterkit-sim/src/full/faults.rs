@@ -224,7 +224,8 @@ impl World {
             Change::Discard(index) => self.discard(index),
             Change::CopyStore(node) => {
                 if let Some(index) = self.index(node) {
-                    let (now, node) = (self.now, &mut self.nodes[index]);
+                    let now = self.now;
+                    let node = &mut self.nodes[index];
                     let copy = node.disk.duplicate("store", self.rng.split("store"));
                     node.copies.push((now, node.starts, copy));
                 }
@@ -511,7 +512,8 @@ impl World {
 
     /// Stalls node `index` for a moment, again and again until `until`.
     fn starve(&mut self, index: usize, until: Duration) {
-        let (resumes, again) = (self.now + STARVED_FOR, self.now + STARVED_FOR + FED_FOR);
+        let resumes = self.now + STARVED_FOR;
+        let again = self.now + STARVED_FOR + FED_FOR;
         if self.nodes[index].machine.is_running() {
             self.nodes[index].machine.pause();
             self.plan(resumes, Change::Resume(index));

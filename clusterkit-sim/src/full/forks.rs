@@ -169,7 +169,8 @@ impl World {
     fn write_keys(&mut self, prefix: &str) -> Result<Vec<String>, Violation> {
         let mut acknowledged = Vec::new();
         for number in 0..self.rng.within(4..=24) {
-            let (key, cluster) = (format!("{prefix}-{number:02}"), self.clusters().next());
+            let key = format!("{prefix}-{number:02}");
+            let cluster = self.clusters().next();
             let request = HttpRequest::post(format!("/kv/set?key={key}"))
                 .body("value")
                 .timeout(REQUEST_TIMEOUT);

@@ -54,7 +54,8 @@ impl KeyOracle {
             });
             let proof = KeyProof { key, claim, issuer };
             let found = trust.authenticate(&proof, BEGINNING);
-            let (is_behind, is_known) = (state.applied() < since, state.node(member).is_some());
+            let is_behind = state.applied() < since;
+            let is_known = state.node(member).is_some();
             let is_right = match &found {
                 Ok(Principal::Newer(found)) => is_behind && *found == member,
                 Ok(Principal::Member(found)) => is_known && *found == member,

@@ -83,7 +83,8 @@ impl Keys {
 
     /// Takes the next step through `cluster`.
     pub(super) async fn take_step(&self, cluster: ClusterKit, name: String) {
-        let (admin, done) = (cluster.admin(), self.done.load(Ordering::Relaxed));
+        let admin = cluster.admin();
+        let done = self.done.load(Ordering::Relaxed);
         let has_worked = match self.next() {
             Some(Step::Authority) => {
                 let overlap = Overlap::For(self.replaces.1);
@@ -131,7 +132,8 @@ impl Network for ClientNetwork {
         };
         let token = keys.of_clients();
         let token = token.ok_or_else(|| io::Error::other("there is no token for clients yet"))?;
-        let (network, key) = (Arc::clone(&self.plain), NodeKey::from_seed(&self.seed));
+        let network = Arc::clone(&self.plain);
+        let key = NodeKey::from_seed(&self.seed);
         let secured = TlsNetwork::with_token_at(network, &token, &key, BEGINNING);
         secured.map_err(io::Error::other)?.connect(to).await
     }

@@ -120,11 +120,10 @@ fn staying(rng: &mut Rng, nodes: u32, mut faults: Vec<ScheduledFault>) -> Vec<Sc
 fn scene(rng: &mut Rng, nodes: u32) -> Vec<ScheduledFault> {
     let mut others = Vec::from_iter(1..=nodes);
     rng.shuffle(&mut others);
-    let (last, first) = (others.remove(0), others[0]);
-    let (begin, gap) = (
-        FAULTS_BEGIN + millis(rng, 500, 1_000),
-        millis(rng, 300, 600),
-    );
+    let last = others.remove(0);
+    let first = others[0];
+    let begin = FAULTS_BEGIN + millis(rng, 500, 1_000);
+    let gap = millis(rng, 300, 600);
     let mut faults = Vec::new();
     match rng.below(6) {
         0 => {
@@ -156,7 +155,8 @@ fn scene(rng: &mut Rng, nodes: u32) -> Vec<ScheduledFault> {
             }
         }
         2 => {
-            let (from, to) = (Side::Node(first), Side::Node(last));
+            let from = Side::Node(first);
+            let to = Side::Node(last);
             faults.push((
                 0,
                 Fault::Cut {

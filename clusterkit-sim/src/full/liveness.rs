@@ -155,7 +155,8 @@ impl World {
 
     /// Waits until the cluster serves in spite of the faults that stay, and then ends them.
     pub(super) fn check_liveness(&mut self) -> Result<(), Violation> {
-        let (checker, begun) = (Checker::QuorumServes, self.now);
+        let checker = Checker::QuorumServes;
+        let begun = self.now;
         let Some(outside) = self.lasting.outside.clone() else {
             return Ok(());
         };
@@ -221,7 +222,8 @@ impl World {
 
     /// Writes to every partition through every ready node. Returns a failure, or a node of the quorum that is not ready.
     fn probe(&mut self, outside: &BTreeMap<usize, IpAddr>) -> Result<Option<String>, Violation> {
-        let (mut ready, mut unready) = (Vec::new(), None);
+        let mut ready = Vec::new();
+        let mut unready = None;
         for (index, node) in self.nodes.iter().enumerate() {
             let _entered = node.machine.enter();
             let Some(cluster) = node
@@ -254,17 +256,13 @@ impl World {
             }
         }
         self.run_client(|client| async move {
-            let (client, http) = (
-                &client,
-                &HttpClient::over(client.network(), ClientLimits::default()),
-            );
+            let http = &HttpClient::over(client.network(), ClientLimits::default());
+            let client = &client;
             let mut sending = Vec::new();
             for (node, key) in writes {
                 sending.push(async move {
-                    let (address, subject) = (
-                        client.service(&node, "kv"),
-                        format!("{key} through {}", node.id),
-                    );
+                    let address = client.service(&node, "kv");
+                    let subject = format!("{key} through {}", node.id);
                     let request = HttpRequest::post(format!("/kv/set?key={key}"))
                         .body("0")
                         .timeout(PROBE_TIMEOUT);

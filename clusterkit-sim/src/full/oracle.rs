@@ -136,7 +136,8 @@ impl Oracle {
         }
         // A follower learns of a commit from the leader, so the leader has shown it before.
         if view.applied > self.committed {
-            let (applied, committed) = (view.applied, self.committed);
+            let applied = view.applied;
+            let committed = self.committed;
             let detail =
                 format!("node {node} applied index {applied}, but only {committed} was committed");
             return Err(Violation::new("applied-uncommitted", detail, at));
@@ -229,7 +230,8 @@ fn check_evictions(
             .is_none_or(|report| !report.is_ephemeral)
             && state.node(node.raft_id).is_some_and(|node| node.evicted)
     });
-    let (before, evicted) = (takers().count(), evicted.count());
+    let before = takers().count();
+    let evicted = evicted.count();
     let left = (before - evicted).max(state.nodes().filter(|node| node.takes_data()).count());
     if earlier.enforces_min_in_sync()
         && evicted > 0

@@ -60,7 +60,9 @@ impl World {
         let mut is_calm = true;
         for _ in 0..STEPS {
             self.pause(rng.duration(Duration::ZERO..=Duration::from_millis(800)))?;
-            let (pods, step, begun_at) = (self.pods(), rng.below(5), self.now);
+            let pods = self.pods();
+            let step = rng.below(5);
+            let begun_at = self.now;
             self.note(format_args!(
                 "platform: step {step} with {} pods",
                 pods.len()
@@ -210,7 +212,8 @@ impl World {
         if let Some(index) = free.filter(|_| platform == Platform::StatefulSet) {
             return self.recreate_pod(index);
         }
-        let (root, number) = (self.rng.split("pods"), self.nodes.len() + 1);
+        let root = self.rng.split("pods");
+        let number = self.nodes.len() + 1;
         let zone = self.nodes[number.saturating_sub(4)].zone;
         self.add(&root, u32::try_from(number).unwrap_or(u32::MAX), zone);
         self.start(number - 1);

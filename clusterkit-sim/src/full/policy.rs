@@ -20,12 +20,11 @@ pub fn draw(rng: &mut Rng, drawn: FaultSchedule) -> FaultSchedule {
     if !rng.chance(POLICY_PERMILLE) {
         return drawn;
     }
-    let (quorum, zones) = (rng.chance(800), rng.chance(800));
+    let quorum = rng.chance(800);
+    let zones = rng.chance(800);
     let mut faults = drawn.faults().to_vec();
-    let (at, last) = (
-        millis(rng, 700, 1_000),
-        faults.last().map(|scheduled| scheduled.at),
-    );
+    let at = millis(rng, 700, 1_000);
+    let last = faults.last().map(|scheduled| scheduled.at);
     faults.push(ScheduledFault {
         at,
         fault: Fault::Policy { quorum, zones },

@@ -89,7 +89,8 @@ pub fn millis(rng: &mut Rng, least: u64, most: u64) -> Duration {
 
 /// Faults that the cluster must work around while they last.
 fn long_faults(rng: &mut Rng, [a, b, c]: [u32; 3], nodes: u32) -> Vec<(Duration, Fault)> {
-    let (lasts, gap) = (LONG, millis(rng, 0, 600));
+    let lasts = LONG;
+    let gap = millis(rng, 0, 600);
     let cut = |both, lasts| Fault::Cut {
         from: Side::Node(b),
         to: Side::Node(c),

@@ -63,7 +63,8 @@ pub struct Failure {
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (seed, violation) = (self.seed, &self.violation);
+        let seed = self.seed;
+        let violation = &self.violation;
         write!(
             f,
             "seed {seed}: {violation}; with these faults:\n{}",
@@ -185,7 +186,8 @@ impl Simulation {
     }
 
     fn run_with(&self, seed: u64, options: RunOptions) -> SeedReport {
-        let (make, clients) = (Arc::clone(&self.make), self.clients);
+        let make = Arc::clone(&self.make);
+        let clients = self.clients;
         let unwanted = self.unwanted.clone();
         run_as(seed, options, move |mut setting| {
             let cast = Cast {

@@ -43,7 +43,8 @@ impl SimClient {
     /// Records the result of a request. Those with the same `subject` take the same path to the same partition.
     #[doc(hidden)]
     pub fn record_request(&self, subject: &str, has_succeeded: bool) {
-        let (now, failing) = (self.true_time(), &mut self.verdicts().failing);
+        let now = self.true_time();
+        let failing = &mut self.verdicts().failing;
         let known = failing
             .remove(subject)
             .filter(|known| now <= known.end + PAUSE_MAX);
@@ -65,7 +66,8 @@ impl World {
             .enumerate()
             .filter(|(_, node)| !node.machine.is_paused());
         let statuses = running.filter_map(|(index, node)| {
-            let (_entered, cluster) = (node.machine.enter(), node.probe.cluster()?);
+            let _entered = node.machine.enter();
+            let cluster = node.probe.cluster()?;
             cluster.log_view().topology.this_node()?;
             Some((index, cluster.status_document()))
         });
@@ -103,7 +105,8 @@ impl World {
 
     /// Follows the advice of the status after the recovery, until all nodes are healthy and warn only of settings.
     pub(super) fn check_warnings_end(&mut self) -> Result<(), Violation> {
-        let (checker, deadline) = (Checker::WarningsEnd, self.now + WARNINGS_END_WITHIN);
+        let checker = Checker::WarningsEnd;
+        let deadline = self.now + WARNINGS_END_WITHIN;
         if !self.checks_status {
             return Ok(());
         }
@@ -128,7 +131,8 @@ impl World {
             .into_iter()
             .find(|(_, status)| !is_quiet(status))
         {
-            let (node, told) = (&self.nodes[index], wording(&status));
+            let node = &self.nodes[index];
+            let told = wording(&status);
             if self.now > deadline {
                 let detail = format!("node-{} still says {told}", node.number);
                 return Err(Violation::new(checker.name(), detail, self.now));

@@ -357,7 +357,8 @@ impl World {
             self.trace
                 .line(self.now, format_args!("violation {violation}"));
         }
-        let (hash, figures) = (self.fabric.hash(), self.fabric.figures());
+        let hash = self.fabric.hash();
+        let figures = self.fabric.figures();
         self.trace
             .line(self.now, format_args!("network {hash:016x} {figures:?}"));
         let mut outcome = SeedOutcome::new(
@@ -489,7 +490,8 @@ impl World {
             return Ok(());
         }
         let end = node.probe.end();
-        let (number, pause) = (node.number, RESTART_PAUSE);
+        let number = node.number;
+        let pause = RESTART_PAUSE;
         let text = format!("{end:?}");
         self.trace
             .line(self.now, format_args!("node-{number} ended {text}"));

@@ -19,7 +19,8 @@ impl FaultSchedule {
         let mut victims: Vec<u32> = (1..=nodes).collect();
         rng.shuffle(&mut victims);
         let &[first, second, node] = victims.first_chunk().filter(|_| nodes >= NODES_MIN)?;
-        let (is_staggered, is_wiped) = (rng.chance(500), rng.chance(500));
+        let is_staggered = rng.chance(500);
+        let is_wiped = rng.chance(500);
         let mut leases = |least: u32, most: u32| rng.duration(lease * least..=lease * most);
         let gap = leases(2, 6) * u32::from(is_staggered);
         let lost_at = gap + leases(3, 10);

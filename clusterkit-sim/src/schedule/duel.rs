@@ -64,7 +64,8 @@ impl FaultSchedule {
     pub fn then_isolate_each(self, rng: &mut Rng, config: &DuelConfig) -> Self {
         let mut leases =
             |from, to| rng.duration(config.lease * from / 100..=config.lease * to / 100);
-        let (mut faults, mut at) = (self.faults().to_vec(), config.duration);
+        let mut faults = self.faults().to_vec();
+        let mut at = config.duration;
         for victim in 1..=config.nodes {
             at += leases(50, 150);
             let lasts = leases(110, 145);
@@ -108,7 +109,8 @@ impl Drawing<'_> {
 
     /// Draws a duration between `from` and `to` hundredths of a lease.
     fn leases(&mut self, from: u32, to: u32) -> Duration {
-        let (from, to) = (self.config.lease * from / 100, self.config.lease * to / 100);
+        let from = self.config.lease * from / 100;
+        let to = self.config.lease * to / 100;
         self.rng.duration(from..=to)
     }
 
@@ -191,7 +193,8 @@ impl Drawing<'_> {
         if !is_cut {
             return;
         }
-        let (both, outward) = (self.rng.chance(800), self.rng.chance(500));
+        let both = self.rng.chance(800);
+        let outward = self.rng.chance(500);
         // Sometimes another node is cut off together with it, as a minority.
         let companion = self.rng.chance(300).then(|| self.node());
         let lasts = if stands {
@@ -204,7 +207,8 @@ impl Drawing<'_> {
                 continue;
             }
             for side in [Some(victim), companion].into_iter().flatten() {
-                let (side, other) = (Side::Node(side), Side::Node(other));
+                let side = Side::Node(side);
+                let other = Side::Node(other);
                 let (from, to) = if outward {
                     (side, other)
                 } else {

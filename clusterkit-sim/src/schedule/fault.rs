@@ -46,7 +46,8 @@ plain_fields!(u32, u64, i32, bool);
 
 impl Field for Duration {
     fn write(&self) -> String {
-        let (seconds, micros) = (self.as_secs(), self.subsec_micros());
+        let seconds = self.as_secs();
+        let micros = self.subsec_micros();
         let text = format!("{seconds}.{micros:06}");
         let short = text.trim_end_matches('0').trim_end_matches('.');
         format!("{short}s")

@@ -178,10 +178,13 @@ impl FaultSchedule {
     pub fn generate(rng: &mut Rng, config: &ScheduleConfig) -> Self {
         let later = rng.split("later kinds");
         let stores = rng.split("stores");
-        let (stops, last) = (rng.split("orderly stops"), rng.split("last kinds"));
+        let stops = rng.split("orderly stops");
+        let last = rng.split("last kinds");
         let places = rng.split("places");
-        let (machines, restores) = (rng.split("machines"), rng.split("restores"));
-        let (damages, resets) = (rng.split("damages"), rng.split("resets"));
+        let machines = rng.split("machines");
+        let restores = rng.split("restores");
+        let damages = rng.split("damages");
+        let resets = rng.split("resets");
         let groups = [
             (later, LATER, LATER_PERMILLE, LATER_MAX, 0),
             (stops, STOPS, STOPS_PERMILLE, STOPS_MAX, 0),
@@ -380,7 +383,8 @@ impl Drawing<'_> {
             FaultKind::Reorder => Fault::Reorder { permille, lasts },
             FaultKind::Duplicate => Fault::Duplicate { permille, lasts },
             FaultKind::Cut => {
-                let (from, to) = (self.side(), self.side());
+                let from = self.side();
+                let to = self.side();
                 let both = self.rng.chance(600);
                 (from != to).then_some(Fault::Cut {
                     from,
@@ -457,7 +461,8 @@ impl Drawing<'_> {
                 lasts,
             },
             FaultKind::ForeignStore => {
-                let (of, all) = (self.node(), self.rng.chance(500));
+                let of = self.node();
+                let all = self.rng.chance(500);
                 (of != node).then_some(Fault::ForeignStore {
                     node,
                     of,
@@ -496,7 +501,8 @@ impl Drawing<'_> {
                 Fault::Join { node: self.nodes }
             }
             FaultKind::Drain => {
-                let (on, leave) = (self.rng.chance(700), self.rng.chance(400));
+                let on = self.rng.chance(700);
+                let leave = self.rng.chance(400);
                 Fault::Drain {
                     node,
                     on,

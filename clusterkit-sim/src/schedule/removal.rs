@@ -174,7 +174,8 @@ mod tests {
     fn a_removal_is_checked_against_the_connections_of_the_node() {
         let check = |faults: &str, millis: u64, expected: Option<&str>| {
             let faults: FaultSchedule = faults.parse().unwrap();
-            let (leader, others) = ((1, 0), [(2, 0), (3, 0)]);
+            let leader = (1, 0);
+            let others = [(2, 0), (3, 0)];
             let now = Duration::from_millis(millis);
             let found = faults.false_removal(leader, others[0], &others, LeaseTiming::LAN, now);
             assert_eq!(found, expected, "{faults}at {now:?}");

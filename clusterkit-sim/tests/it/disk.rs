@@ -58,7 +58,8 @@ impl Model {
 
     fn allows(&self, found: &[u8]) -> Result<(), String> {
         if !self.lengths.contains(&found.len()) {
-            let (length, allowed) = (found.len(), &self.lengths);
+            let length = found.len();
+            let allowed = &self.lengths;
             return Err(format!("length {length}, possible are {allowed:?}"));
         }
         for (number, sector) in found.chunks(SECTOR).enumerate() {
@@ -373,7 +374,8 @@ fn ballast_takes_space_only_where_it_is_allowed() {
 #[test]
 fn a_slow_disk_is_late_by_its_syncs() {
     let disk = SimDisk::new("node", Rng::new(1));
-    let (one, other) = (disk.directory(), disk.directory());
+    let one = disk.directory();
+    let other = disk.directory();
     let file = one.create("a").unwrap();
     let takes = Duration::from_millis(20)..=Duration::from_millis(30);
     disk.slow(takes.clone());
@@ -422,7 +424,8 @@ fn a_lock_ends_with_its_process_and_a_dead_process_cannot_release_it() {
 
 #[test]
 fn a_crash_while_publishing_leaves_the_old_or_the_new_file() {
-    let (mut before, mut after) = (0, 0);
+    let mut before = 0;
+    let mut after = 0;
     for seed in 0..400 {
         let mut rng = Rng::new(seed);
         let disk = SimDisk::new("node", rng.split("disk"));

@@ -212,7 +212,8 @@ impl Replica {
             .kept(P)
             .map_or(0, |kept| kept.seq.try_into().unwrap());
         for (seq, Entry { version, command }) in (1..).zip(log).skip(kept) {
-            let (position, time) = (Self::position(seq), UnixMillis(100_000 * seq as u64));
+            let position = Self::position(seq);
+            let time = UnixMillis(100_000 * seq as u64);
             let Some((run, expected)) = command else {
                 self.store
                     .migrate(P, Write::new(position, time, *version))
@@ -265,11 +266,12 @@ fn run_seed(seed: u64) -> [usize; 3] {
         sql: Connection::open_in_memory().unwrap(),
         applied: 0,
     };
-    let (steady, mut troubled) = (
-        open(tempfile::tempdir().unwrap()),
-        open(tempfile::tempdir().unwrap()),
-    );
-    let (mut log, mut version, mut image, mut counts) = (Vec::new(), 0, None, [0; 3]);
+    let steady = open(tempfile::tempdir().unwrap());
+    let mut troubled = open(tempfile::tempdir().unwrap());
+    let mut log = Vec::new();
+    let mut version = 0;
+    let mut image = None;
+    let mut counts = [0; 3];
     for step in 0..90 {
         version += u32::from(step % 30 == 0);
         plain.migrate(&migrations[..version as usize]);
@@ -288,7 +290,8 @@ fn run_seed(seed: u64) -> [usize; 3] {
             0 | 1 => image = Some(troubled.image()),
             2 | 3 => troubled = image.take().map_or(troubled, open),
             4 => {
-                let (mut snapshot, page_bytes) = (troubled.store.snapshot(P), rng.usize(1..5_000));
+                let mut snapshot = troubled.store.snapshot(P);
+                let page_bytes = rng.usize(1..5_000);
                 troubled.store.clear(P).unwrap();
                 while let Some(page) = snapshot.next_page(page_bytes).unwrap() {
                     troubled.store.restore(P, page).unwrap();

@@ -77,10 +77,8 @@ async fn cluster<S: Schema<Op = Run>>(
     let is_new = Arc::new(AtomicBool::new(is_new));
     let flag = Arc::clone(&is_new);
     let start = move |_, options: Options| {
-        let (options, is_new) = (
-            options.partitions(partitions).profile(Profile::Lan),
-            flag.load(Ordering::SeqCst),
-        );
+        let options = options.partitions(partitions).profile(Profile::Lan);
+        let is_new = flag.load(Ordering::SeqCst);
         async move {
             Ok::<_, Error>(Node(if is_new {
                 Box::new(start::<S>(options).await?)
@@ -155,7 +153,8 @@ async fn expect_equal_replicas(cluster: &Cluster) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_ledger_survives_a_migration_under_writes_a_kill_of_all_a_join_and_a_restore() {
     let (mut ledger, is_new) = cluster::<New>(3, 4, false).await;
-    let (client, backup) = (connect(&ledger).await, tempfile::tempdir().unwrap());
+    let client = connect(&ledger).await;
+    let backup = tempfile::tempdir().unwrap();
     for account in 0..8 {
         client.write(&deposit(account, 1)).await.unwrap();
     }
@@ -167,7 +166,8 @@ async fn a_ledger_survives_a_migration_under_writes_a_kill_of_all_a_join_and_a_r
         .await
         .unwrap();
 
-    let (is_done, mut acknowledged) = (AtomicBool::new(false), 8);
+    let is_done = AtomicBool::new(false);
+    let mut acknowledged = 8;
     let writing = async {
         while !is_done.load(Ordering::SeqCst) {
             client.write(&deposit(acknowledged % 8, 1)).await.unwrap();

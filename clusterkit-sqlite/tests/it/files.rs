@@ -60,9 +60,11 @@ fn slow_queries_on_all_open_files_delay_no_command_of_another_partition() {
     let shelf = small_shelf();
     (0..4).for_each(|partition| add_colour(&shelf, partition));
     std::thread::scope(|scope| {
-        let (store, (entered, entries)) = (&shelf.store, channel());
+        let store = &shelf.store;
+        let (entered, entries) = channel();
         let releases = [0, 1, 2, 3].map(|partition| {
-            let ((release, released), entered) = (channel::<()>(), entered.clone());
+            let (release, released) = channel::<()>();
+            let entered = entered.clone();
             let wait = move |_: &_| Ok(entered.send(()).map(|()| released.recv()));
             scope.spawn(move || {
                 store.view(PartitionId(partition), |shard| {

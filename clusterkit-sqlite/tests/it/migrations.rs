@@ -29,10 +29,8 @@ fn a_partition_whose_data_fails_a_migration_serves_its_old_schema_until_the_data
     let why = "migration 2 has failed: UNIQUE constraint failed: users.email";
     expect_error(shelf.run("SELECT 1 -- 2"), why);
 
-    let (copy, shelf) = (
-        Shelf::<Unique>::restored(shelf.pages()),
-        shelf.reopen::<Unique>(),
-    );
+    let copy = Shelf::<Unique>::restored(shelf.pages());
+    let shelf = shelf.reopen::<Unique>();
     for replica in [shelf, copy] {
         replica.run("DELETE FROM users WHERE id = 2").unwrap();
         assert!(replica.store.warning().unwrap().0.ends_with(why));
@@ -53,7 +51,8 @@ fn an_edited_migration_is_refused_but_other_line_breaks_are_not() {
     );
     let shelf = Shelf::<First>::new().reopen::<Windows>();
     assert!(shelf.store.kept(P).is_some());
-    let (pages, edited) = (shelf.pages(), shelf.reopen::<Edited>());
+    let pages = shelf.pages();
+    let edited = shelf.reopen::<Edited>();
     assert_eq!(edited.store.kept(P), None);
     expect_error(Err(edited.store.failure().unwrap()), "migration 1 differs");
     let mut checked = pages.into_iter().map(|page| edited.store.check_page(page));

@@ -173,8 +173,8 @@ impl Sample {
             let parse = |text: String| serde_json::from_str::<Value>(&text).unwrap();
             assert_eq!(parse(read(&client, account).await), *expected, "{account}");
             for node in &self.nodes {
-                let (found, address) =
-                    (read_locally(node, account).await, node.cluster().address());
+                let found = read_locally(node, account).await;
+                let address = node.cluster().address();
                 assert_eq!(parse(found), *expected, "{account} on {address}");
             }
         }
@@ -217,7 +217,8 @@ async fn read_locally(node: &Node, account: &str) -> String {
     let mut ticks = tokio::time::interval(Duration::from_millis(20));
     let begun = ticks.tick().await;
     loop {
-        let (account, now) = (account.to_owned(), node.cluster().wall());
+        let account = account.to_owned();
+        let now = node.cluster().wall();
         let read =
             move |shard: &Shard| shard.query(now, |sql| statement(sql, Statement { account }));
         let fresh = Fresh::Within(Duration::ZERO);

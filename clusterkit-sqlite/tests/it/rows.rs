@@ -32,9 +32,11 @@ impl TypedCommand for Run {
 
 /// Runs `statements`, and returns their rows as `sqlite3` would print them.
 pub(crate) fn rows(sql: &Connection, statements: &str) -> Result<Vec<String>> {
-    let (mut batch, mut lines) = (Batch::new(sql, statements), Vec::new());
+    let mut batch = Batch::new(sql, statements);
+    let mut lines = Vec::new();
     while let Some(mut statement) = batch.next()? {
-        let (columns, mut rows) = (statement.column_count(), statement.query([])?);
+        let columns = statement.column_count();
+        let mut rows = statement.query([])?;
         while let Some(row) = rows.next()? {
             let cells = (0..columns).map(|column| match row.get_ref_unwrap(column) {
                 ValueRef::Null => String::from("NULL"),

@@ -87,10 +87,8 @@ fn an_error_is_the_answer_of_its_command_and_harms_no_neighbour() {
     ];
     let shelf = Shelf::<Shop>::new();
     for (count, (bad, error)) in (1..).zip(cases) {
-        let (good, bad) = (
-            "INSERT INTO notes VALUES ('good')",
-            format!("INSERT INTO notes VALUES ('bad')\n{bad}"),
-        );
+        let good = "INSERT INTO notes VALUES ('good')";
+        let bad = format!("INSERT INTO notes VALUES ('bad')\n{bad}");
         let [before, rejected, after] = shelf.batch(&[good, &bad, good]).try_into().unwrap();
         expect_error(rejected, error);
         assert!(before.is_ok() && after.is_ok(), "{bad}: {after:?}");
@@ -204,7 +202,8 @@ fn no_result_depends_on_the_past_of_a_connection() {
         "INSERT INTO items (value) VALUES ('1'), ('2') RETURNING token, random()",
         "SELECT last_insert_rowid(), changes(), random(), random(), length(randomblob('3'))",
     ];
-    let (steady, restarted) = (Shelf::<Shop>::new(), Shelf::<Shop>::new());
+    let steady = Shelf::<Shop>::new();
+    let restarted = Shelf::<Shop>::new();
     let expected = steady.batch(&commands);
     assert_eq!(restarted.run(commands[0]), expected[0]);
     assert_eq!(restarted.reopen::<Shop>().run(commands[1]), expected[1]);

@@ -100,7 +100,8 @@ impl ClusterKit {
         key: impl Into<String>,
         value: impl Into<Arc<[u8]>>,
     ) -> Result<LogIndex, NodeError> {
-        let (key, value) = (key.into(), Some(value.into()));
+        let key = key.into();
+        let value = Some(value.into());
         let written = self.inner.raft.write_data(key, value, Expected::Any, None);
         Ok(written.await?.index)
     }
@@ -120,7 +121,8 @@ impl ClusterKit {
         value: impl Into<Arc<[u8]>>,
     ) -> Result<Cas, NodeError> {
         let expected = expected.map_or(Expected::Absent, Expected::Version);
-        let (key, value) = (key.into(), Some(value.into()));
+        let key = key.into();
+        let value = Some(value.into());
         match self.inner.raft.write_data(key, value, expected, None).await {
             Ok(applied) => Ok(Cas::Written(applied.index)),
             Err(ProposeError::Rejected(Rejected::DataMismatch { version, .. })) => {

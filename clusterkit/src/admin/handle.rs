@@ -234,10 +234,8 @@ impl Admin<'_> {
     /// Raises `min_in_sync` to that of this node's options, as long as one replica may still fail.
     #[doc(hidden)] // for the agent
     pub async fn raise_min_in_sync(self) -> Result<(), NodeError> {
-        let (wanted, view) = (
-            self.node.inner.settings.config.min_in_sync,
-            self.node.inner.view(),
-        );
+        let wanted = self.node.inner.settings.config.min_in_sync;
+        let view = self.node.inner.view();
         let config = view.state.config();
         if wanted <= config.min_in_sync || wanted >= config.replication_factor {
             return Ok(());

@@ -43,10 +43,8 @@ impl Admin<'_> {
     ) -> Result<(), NodeError> {
         let inner = &self.node.inner;
         inner.raft.control().read_barrier().await?;
-        let (to, state) = (
-            inner.planner.find(to)?.raft_id,
-            Arc::clone(&inner.view().state),
-        );
+        let to = inner.planner.find(to)?.raft_id;
+        let state = Arc::clone(&inner.view().state);
         let step = manual_step(&state, partition, None, to).map_err(ProposeError::Rejected)?;
         if let Some(step) = step {
             let command = state.load_plan(vec![step], inner.clock.wall());

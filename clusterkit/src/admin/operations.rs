@@ -343,11 +343,13 @@ impl ClusterKit {
 
 impl Inner {
     pub(crate) fn operations(&self) -> Vec<Operation> {
-        let (member, view) = (self.member.published.load(), self.view());
+        let member = self.member.published.load();
+        let view = self.view();
         let Some(member) = &*member else {
             return Vec::new();
         };
-        let (protected, copies) = (member.protected, &member.copies);
+        let protected = member.protected;
+        let copies = &member.copies;
         operations(&view.state, protected, copies, self.clock.wall())
     }
 

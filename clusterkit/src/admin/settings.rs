@@ -56,7 +56,9 @@ impl Inner {
         let Some(me) = self.local.raft_id().and_then(|me| state.node(me)) else {
             return Vec::new();
         };
-        let (id, requested, config) = (&me.id, &self.settings.requested, state.config());
+        let id = &me.id;
+        let requested = &self.settings.requested;
+        let config = state.config();
         let mut warnings = Vec::new();
         let mut warn = |options: &str, command: Option<String>| {
             let advice = command.map_or_else(

@@ -234,7 +234,8 @@ impl Discovery {
                 addresses.push(Arc::from(seed.to_string()));
             }
             addresses.extend(hosts.into_iter().map(|ip| {
-                let (host, port) = (ip.to_string(), seed.port);
+                let host = ip.to_string();
+                let port = seed.port;
                 Arc::from(HostPort { host, port }.to_string())
             }));
         }
@@ -331,7 +332,8 @@ impl Discovery {
         let network = &self.settings.environment.network;
         let mut due: BTreeMap<String, Instant> = BTreeMap::new();
         loop {
-            let (view, now) = (self.raft.view(), self.clock.now());
+            let view = self.raft.view();
+            let now = self.clock.now();
             let addresses = view
                 .state
                 .nodes()
@@ -370,7 +372,8 @@ impl Discovery {
         self.local.set_identity(identity.clone());
         let storage = Arc::clone(&self.local.storage);
         let execution = self.settings.environment.execution;
-        let (credentials, state) = (self.credentials.clone(), Arc::clone(&view.state));
+        let credentials = self.credentials.clone();
+        let state = Arc::clone(&view.state);
         let saving = execution.run(move || {
             if let Some(credentials) = &credentials {
                 credentials.remember_members(&state)?;

@@ -75,7 +75,8 @@ impl Discovery {
 
     /// Stops Raft if `known`, a process of this member that the cluster knows, did not run on this data directory.
     pub(crate) fn check_incarnation(&self, known: Incarnation) {
-        let (last, this) = (self.rejoin_state().last, self.local.spec.incarnation);
+        let last = self.rejoin_state().last;
+        let this = self.local.spec.incarnation;
         // A later process that follows a member has superseded it, which the driver handles.
         let is_other = known < this || (known > this && self.local.phase() < Phase::Member);
         if is_other
@@ -206,7 +207,8 @@ impl Discovery {
                 clusterkit_core::text::shell_word(&running.join(","))
             );
         }
-        let (now, after) = (self.clock.now(), self.settings.join_timeout);
+        let now = self.clock.now();
+        let after = self.settings.join_timeout;
         // As for a join, a node that expects others waits without a timeout.
         if self.settings.expect <= 1 && now >= self.local.started + after {
             let attempts = vec![why];

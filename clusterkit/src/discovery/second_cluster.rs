@@ -82,7 +82,8 @@ impl Discovery {
         let is_younger = greeting
             .oldest_join
             .is_some_and(|other| Some(other) < self.oldest_join());
-        let (shared, Peer { node, address, .. }) = (shared.join(", "), &greeting.from);
+        let shared = shared.join(", ");
+        let Peer { node, address, .. } = &greeting.from;
         let way_back = "stop the nodes of the second cluster, and start them on their original data directories. If those are \
                         lost, start them on empty ones, after `clusterkit recover` if the first cluster has no quorum";
         let notice = if is_younger {
@@ -130,10 +131,8 @@ impl Discovery {
             return;
         };
         let greeting = async {
-            let (network, token) = (
-                Arc::clone(&self.settings.open_network),
-                credentials.token()?,
-            );
+            let network = Arc::clone(&self.settings.open_network);
+            let token = credentials.token()?;
             let secured =
                 TlsNetwork::with_token_at(network, &token, credentials.key(), self.clock.wall())
                     .ok()?;

@@ -58,7 +58,8 @@ const STARVED_WARN_INTERVAL: Duration = Duration::from_secs(30);
 /// Drives `member` until the node stops or Raft fails.
 pub(crate) async fn run(inner: Arc<Inner>, member: Member, inbox: mpsc::Receiver<Message>) {
     if let Some(raft) = inner.raft.control().raft() {
-        let (member, clock) = (Arc::clone(&inner.member), Arc::clone(&inner.clock));
+        let member = Arc::clone(&inner.member);
+        let clock = Arc::clone(&inner.clock);
         raft.set_grace(move || member.local_health().grace(clock.now()));
     }
     tokio::select! {
@@ -144,7 +145,9 @@ impl<'a> Driver<'a> {
         let tolerance = self.inner.settings.timing.leases.drift_margin / 2;
         loop {
             let left = self.wakes_at.saturating_since(self.inner.clock.now());
-            let (mut message, mut done, mut report) = (None, None, None);
+            let mut message = None;
+            let mut done = None;
+            let mut report = None;
             tokio::select! {
                 received = self.inbox.recv() => message = received,
                 Some(ended) = self.work.join_next() => done = Some(ended),
@@ -264,7 +267,8 @@ impl<'a> Driver<'a> {
         if let Some(me) = view.state.node(self.inner.raft.control().raft_id()) {
             self.inner.discovery.check_incarnation(me.incarnation);
         }
-        let (state, leadership) = (Arc::clone(&view.state), view.leadership);
+        let state = Arc::clone(&view.state);
+        let leadership = view.leadership;
         let mut nodes = state.nodes();
         if leadership.is_leader && nodes.any(|node| state.hands_over_leadership(node.raft_id)) {
             // The successors are needed only while a node hands over its roles.
@@ -553,7 +557,8 @@ fn log(note: &Note, view: &View, inner: &Inner) {
 impl Inner {
     /// Reads the clocks.
     pub(crate) fn time(&self) -> Time {
-        let (now, wall) = (self.clock.now(), self.clock.wall());
+        let now = self.clock.now();
+        let wall = self.clock.wall();
         Time { now, wall }
     }
 

@@ -61,14 +61,17 @@ impl Inner {
 
     /// Never returns.
     pub(super) async fn release_notices(&self) {
-        let (mut elections, mut refresh_at) = (Elections::default(), Instant::ZERO);
-        let (mut limits, mut starved_since) = (LimitWatch::default(), None);
+        let mut elections = Elections::default();
+        let mut refresh_at = Instant::ZERO;
+        let mut limits = LimitWatch::default();
+        let mut starved_since = None;
         // Earlier refusals were those of another node in this process.
         limits.newly_reached();
         let mut dropped_lines = DROPPED_LINES.load(Ordering::Relaxed);
         loop {
             tokio::time::sleep(TICK).await;
-            let (view, now) = (self.view(), self.clock.now());
+            let view = self.view();
+            let now = self.clock.now();
             if view.leadership.leader.is_some()
                 && let Some(since) = elections.observe(view.leadership.term, now)
                 && view.leadership.is_leader

@@ -46,11 +46,15 @@ pub(crate) async fn run(inner: Arc<Inner>, stop: impl FnOnce()) {
     if inner.runtimes.is_shared() {
         return;
     }
-    let (ping, pongs) = (Arc::new(Notify::new()), Arc::new(AtomicU64::new(0)));
+    let ping = Arc::new(Notify::new());
+    let pongs = Arc::new(AtomicU64::new(0));
     let gone = CancellationToken::new();
     let responder = {
-        let (ping, pongs, gone) = (Arc::clone(&ping), Arc::clone(&pongs), gone.clone());
-        let (run_queue, clock) = (Arc::clone(&inner.run_queue), Arc::clone(&inner.clock));
+        let ping = Arc::clone(&ping);
+        let pongs = Arc::clone(&pongs);
+        let gone = gone.clone();
+        let run_queue = Arc::clone(&inner.run_queue);
+        let clock = Arc::clone(&inner.clock);
         async move {
             // Dropped with the runtime, or with the owner of the task.
             let _gone = gone.drop_guard();

@@ -139,7 +139,8 @@ impl HookCall {
         if !asks_for_copy(change) {
             return None;
         }
-        let (views, copies) = (context.views.clone(), Arc::clone(&context.host.copies));
+        let views = context.views.clone();
+        let copies = Arc::clone(&context.host.copies);
         let copy = AwaitedCopy::new(context.me, open, views, copies);
         change.copy = Some(Arc::clone(&copy.call));
         Some(copy)
@@ -249,7 +250,9 @@ impl fmt::Display for About<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let event = match self.0 {
             ClusterEvent::PartitionChanged(change) => {
-                let (partition, stage, id) = (change.partition, change.stage, change.stage_id);
+                let partition = change.partition;
+                let stage = change.stage;
+                let id = change.stage_id;
                 let node = &change.target.id;
                 return write!(f, "partition {partition}, {stage:?} {id} of node `{node}`");
             }

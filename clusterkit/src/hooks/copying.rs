@@ -348,7 +348,8 @@ impl CopyCall {
                 None => {}
             }
             if views.changed().await.is_err() {
-                let (partition, stage) = (self.partition, self.stage);
+                let partition = self.partition;
+                let stage = self.stage;
                 return Err(CopyError::Unknown { partition, stage });
             }
         }

@@ -62,7 +62,8 @@ impl Dispatcher {
     }
 
     pub(super) async fn run(mut self) {
-        let (stop, answers) = (self.context.stop.clone(), self.answers.clone());
+        let stop = self.context.stop.clone();
+        let answers = self.answers.clone();
         while !stop.is_cancelled() {
             self.take_view();
             self.start_due_calls();
@@ -131,7 +132,8 @@ impl Dispatcher {
                     let now = self.context.host.clock.now();
                     let call = HookCall::new(seq, ClusterEvent::of(call), now);
                     self.calls.insert(id, call.clone());
-                    let (context, span) = (Arc::clone(&self.context), call.span.clone());
+                    let context = Arc::clone(&self.context);
+                    let span = call.span.clone();
                     let calling = async move { call.run(&context).await };
                     self.spawn(id, calling.instrument(span));
                 }
@@ -180,7 +182,8 @@ impl Dispatcher {
             let Some(call) = self.calls.get(&id).cloned() else {
                 return;
             };
-            let (context, span) = (Arc::clone(&self.context), call.span.clone());
+            let context = Arc::clone(&self.context);
+            let span = call.span.clone();
             let waiting = async move { call.wait(*copy, &context).await };
             return self.spawn(id, waiting.instrument(span));
         }
@@ -205,7 +208,8 @@ impl Dispatcher {
             let notice = Notice::new("hook", text)
                 .with_error(&called)
                 .with_next("fix the application");
-            let (host, now) = (&self.context.host, self.context.host.clock.now());
+            let host = &self.context.host;
+            let now = self.context.host.clock.now();
             host.notices
                 .record_failure(notice, now..now, again_in.unwrap_or_default());
         }

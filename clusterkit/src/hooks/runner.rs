@@ -44,7 +44,8 @@ impl HookRunner {
         let (acks, answers) = mpsc::channel(ACK_BATCHES);
         let position = Arc::new(AtomicU64::new(cursor.0));
         let stop = CancellationToken::new();
-        let (grace, supervisor) = (settings.grace, Arc::clone(&host.supervisor));
+        let grace = settings.grace;
+        let supervisor = Arc::clone(&host.supervisor);
         let context = Arc::new(Context {
             subscriber,
             host,

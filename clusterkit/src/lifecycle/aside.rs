@@ -22,7 +22,8 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Does nothing unless the node comes from a history that the cluster has lost.
 pub(super) fn set_aside(inner: &Inner) -> Result<(), StorageError> {
-    let (storage, directory) = (&*inner.local.storage, &*inner.settings.directory);
+    let storage = &*inner.local.storage;
+    let directory = &*inner.settings.directory;
     let Some(state) = forked_state(storage, &inner.view().state)? else {
         return Ok(());
     };

@@ -44,7 +44,8 @@ impl Settings {
             Some(String::from_utf8_lossy_owned(content))
         };
         if let Some(original) = read(COPY_FILE) {
-            let (path, original) = (self.directory.path(), original.trim().escape_debug());
+            let path = self.directory.path();
+            let original = original.trim().escape_debug();
             let source = format!(
                 "it is a copy: an earlier start found {original}. If the original is permanently gone, delete {} to adopt this copy",
                 path.join(COPY_FILE).display()
@@ -100,17 +101,16 @@ pub(super) async fn watch(inner: Arc<Inner>) {
     if inner.settings.storage.is_some() {
         return;
     }
-    let (execution, directory) = (
-        inner.settings.environment.execution,
-        &inner.settings.directory,
-    );
+    let execution = inner.settings.environment.execution;
+    let directory = &inner.settings.directory;
     let names = [DATABASE_FILE, WAL_FILE].map(String::from).into_iter();
     let names = names.chain(inner.settings.lasting_files.iter().cloned());
     let files = Arc::new(Vec::from_iter(
         names.map(|name| (name, AtomicBool::new(false))),
     ));
     let watching = async {
-        let (held, id) = (Arc::clone(directory), inner.local.spec.id.clone());
+        let held = Arc::clone(directory);
+        let id = inner.local.spec.id.clone();
         let known = Arc::clone(&files);
         let first_look = move || {
             drop(find_missing(&*held, &known));
@@ -121,7 +121,8 @@ pub(super) async fn watch(inner: Arc<Inner>) {
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             planted!(DirectoryIsNotChecked => continue);
-            let (held, known) = (Arc::clone(directory), Arc::clone(&files));
+            let held = Arc::clone(directory);
+            let known = Arc::clone(&files);
             let found =
                 execution.run(move || find_missing(&*held, &known).or_else(|| probe(&*held)));
             let defect = found.await.ok().flatten();

@@ -49,7 +49,8 @@ pub(super) fn claim_for_control_plane(
             configured: name.to_owned(),
         });
     }
-    let (key, value) = (ENGINE_KEY, name.to_owned().into());
+    let key = ENGINE_KEY;
+    let value = name.to_owned().into();
     storage
         .write(&[WriteOp::SetMeta { key, value }])
         .map_err(failed)

@@ -334,7 +334,8 @@ impl Inner {
 
     /// Returns whether the membership of this node has ended without its own leave, and without an operator.
     async fn was_forgotten(&self) -> bool {
-        let (view, member) = (self.view(), self.local.raft_id());
+        let view = self.view();
+        let member = self.local.raft_id();
         let Some(me) = member.and_then(|me| view.state.node_record(me)) else {
             return false;
         };
@@ -347,10 +348,8 @@ impl Inner {
         let replies = others.take(POLLED_MAX).map(async |node| {
             let mut request = JoinRequest::new(self.local.spec.clone());
             request.member = member;
-            let (to, request) = (
-                PeerAddress::member(node.raft_id, node.peer_address()),
-                PeerRequest::Join(Box::new(request)),
-            );
+            let to = PeerAddress::member(node.raft_id, node.peer_address());
+            let request = PeerRequest::Join(Box::new(request));
             self.request(&to, request, self.settings.stop_limit / CLOSING)
                 .await
         });
@@ -479,7 +478,8 @@ impl Inner {
     }
 
     fn next_step(&self, me: RaftId, view: &View, hurries: bool) -> Step {
-        let (me, leads) = ((me, self.local.spec.incarnation), view.leadership.is_leader);
+        let me = (me, self.local.spec.incarnation);
+        let leads = view.leadership.is_leader;
         next_step(&view.state, me, leads, hurries)
     }
 
@@ -509,7 +509,8 @@ impl Inner {
     /// Returns when no other member keeps running, or too few for a quorum. Needs two such results in a row, because a
     /// single connection may fail.
     async fn until_others_stop(&self) {
-        let (mut gone, mut stopping) = (0, BTreeSet::new());
+        let mut gone = 0;
+        let mut stopping = BTreeSet::new();
         while gone < 2 {
             let stay = self.others_stay(&mut stopping).await;
             gone = if stay { 0 } else { gone + 1 };
@@ -538,7 +539,8 @@ impl Inner {
                 (*node, response)
             }
         });
-        let (mut running, mut stays) = (Vec::from_iter(me), false);
+        let mut running = Vec::from_iter(me);
+        let mut stays = false;
         for (node, response) in join_all(requests).await {
             let id = node.raft_id;
             match response {

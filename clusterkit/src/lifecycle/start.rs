@@ -256,7 +256,9 @@ fn warn_of_untrimmed_zones(inner: &Inner) {
         .nodes()
         .find(|node| canonical_name(&node.zone) != &*node.zone)
     {
-        let (id, zone, trimmed) = (&node.id, &node.zone, canonical_name(&node.zone));
+        let id = &node.id;
+        let zone = &node.zone;
+        let trimmed = canonical_name(&node.zone);
         tracing::warn!(
             "zone {zone:?} differs from {trimmed:?}: run `clusterkit set {} --zone {}`",
             shell_word(id.as_str()),

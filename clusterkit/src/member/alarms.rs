@@ -74,7 +74,8 @@ impl OwnAlarms {
 
     /// Returns the alarms that `state` lacks, as notices: the cluster may have no quorum.
     pub(crate) fn uncommitted(&self, state: &ClusterState) -> Vec<Notice> {
-        let (raised, committed) = (self.raised.borrow().clone(), state.alarms());
+        let raised = self.raised.borrow().clone();
+        let committed = state.alarms();
         let missing = raised
             .into_values()
             .filter(|alarm| !committed.contains(alarm));
@@ -103,9 +104,10 @@ impl OwnAlarms {
         mut report: ApplicationReport,
         clock: &dyn Clock,
     ) {
-        let (node, mut changes) = (raft.control().raft_id(), self.raised.subscribe());
-        let (mut halted, mut stop_request) =
-            (self.halted.subscribe(), self.stop_request.subscribe());
+        let node = raft.control().raft_id();
+        let mut changes = self.raised.subscribe();
+        let mut halted = self.halted.subscribe();
+        let mut stop_request = self.stop_request.subscribe();
         let mut notices = self.notices.subscribe();
         loop {
             self.withdraw_abandoned_stop(&raft.view().state, node, clock.wall());

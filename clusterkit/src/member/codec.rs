@@ -112,8 +112,10 @@ mod tests {
 
     #[test]
     fn requests_of_every_feature_level_can_be_read() {
-        let (id, disk) = (NodeId::new("node-2").unwrap(), DiskId::from_bytes([2; 16]));
-        let (node, incarnation) = (RaftId(7), Incarnation::first(8));
+        let id = NodeId::new("node-2").unwrap();
+        let disk = DiskId::from_bytes([2; 16]);
+        let node = RaftId(7);
+        let incarnation = Incarnation::first(8);
         let cluster = Some(ClusterId::from_bytes([5; 16]));
         let join = JoinRequest {
             spec: NodeSpec::new(id.clone(), disk, "10.0.0.2:8080"),
@@ -212,7 +214,8 @@ mod tests {
 
     #[test]
     fn answers_of_every_feature_level_can_be_read() {
-        let (node, incarnation) = (RaftId(7), Incarnation::first(8));
+        let node = RaftId(7);
+        let incarnation = Incarnation::first(8);
         let reason = String::from("node id `node-2` is in use");
         let joins = [
             JoinReply::Admitted {

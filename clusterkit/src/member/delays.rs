@@ -182,7 +182,8 @@ mod tests {
 
     #[test]
     fn an_fsync_that_outlasts_a_round_counts_only_after_a_slow_one() {
-        let (delays, at) = (Delays::default(), Instant::from_millis);
+        let delays = Delays::default();
+        let at = Instant::from_millis;
         let round = |begin| {
             delays.begin_fsync(at(begin));
             delays.begin_round(at(begin));

@@ -81,7 +81,8 @@ mod tests {
 
     #[test]
     fn one_fast_round_trip_shows_that_the_network_is_not_the_cause() {
-        let (round_trips, node) = (RoundTrips::new(Duration::from_millis(50)), RaftId(2));
+        let round_trips = RoundTrips::new(Duration::from_millis(50));
+        let node = RaftId(2);
         let record = |took, at| {
             round_trips.record(node, Duration::from_millis(took), Instant::from_millis(at))
         };

@@ -21,7 +21,8 @@ pub(crate) async fn renew(
     let Some(store) = settings.store.clone() else {
         return Ok(None);
     };
-    let (disk, start) = (identity.disk, identity.incarnation.count);
+    let disk = identity.disk;
+    let start = identity.incarnation.count;
     let renewed = settings.environment.execution.run(move || {
         let found = store.read_label().map_err(|error| ("read", error))?;
         // A text that no node has written counts as no label.

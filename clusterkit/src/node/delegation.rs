@@ -132,7 +132,8 @@ impl Delegation {
     /// # Cancel safety
     /// Dropping the future changes nothing.
     pub async fn releasing(&self) {
-        let (inner, partition) = (&self.node.inner, self.partition());
+        let inner = &self.node.inner;
+        let partition = self.partition();
         // In a shutdown, the partition is served until its handover begins, or until it is clear that none will.
         let handed_over = &inner.local.handed_over;
         let is_due =

@@ -90,10 +90,13 @@ impl ClusterKit {
         F: Future<Output = Result<(), E>> + Send + 'static,
         E: Display + 'static,
     {
-        let (job, warned_at) = (Arc::new(job), Arc::<Mutex<_>>::default());
+        let job = Arc::new(job);
+        let warned_at = Arc::<Mutex<_>>::default();
         let mut jobs = TaskSet::new();
         for partition in self.topology().partitions() {
-            let (node, job, warned_at) = (self.clone(), Arc::clone(&job), Arc::clone(&warned_at));
+            let node = self.clone();
+            let job = Arc::clone(&job);
+            let warned_at = Arc::clone(&warned_at);
             let running = async move { node.supervise(partition, &*job, &warned_at).await };
             // Without this task, the node would own a partition whose job never runs.
             jobs.spawn(self.inner.supervisor.watch("jobs", running.boxed()));

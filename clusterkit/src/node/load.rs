@@ -139,7 +139,8 @@ impl<'a> Call<'a> {
         let Some(counters) = self.counters.filter(|_| self.weight > 0) else {
             return poll();
         };
-        let (begun_at, polled) = (self.node.clock.now(), poll());
+        let begun_at = self.node.clock.now();
+        let polled = poll();
         let took = self.node.clock.now().saturating_since(begun_at);
         let nanos = u64::try_from(took.as_nanos()).unwrap_or(0);
         counters.busy_nanos.fetch_add(nanos * self.weight, Relaxed);

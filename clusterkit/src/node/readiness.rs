@@ -109,7 +109,8 @@ impl Inner {
     /// Returns which replicas this ready node still waits for since its start. Later moves do not count: a load balancer
     /// would take all their targets out at once.
     pub(crate) fn unsynced(&self) -> Option<String> {
-        let (view, me) = (self.view(), self.local.raft_id()?);
+        let view = self.view();
+        let me = self.local.raft_id()?;
         if self.was_synced.load(Ordering::Relaxed) {
             return outdated(&view.state, me);
         }
@@ -123,7 +124,8 @@ impl Inner {
     /// no other one is expected. Gives up after [`READY_ALONE_TIMEOUT`].
     pub(crate) async fn ready_alone(&self) {
         let is_alone = || {
-            let (me, view) = (self.local.raft_id(), self.view());
+            let me = self.local.raft_id();
+            let view = self.view();
             let mut nodes = view.state.nodes();
             let first = nodes.next();
             let is_me = first.is_some_and(|node| Some(node.raft_id) == me && node.takes_data());
@@ -163,7 +165,8 @@ impl Inner {
         }
         let report = self.health.borrow().readiness();
         if report.health != Health::Healthy {
-            let (health, reason) = (report.health, report.reason);
+            let health = report.health;
+            let reason = report.reason;
             return Some(format!(
                 "the application reports this node as {health}: {reason}"
             ));
@@ -233,7 +236,8 @@ impl Inner {
     /// Waits until `missing` returns `None`.
     async fn until_none(&self, missing: impl Fn(&Self) -> Option<String>) {
         let control = self.raft.control();
-        let (mut phase, mut health) = (self.local.phase.subscribe(), self.health.subscribe());
+        let mut phase = self.local.phase.subscribe();
+        let mut health = self.health.subscribe();
         let mut member = self.member.changes.subscribe();
         loop {
             let version = control.view().version;

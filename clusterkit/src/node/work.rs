@@ -73,7 +73,8 @@ impl ClusterKit {
         write: impl AsyncFnOnce(OwnershipToken) -> T,
         is_error: fn(&T) -> bool,
     ) -> Result<T, GuardError> {
-        let (ownership, begun_at) = (&self.inner.ownership, self.now());
+        let ownership = &self.inner.ownership;
+        let begun_at = self.now();
         let (token, running) = ownership.begin_work(partition).await?;
         let call = Call::begin(
             &self.inner,
@@ -144,7 +145,8 @@ impl ClusterKit {
         let call = Call::begin(&self.inner, running.as_ref().map(|_| partition), None);
         let owned = Owned::new(Arc::clone(ownership), token);
         let job = ownership.as_work(token, job(owned));
-        let (mut job, mut lost) = (pin!(job), pin!(ownership.lost(&token)));
+        let mut job = pin!(job);
+        let mut lost = pin!(ownership.lost(&token));
         poll_fn(|context| {
             // The task may not have been polled since the token expired.
             if let Err(reason) = ownership.continue_work(&token) {

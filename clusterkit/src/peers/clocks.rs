@@ -118,11 +118,15 @@ impl ClockCheck {
 
     /// Keeps the time of this node that of the cluster. Never returns.
     pub(crate) async fn compare_clocks(&self) {
-        let (clock, control) = (&self.cluster_clock, self.raft.control());
-        let (mut due, mut turn, mut members) = (Instant::ZERO, 0, 0);
+        let clock = &self.cluster_clock;
+        let control = self.raft.control();
+        let mut due = Instant::ZERO;
+        let mut turn = 0;
+        let mut members = 0;
         let mut guess_at = None;
         loop {
-            let (view, was_checked) = (self.raft.view(), clock.is_checked());
+            let view = self.raft.view();
+            let was_checked = clock.is_checked();
             let is_right = clock
                 .anchor()
                 .is_some_and(|anchor| anchor.agrees(clock.reading().system));
@@ -207,7 +211,8 @@ impl ClockCheck {
 
     /// Asks `others` at the same time. Returns `None` as soon as the `needed` number confirm the clock of this machine.
     async fn ask_for_time(&self, others: &[Arc<Node>], mut needed: usize) -> Option<Readings> {
-        let (mut requests, mut results) = (FuturesUnordered::new(), Vec::new());
+        let mut requests = FuturesUnordered::new();
+        let mut results = Vec::new();
         for node in others {
             requests.push(self.read_clock_of(node));
         }
@@ -233,7 +238,8 @@ impl ClockCheck {
 
     /// `guess_at` is when this process stops waiting for better readings.
     fn vote_on_time(&self, view: &View, results: Readings, guess_at: &mut Option<Instant>) {
-        let (clock, is_alone) = (&self.cluster_clock, results.is_empty());
+        let clock = &self.cluster_clock;
+        let is_alone = results.is_empty();
         let mut readings = vec![clock.reading()];
         readings.extend(results.into_iter().flatten());
         // The lease shows that the state is current, so the other members are down.
@@ -260,7 +266,8 @@ impl ClockCheck {
     }
 
     async fn read_clock_of(&self, node: &Node) -> Option<Reading> {
-        let (kind, sent) = (RpcKind::Program, self.clock.now());
+        let kind = RpcKind::Program;
+        let sent = self.clock.now();
         let peer = PeerAddress::member(node.raft_id, node.peer_address());
         let request = write_message(
             self.raft.control().raft_id(),

@@ -66,14 +66,17 @@ impl Deaths {
         let Some(mut record) = self.process_record() else {
             return std::future::pending().await;
         };
-        let (mut is_saved, mut has_warned) = (false, false);
+        let mut is_saved = false;
+        let mut has_warned = false;
         loop {
             let view = self.raft.view();
-            let (version, peers) = (view.version, self.possible_leaders(&view));
+            let version = view.version;
+            let peers = self.possible_leaders(&view);
             drop(view);
             if !is_saved || peers != record.peers {
                 record.peers = peers;
-                let (directory, record) = (Arc::clone(&self.settings.directory), record.clone());
+                let directory = Arc::clone(&self.settings.directory);
+                let record = record.clone();
                 let execution = self.settings.environment.execution;
                 let saved = execution.run(move || save(&*directory, &record)).await;
                 let saved = saved.and_then(|result| result.map_err(|error| error.to_string()));
@@ -109,7 +112,8 @@ impl Deaths {
 
     /// Returns the HTTP addresses of other live members, with all that lead or may lead next.
     fn possible_leaders(&self, view: &View) -> Vec<String> {
-        let (stats, me) = (self.raft.control().stats(), self.local.raft_id());
+        let stats = self.raft.control().stats();
+        let me = self.local.raft_id();
         let may_lead = |node: &Node| {
             Some(node.raft_id) == view.leadership.leader
                 || stats.voters.contains(&node.raft_id)

@@ -248,7 +248,8 @@ impl Relays {
     }
 
     async fn revise_route(&self, to: RaftId, round: usize) {
-        let (view, known) = (self.raft.view(), self.get(to));
+        let view = self.raft.view();
+        let known = self.get(to);
         let can_relay = view.state.is_live(to) && self.local.raft_id() != Some(to);
         let mut relay = None;
         if can_relay && !self.reaches(to).await {
@@ -267,7 +268,8 @@ impl Relays {
         if relay == known {
             return;
         }
-        let (peer, since) = (view.state.name_of(to), self.clock.wall());
+        let peer = view.state.name_of(to);
+        let since = self.clock.wall();
         self.routes.send_modify(|routes| match relay {
             Some(through) => {
                 tracing::warn!(
@@ -286,7 +288,9 @@ impl Relays {
 
     /// Returns a member that this node reaches, and that reaches `to`.
     async fn find_relay(&self, view: &View, to: RaftId, round: usize) -> Option<RaftId> {
-        let (me, known, leader) = (self.local.raft_id(), self.get(to), view.leadership.leader);
+        let me = self.local.raft_id();
+        let known = self.get(to);
+        let leader = view.leadership.leader;
         let others = view
             .state
             .nodes()
@@ -313,7 +317,8 @@ impl Relays {
     }
 
     fn show_routes(&self) {
-        let (view, routes) = (self.raft.view(), self.routes.borrow().clone());
+        let view = self.raft.view();
+        let routes = self.routes.borrow().clone();
         planted!(NoticeStays if routes.is_empty() => return);
         let notices = routes.into_iter().take(SHOWN_MAX).map(|(to, route)| {
             let [to, through] = [to, route.through].map(|node| view.state.name_of(node));

@@ -115,10 +115,8 @@ impl SlowNodes {
         tolerated: Duration,
     ) -> Option<Duration> {
         let view = self.raft.view();
-        let (me, peer) = (
-            view.state.node(self.local.raft_id()?)?,
-            view.state.node(peer)?,
-        );
+        let me = view.state.node(self.local.raft_id()?)?;
+        let peer = view.state.node(peer)?;
         let shortest = self.delays.record_round_trip(peer, took);
         let zones = [canonical_name(&me.zone), canonical_name(&peer.zone)];
         Some(took.saturating_sub(distance(zones, shortest, tolerated)))
@@ -128,7 +126,8 @@ impl SlowNodes {
     pub(crate) async fn measure_distances(&self) {
         loop {
             let view = self.raft.view();
-            let (version, mut peers) = (view.version, Vec::new());
+            let version = view.version;
+            let mut peers = Vec::new();
             // Only clusterkit-replica reports write delays, and it enforces min_in_sync. Other applications need no pings.
             if view.state.enforces_min_in_sync() && view.state.finds_slow_nodes() {
                 peers = self.delays.unmeasured(&view.state);
@@ -151,7 +150,8 @@ impl SlowNodes {
 
     /// Returns the time until the response, or until the failure.
     async fn ping(&self, peer: RaftId, limit: Duration) -> Result<Duration, Duration> {
-        let (sent_at, ping) = (self.clock.now(), encode(KIND, &RelayRequest::Ping));
+        let sent_at = self.clock.now();
+        let ping = encode(KIND, &RelayRequest::Ping);
         let response = self
             .messenger
             .ask(peer, relays::PROTOCOL, &ping, limit)
@@ -166,11 +166,9 @@ impl SlowNodes {
         loop {
             self.delays.noticed.notified().await;
             sleep(INCIDENT).await;
-            let (delays, view, now) = (
-                self.delays.take_delays(),
-                self.raft.view(),
-                self.clock.now(),
-            );
+            let delays = self.delays.take_delays();
+            let view = self.raft.view();
+            let now = self.clock.now();
             if !delays.is_empty()
                 && now < std::mem::replace(&mut repeated_until, now + REPEATED_WITHIN)
                 && let Some(leader) = view
@@ -258,7 +256,8 @@ impl SlowNodes {
                 .await?;
             Some((node, decode(KIND, &response).ok()?))
         });
-        let (mut samples, mut round) = (FuturesUnordered::from_iter(samples), GroupSamples::new());
+        let mut samples = FuturesUnordered::from_iter(samples);
+        let mut round = GroupSamples::new();
         // A round takes its time even if all requests fail at once.
         let shortest = sleep(ROUND);
         // Two witnesses can find a slow network. But a late sample may be that of a witness, if this leader is the slow node.
@@ -318,7 +317,8 @@ impl SlowNodes {
     }
 
     async fn measure(self: Arc<Self>, group: ProbeGroup) -> Sample {
-        let (now, bytes) = (self.clock.now(), self.delays.bytes());
+        let now = self.clock.now();
+        let bytes = self.delays.bytes();
         self.delays.begin_round(now);
         let peers = group
             .into_iter()
@@ -335,7 +335,8 @@ impl SlowNodes {
 
     /// Returns `None` for a peer that never responds: it is paused, dead or cut off, which others deal with.
     async fn time_pings(&self, peer: RaftId, until: Instant) -> Option<(RaftId, Vec<Duration>)> {
-        let (mut delays, mut fastest) = (Vec::new(), None);
+        let mut delays = Vec::new();
+        let mut fastest = None;
         while self.clock.now() < until {
             let usual = fastest.unwrap_or(PING_TIMEOUT);
             let limit = (until + usual + OVERTIME)
@@ -359,7 +360,8 @@ impl SlowNodes {
     }
 
     async fn time_stalls(&self, until: Instant) -> Vec<Duration> {
-        let (mut stalls, tick) = (Vec::new(), DELAY_MIN / 2);
+        let mut stalls = Vec::new();
+        let tick = DELAY_MIN / 2;
         while self.clock.now() < until {
             let due = self.clock.now() + tick;
             sleep(tick).await;

@@ -135,8 +135,10 @@ impl LoadBalancer {
         let reports = self
             .collect_reports(live.map(|node| node.raft_id).collect())
             .await;
-        let (state, now) = (self.state_in(term)?, self.clock.wall());
-        let (mut book, strategy) = (book.clone(), Arc::clone(&self.settings.strategy));
+        let state = self.state_in(term)?;
+        let now = self.clock.wall();
+        let mut book = book.clone();
+        let strategy = Arc::clone(&self.settings.strategy);
         let deciding = self.settings.environment.execution.run(move || {
             let is_due = book.add(&state, reports, now);
             let command = book.decide(&state, &*strategy, is_due, now);
@@ -183,7 +185,8 @@ impl LoadBalancer {
         match command {
             Command::LoadPlan { steps, .. } => {
                 let copies = steps.iter().filter(|step| step.is_copy).count();
-                let (handovers, swaps) = (steps.len() - copies, copies / 2);
+                let handovers = steps.len() - copies;
+                let swaps = copies / 2;
                 tracing::info!(handovers, swaps, "balancing the load");
                 self.measured.load.count_steps(handovers, swaps);
             }

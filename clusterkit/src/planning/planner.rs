@@ -350,7 +350,8 @@ impl Planner {
             return Err(NodeError::UnknownNode { node });
         }
         let (_, present) = self.plan(&view.state).await?;
-        let (node, plans) = (node.cloned(), view.plans.clone());
+        let node = node.cloned();
+        let plans = view.plans.clone();
         let strategy = Arc::clone(&self.settings.strategy);
         let answered = self.settings.environment.execution.run(move || {
             let node = node.as_ref();
@@ -369,10 +370,8 @@ impl Planner {
     }
 
     pub(crate) async fn plans(&self) -> Result<Vec<PlanRecord>, NodeError> {
-        let (plans, strategy) = (
-            self.raft.view().plans.clone(),
-            Arc::clone(&self.settings.strategy),
-        );
+        let plans = self.raft.view().plans.clone();
+        let strategy = Arc::clone(&self.settings.strategy);
         let proven = self.settings.environment.execution.run(move || {
             let proven = plans.newest_first().map(|record| record.proven(&*strategy));
             proven

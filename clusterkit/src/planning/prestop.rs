@@ -119,7 +119,8 @@ impl StopPreparation {
             .filter(|_| self.local.phase() == Phase::Member)?;
         let is_requested = self.request_stop(me).await;
         let is_ephemeral = self.settings.application.is_ephemeral;
-        let (view, voters) = (self.raft.view(), self.raft.control().stats().voters);
+        let view = self.raft.view();
+        let voters = self.raft.control().stats().voters;
         let isolated_for = self
             .clock
             .now()

@@ -106,7 +106,8 @@ impl Recovery {
             log.recover(&members).await?;
             return Ok(without);
         }
-        let (storage, at) = (Arc::clone(&self.local.storage), self.clock.wall());
+        let storage = Arc::clone(&self.local.storage);
+        let at = self.clock.wall();
         let ordering = move || order_recovery(&*storage, &members, at);
         let ordered = self.settings.environment.execution.run(ordering).await;
         let failed =

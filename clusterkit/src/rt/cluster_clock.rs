@@ -174,7 +174,8 @@ mod tests {
             system: Offset(system),
             cluster,
         };
-        let (wrong, right) = (reading(DAY, None), reading(0, None));
+        let wrong = reading(DAY, None);
+        let right = reading(0, None);
         assert!(is_guess(&[wrong]) && is_guess(&[wrong, right]));
         assert!(!is_guess(&[wrong, right, right]));
         assert!(!is_guess(&[wrong, reading(0, Some(Offset(0)))]));

@@ -83,7 +83,8 @@ pub fn exit_code(result: Result<(), impl Debug>) -> ExitCode {
     let Err(error) = result else {
         return ExitCode::SUCCESS;
     };
-    let (output, text) = (LogOutput::stderr(), format!("Error: {error:?}\n"));
+    let output = LogOutput::stderr();
+    let text = format!("Error: {error:?}\n");
     drop(output.0.try_send(Message::Line(text.into_bytes())));
     ExitCode::FAILURE
 }
@@ -115,7 +116,8 @@ mod tests {
     fn lines_are_dropped_and_counted_while_nobody_reads_the_pipe() {
         let (mut reader, pipe) = io::pipe().unwrap();
         let output = LogOutput::to(Box::new(pipe));
-        let (mut writer, count) = (output.writer()(), 2 * QUEUE_LINES);
+        let mut writer = output.writer()();
+        let count = 2 * QUEUE_LINES;
         (0..count).for_each(|_| writer.write_all(&[b'x'; 100]).unwrap());
         drop((writer, output));
         let written = reader.read_to_end(&mut Vec::new()).unwrap() / 100;

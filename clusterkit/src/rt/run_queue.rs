@@ -35,7 +35,8 @@ impl Sample {
         let text = String::from_utf8(bytes.ok()??).ok()?;
         let mut fields = text.split(' ');
         let mut next = || fields.next()?.parse().ok().map(Duration::from_nanos);
-        let (ran, waited) = (next()?, next()?);
+        let ran = next()?;
+        let waited = next()?;
         Some(Self { at, ran, waited })
     }
 

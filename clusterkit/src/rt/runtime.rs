@@ -48,7 +48,8 @@ impl Runtimes {
         execution: Execution,
         has_answerers: bool,
     ) -> io::Result<(Self, OwnRuntime)> {
-        let (program, mut own) = (Handle::current(), OwnRuntime(Vec::new()));
+        let program = Handle::current();
+        let mut own = OwnRuntime(Vec::new());
         let mut start = |name: &str, threads: usize| -> io::Result<Handle> {
             if execution == Execution::Inline {
                 return Ok(program.clone());

@@ -54,7 +54,8 @@ impl SignalGate {
 
     /// Waits until the gate is open. Returns whether it had to wait.
     pub(crate) async fn pass(&self, clock: &dyn Clock) -> bool {
-        let (mut opens_at, mut has_waited) = (self.opens_at.subscribe(), false);
+        let mut opens_at = self.opens_at.subscribe();
+        let mut has_waited = false;
         loop {
             let at = *opens_at.borrow_and_update();
             let left = at.map_or(LISTEN_GRACE, |at| at.saturating_since(clock.now()));

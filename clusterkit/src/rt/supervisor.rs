@@ -51,7 +51,8 @@ impl Supervisor {
         name: &'static str,
         task: BoxFuture<'static, ()>,
     ) -> BoxFuture<'static, ()> {
-        let (mut task, ticks) = (self.watch(name, task), Arc::<AtomicU32>::default());
+        let mut task = self.watch(name, task);
+        let ticks = Arc::<AtomicU32>::default();
         self.timed().push((name, Arc::clone(&ticks)));
         Box::pin(poll_fn(move |context| {
             ticks.store(1, Ordering::Relaxed);

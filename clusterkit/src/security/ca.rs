@@ -271,7 +271,8 @@ impl SecurityManager {
     }
 
     async fn rotate_on_leader(&self, overlap: Overlap) -> Result<Replaced, NodeError> {
-        let (view, kind) = (self.raft.view(), RpcKind::Authority);
+        let view = self.raft.view();
+        let kind = RpcKind::Authority;
         let leader = view
             .leadership
             .leader
@@ -303,7 +304,8 @@ impl SecurityManager {
         from: RaftId,
         body: &Bytes,
     ) -> Result<Bytes, PeerError> {
-        let (me, kind) = (self.raft.control().raft_id(), RpcKind::Authority);
+        let me = self.raft.control().raft_id();
+        let kind = RpcKind::Authority;
         let overlap = match decode(kind, body)? {
             AboutAuthority::Held => return Ok(encode(kind, &credentials.authority().is_some())),
             AboutAuthority::Keep { secret } => {
@@ -359,7 +361,8 @@ impl SecurityManager {
         request: &AboutAuthority,
         is_asked: impl Fn(RaftId) -> bool,
     ) -> Vec<(&'a Node, Option<bool>)> {
-        let (me, kind) = (self.raft.control().raft_id(), RpcKind::Authority);
+        let me = self.raft.control().raft_id();
+        let kind = RpcKind::Authority;
         let others = view.state.nodes();
         let others = others.filter(|node| node.raft_id != me && is_asked(node.raft_id));
         let sent = others.map(async |node| {

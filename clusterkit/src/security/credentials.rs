@@ -192,7 +192,8 @@ impl Credentials {
             }
         };
         let is_member = identity.is_some_and(|identity| identity.raft_id.is_some());
-        let (directory, environment) = (&settings.directory, &settings.environment);
+        let directory = &settings.directory;
+        let environment = &settings.environment;
         let opened = Self::open(storage, directory, environment, token, is_member);
         opened
             .map(|credentials| Some(Arc::new(credentials)))
@@ -284,7 +285,8 @@ impl Credentials {
 
     /// Returns `network` with TLS over it.
     pub(crate) fn over(self: &Arc<Self>, network: &Arc<dyn Network>) -> Arc<dyn Network> {
-        let (network, keyring) = (Arc::clone(network), Arc::clone(&self.keyring));
+        let network = Arc::clone(network);
+        let keyring = Arc::clone(&self.keyring);
         Arc::new(TlsNetwork::over(network, keyring, Arc::<Self>::clone(self)))
     }
 
@@ -310,7 +312,8 @@ impl Credentials {
 
     /// Returns the token with which other nodes can join now.
     pub(crate) fn join_token(&self) -> Option<Token> {
-        let (token, now) = (self.token()?, self.clock.wall());
+        let token = self.token()?;
+        let now = self.clock.wall();
         let state = self.state();
         let security = state.security();
         let is_valid = security.token(&token.id()).is_none_or(|record| {
@@ -367,7 +370,8 @@ impl Credentials {
     /// Makes TLS present the current certificates from now on, also to holders of new tokens.
     fn update_keyring(&self) -> Result<(), CredentialsError> {
         let _showing = lock(&self.showing);
-        let (state, now) = (self.state(), self.clock.wall());
+        let state = self.state();
+        let now = self.clock.wall();
         let known = self.known.load();
         let mut chain = chain(&self.key, &known, &state, now)?;
         let operator = introduction(&known, &state, &self.operator, now);
@@ -395,7 +399,8 @@ impl Credentials {
 
     /// Returns the CA certificates in PEM.
     pub(crate) fn authorities(&self) -> String {
-        let (known, state) = (self.known.load(), self.state());
+        let known = self.known.load();
+        let state = self.state();
         let authorities = authorities(&known, &state).iter();
         authorities
             .map(|authority| pem(&authority.certificate))
@@ -430,7 +435,8 @@ impl Credentials {
     /// Returns when the certificate is due for renewal. The jitter derives from the key, so that nodes renew at
     /// different times.
     pub(crate) fn renews_at(&self) -> UnixMillis {
-        let (known, state) = (self.known.load(), self.state());
+        let known = self.known.load();
+        let state = self.state();
         let Some(certified) = &known.kept.certified else {
             return UnixMillis(0);
         };
@@ -454,7 +460,9 @@ impl Credentials {
 
     /// Returns a new introduction of this node's token for the newest CA, if the recorded one is for the previous CA.
     pub(crate) fn outdated_introduction(&self) -> Option<(TokenId, Authority, Vec<u8>)> {
-        let (known, state, now) = (self.known.load(), self.state(), self.clock.wall());
+        let known = self.known.load();
+        let state = self.state();
+        let now = self.clock.wall();
         let former = state.security().succession.as_ref()?.former;
         let (token, id) = known.token.as_ref()?;
         let record = state.security().token(id)?;
@@ -534,7 +542,8 @@ fn introduction(
 
 /// Returns the CAs of the cluster, the newest last.
 fn authorities<'a>(known: &'a Known, state: &'a ClusterState) -> &'a [Authority] {
-    let (security, learned) = (state.security(), &known.kept.authorities);
+    let security = state.security();
+    let learned = &known.kept.authorities;
     // After a restart, the Raft log may be behind what the node knew when it last ran.
     let is_newer = |authority: &Authority| {
         !security

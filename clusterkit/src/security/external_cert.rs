@@ -53,7 +53,8 @@ impl Files {
         let read = found.and_then(|found| {
             let read = ExternalCertificate::read(&found.0, &found.1);
             let read = read.map_err(|error| {
-                let (certificate, key) = (self.certificate.display(), self.key.display());
+                let certificate = self.certificate.display();
+                let key = self.key.display();
                 format!("{error} (certificate {certificate}, key {key})")
             })?;
             self.last_good = Some(found);
@@ -140,7 +141,8 @@ mod tests {
     /// Returns a certificate and its key in PEM.
     fn pair() -> (String, String) {
         let cluster = ClusterId::from_bytes([3; 16]);
-        let (authority, key) = (NodeKey::generate().unwrap(), NodeKey::generate().unwrap());
+        let authority = NodeKey::generate().unwrap();
+        let key = NodeKey::generate().unwrap();
         let certificate = MemberCertificate {
             public: &key.public(),
             claim: Claim {
@@ -168,7 +170,8 @@ mod tests {
         };
         assert_matches!(files.reload(), Some(Err(_)), "no files");
         assert!(files.reload().is_none());
-        let (first, second) = (pair(), pair());
+        let first = pair();
+        let second = pair();
         std::fs::write(&certificate, &first.0).unwrap();
         std::fs::write(&key, &first.1).unwrap();
         assert_matches!(files.reload(), Some(Ok(_)));

@@ -63,7 +63,8 @@ impl SecurityManager {
         kind: RpcKind,
         body: Bytes,
     ) -> Result<Bytes, String> {
-        let (leader, me) = (view.leadership.leader, self.raft.control().raft_id());
+        let leader = view.leadership.leader;
+        let me = self.raft.control().raft_id();
         let others = view.state.nodes();
         let others = others.filter(|node| node.status.is_live() && node.raft_id != me);
         let mut members: Vec<_> = others.collect();

@@ -38,7 +38,8 @@ pub(crate) async fn run(manager: Arc<SecurityManager>) {
     };
     let control = manager.raft.control().clone();
     let mut view = control.view();
-    let (mut written, mut failures) = (None, 0_u32);
+    let mut written = None;
+    let mut failures = 0_u32;
     let mut audit = KeyAudit::default();
     loop {
         let checked_at = manager.clock.wall();
@@ -128,7 +129,8 @@ impl SecurityManager {
 
     /// Returns the delay until the next run, if the Raft state does not change before.
     fn next_check(&self, credentials: &Credentials) -> Duration {
-        let (now, view) = (self.clock.wall(), self.raft.view());
+        let now = self.clock.wall();
+        let view = self.raft.view();
         let succession = view.state.security().succession.as_ref();
         let ends = succession.map(|rotation| rotation.until).into_iter();
         let next = ends.chain([credentials.renews_at()]).min();
@@ -189,7 +191,8 @@ impl SecurityManager {
         // An issuer with a wrong clock repeats the defect. So `needs_reissue` is not part of
         // `renews_at`, and is retried only at the next regular check.
         if credentials.renews_at() <= at || credentials.needs_reissue(at) {
-            let (kind, public) = (RpcKind::Certificate, credentials.key().public());
+            let kind = RpcKind::Certificate;
+            let public = credentials.key().public();
             if credentials.authority().is_some() {
                 let kept = credentials.store_certificate(&credentials.certify(&public)?);
                 kept.map_err(|error| describe(&error))?;
@@ -243,7 +246,8 @@ impl SecurityManager {
         let peers = addresses
             .iter()
             .map(|address| PeerAddress::seed(&**address));
-        let (kind, public) = (RpcKind::Certificate, credentials.key().public());
+        let kind = RpcKind::Certificate;
+        let public = credentials.key().public();
         let response = self.send_to_any(peers.collect(), kind, public.into());
         store_certificate(credentials, &response.await?)?;
         self.transport.reconnect();

@@ -134,7 +134,8 @@ impl Backend for NodeBackend {
         wanted: TokenRequest,
         operator: Option<&str>,
     ) -> Result<String, Problem> {
-        let (grant, lifetime) = (wanted.grant.0, wanted.expires_in_s.map(Duration::from_secs));
+        let grant = wanted.grant.0;
+        let lifetime = wanted.expires_in_s.map(Duration::from_secs);
         let made =
             self.inner
                 .security

@@ -41,7 +41,8 @@ pub(crate) async fn bind(
 
 /// Refuses a host name that has bound `server` to the loopback interface, although seeds are on other machines.
 async fn check_reachable(settings: &Settings, server: &Server) -> Result<(), StartError> {
-    let (bound, listen) = (server.local_addr().ip(), &settings.listen);
+    let bound = server.local_addr().ip();
+    let listen = &settings.listen;
     let is_forwarded = settings.advertise.is_some() || settings.peer_address.is_some();
     if !bound.is_loopback() || listen.is_loopback() || listen.is_wildcard() || is_forwarded {
         return Ok(());
@@ -67,7 +68,8 @@ pub(crate) async fn add_peer_port(server: Server, settings: &Settings, is_secure
     let Some(peer) = &settings.peer_address else {
         return server;
     };
-    let (peer, own) = (peer.clone().on(&settings.listen.host), server.local_addr());
+    let peer = peer.clone().on(&settings.listen.host);
+    let own = server.local_addr();
     if peer.port == own.port() && (peer.host == settings.listen.host || own.ip().is_unspecified()) {
         return server;
     }
@@ -115,7 +117,8 @@ pub(crate) async fn add_inbox(
 /// Returns the node that listens on the port `address`, if there is one. Every node serves HTTP there.
 async fn identify_listener(settings: &Settings, address: &str) -> Option<Peer> {
     let transport = HttpTransport::over(&settings.environment.network, &ClientLimits::default());
-    let (peer, kind) = (PeerAddress::seed(address), RpcKind::Identify);
+    let peer = PeerAddress::seed(address);
+    let kind = RpcKind::Identify;
     let asked = transport.send(&peer, kind, Bytes::new());
     let answer = tokio::time::timeout(IDENTIFY_LIMIT, asked)
         .await

@@ -160,7 +160,8 @@ impl Peers {
     }
 
     async fn relay(&self, from: RaftId, request: RelayRequest) -> Result<Bytes, PeerError> {
-        let (inner, kind) = (&self.0, RpcKind::Program);
+        let inner = &self.0;
+        let kind = RpcKind::Program;
         match request {
             RelayRequest::Ping => Ok(Bytes::new()),
             _ if inner.local.phase() != Phase::Member => {

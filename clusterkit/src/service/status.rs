@@ -46,7 +46,8 @@ impl ClusterKit {
         };
         loop {
             let status = self.status();
-            let (old, new) = (&known.findings, &status.findings);
+            let old = &known.findings;
+            let new = &status.findings;
             if old.len() != new.len() || !old.iter().zip(new).all(is_same) {
                 return status;
             }
@@ -82,10 +83,13 @@ impl ClusterKit {
 /// Logs each finding when it begins and when it ends, until the node begins to stop.
 pub(crate) async fn log_findings(inner: Arc<Inner>) {
     let logging = async {
-        let (mut log, mut version, mut due) = (FindingLog::default(), 0, Instant::ZERO);
+        let mut log = FindingLog::default();
+        let mut version = 0;
+        let mut due = Instant::ZERO;
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
-            let (view, now) = (inner.view(), inner.clock.now());
+            let view = inner.view();
+            let now = inner.clock.now();
             let is_idle =
                 view.version == version && inner.ownership.has_lease() && log.is_settled();
             if !is_idle || now >= due {
@@ -134,7 +138,8 @@ impl Inner {
         let Some(me) = self.local.raft_id().filter(|_| self.silence() > HOLD) else {
             return Vec::new();
         };
-        let (search, now) = (self.discovery.search(), self.clock.now());
+        let search = self.discovery.search();
+        let now = self.clock.now();
         let members = view.state.nodes().map(|node| node.raft_id);
         let silent = members.filter(|node| *node != me && !search.has_met(*node, now));
         silent.collect()

@@ -187,10 +187,8 @@ mod tests {
     fn sampled_calls_stand_for_all_calls_of_any_period() {
         for period in [1, 2, 16, 17, 100] {
             let calls = (0..320_000).filter(|number| number % period == 0);
-            let (expected, estimate): (u64, u64) = (
-                320_000 / period,
-                calls.map(|number| weight(number, 64)).sum(),
-            );
+            let expected: u64 = 320_000 / period;
+            let estimate: u64 = calls.map(|number| weight(number, 64)).sum();
             assert!(
                 estimate.abs_diff(expected) * 20 < expected,
                 "{period}: {estimate}"

@@ -59,7 +59,8 @@ impl Notices {
         attempt: Range<Instant>,
         backoff: Duration,
     ) {
-        let (now, took) = (attempt.end, attempt.end.saturating_since(attempt.start));
+        let now = attempt.end;
+        let took = attempt.end.saturating_since(attempt.start);
         let counted = took.min(ATTEMPT_MAX);
         self.extend(
             notice,
@@ -87,7 +88,8 @@ impl Notices {
         if let Some(known) = &known {
             lasts = known.lasts.start.min(lasts.start)..known.lasts.end.max(lasts.end);
         }
-        let (kind, is_shown) = (Arc::clone(&notice.kind), is_shown(lasts.start));
+        let kind = Arc::clone(&notice.kind);
+        let is_shown = is_shown(lasts.start);
         entries.recurring.insert(
             kind,
             Streak {
@@ -135,9 +137,8 @@ mod tests {
 
     /// Returns since which second the failed `attempts` are shown at the second `now`.
     fn shown_since(attempts: &[(u64, u64)], now: u64) -> Option<u64> {
-        let (notices, at) = (Notices::default(), |second: u64| {
-            Instant::from_millis(second * 1_000)
-        });
+        let notices = Notices::default();
+        let at = |second: u64| Instant::from_millis(second * 1_000);
         for &(begun, ended) in attempts {
             notices.record_failure(
                 Notice::new("requests", "fail"),

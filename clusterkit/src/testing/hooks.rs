@@ -364,7 +364,8 @@ where
             keys[number].sent += 1;
             (number, keys[number].sent)
         };
-        let (key, value) = (key(number), value(number, version));
+        let key = key(number);
+        let value = value(number, version);
         if self
             .send(&key, async |instance| {
                 (self.write)(instance, &key, &value).await
@@ -378,7 +379,8 @@ where
     }
 
     async fn verify(&self, number: usize) {
-        let (Versions { acknowledged, sent }, key) = (self.keys.borrow()[number], key(number));
+        let Versions { acknowledged, sent } = self.keys.borrow()[number];
+        let key = key(number);
         if acknowledged == 0 {
             return;
         }
@@ -394,7 +396,8 @@ where
         if !(acknowledged..=sent).any(|version| found == Some(value(number, version))) {
             // Later steps do not report it again.
             self.keys.borrow_mut()[number].acknowledged = 0;
-            let (step, value) = (self.step.get(), value(number, acknowledged));
+            let step = self.step.get();
+            let value = value(number, acknowledged);
             self.lost.borrow_mut().push(LostWrite {
                 step,
                 key,

@@ -167,7 +167,8 @@ async fn check<T>(
 }
 
 async fn unreachable(sender: &Node, address: &str) -> Checked {
-    let (to, body) = (PeerAddress::seed(address), Order::Echo.with(address));
+    let to = PeerAddress::seed(address);
+    let body = Order::Echo.with(address);
     match sender.routes.send(&to, RpcKind::Propose, body).await {
         Err(TransportError::Unreachable { .. }) => Ok(()),
         other => Err(found("the request", &other)),
@@ -180,7 +181,8 @@ fn crashing_body() -> Bytes {
 
 /// Restarts `node` with `transport` while it handles a request of each kind. A retry would succeed, or find no node.
 async fn crash(sender: &Node, node: Node, transport: PeerTransport) -> Result<Node, String> {
-    let (to, body) = (&node.peer_address(), &crashing_body());
+    let to = &node.peer_address();
+    let body = &crashing_body();
     let requests = RpcKind::ALL.iter().map(|&kind| async move {
         match sender.routes.send(to, kind, body.clone()).await {
             Err(error) if !error.had_no_effect() => Ok(()),

@@ -158,7 +158,8 @@ async fn weight_zone_and_replication_factor_copy_exactly_what_was_previewed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_with_the_old_replication_factor_can_still_join() {
     let (mut cluster, _) = form(3, 8, 2).await;
-    let (dir, formed_with) = (cluster.dir(2).to_owned(), 2);
+    let dir = cluster.dir(2).to_owned();
+    let formed_with = 2;
     cluster.nodes[0]
         .admin()
         .set_replication_factor(3)

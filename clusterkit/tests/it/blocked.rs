@@ -174,7 +174,8 @@ fn a_node_whose_timers_are_on_time_says_that_the_threads_of_the_application_are_
 
     /// Puts the calling thread on the first core that it may use, perhaps with the lowest priority.
     fn pin(is_nice: bool) {
-        let (allowed, mut first) = (sched_getaffinity(None).unwrap(), CpuSet::new());
+        let allowed = sched_getaffinity(None).unwrap();
+        let mut first = CpuSet::new();
         first.set(
             (0..CpuSet::MAX_CPU)
                 .find(|&core| allowed.is_set(core))
@@ -192,7 +193,8 @@ fn a_node_whose_timers_are_on_time_says_that_the_threads_of_the_application_are_
         .build();
     let program = program.unwrap();
     let cluster = program.block_on(Nodes::form(1, 16));
-    let ((neighbour, runs), (worker, works)) = (mpsc::channel::<()>(), mpsc::channel::<()>());
+    let (neighbour, runs) = mpsc::channel::<()>();
+    let (worker, works) = mpsc::channel::<()>();
     let is_open =
         |receiver: &mpsc::Receiver<()>| receiver.try_recv() == Err(mpsc::TryRecvError::Empty);
     let busy = thread::spawn(move || {
@@ -206,10 +208,8 @@ fn a_node_whose_timers_are_on_time_says_that_the_threads_of_the_application_are_
         }
     });
     runtime().block_on(async {
-        let (client, mut ticks) = (
-            HttpClient::default(),
-            tokio::time::interval(Duration::from_millis(100)),
-        );
+        let client = HttpClient::default();
+        let mut ticks = tokio::time::interval(Duration::from_millis(100));
         let says_so = async {
             loop {
                 ticks.tick().await;
@@ -243,12 +243,14 @@ impl Answerer for Hangs {
 
 #[test]
 fn raft_commits_while_a_message_on_a_link_or_over_http_blocks_its_thread() {
-    let (program, meeting) = (runtime(), Arc::new(Barrier::new(2)));
+    let program = runtime();
+    let meeting = Arc::new(Barrier::new(2));
     let shared = Arc::clone(&meeting);
     let cluster = program.block_on(steady_cluster(2, move |options| {
         options.answer("hangs", Hangs(Arc::clone(&shared)))
     }));
-    let (sender, receiver) = (cluster.node(1), cluster.node(2));
+    let sender = cluster.node(1);
+    let receiver = cluster.node(2);
     let to = sender
         .log_view()
         .state

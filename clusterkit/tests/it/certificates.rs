@@ -14,7 +14,8 @@ const TWO_YEARS_MS: i64 = 2 * 365 * 86_400_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_formed_with_a_clock_far_ahead_is_accepted_once_the_clock_is_right() {
-    let (mut cluster, clock) = (Nodes::none(), SteppedClock::new());
+    let mut cluster = Nodes::none();
+    let clock = SteppedClock::new();
     clock.step(TWO_YEARS_MS);
     let ahead = |options: Options| {
         options

@@ -292,7 +292,8 @@ async fn a_node_that_lost_its_disk_joins_as_a_new_one_under_its_old_id() {
     // The node dies without saying goodbye, so the cluster does not know that its lease has ended.
     let lost = owned_by(&wiped).into_iter();
     let lasts = lost.map(|token| token.valid_until().saturating_since(wiped.now()));
-    let (lasts, died) = (lasts.max().unwrap(), cluster.nodes[0].now());
+    let lasts = lasts.max().unwrap();
+    let died = cluster.nodes[0].now();
     drop(wiped);
     wait_until("its port is free", || {
         std::net::TcpListener::bind(&address).is_ok()
@@ -333,7 +334,8 @@ struct Custom {
 
 impl Custom {
     fn open(disk: &MemoryStorage, breaks: bool) -> Arc<Self> {
-        let (disk, closed) = (disk.clone(), AtomicBool::new(false));
+        let disk = disk.clone();
+        let closed = AtomicBool::new(false);
         Arc::new(Self {
             disk,
             closed,
@@ -480,7 +482,8 @@ async fn a_node_that_is_first_in_its_own_list_of_seeds_forms_one_cluster() {
         ClusterKit::start(seeds.iter().fold(base, clusterkit::Options::join))
     };
     let (first, second) = tokio::join!(make(0), make(1));
-    let (first, second) = (first.unwrap(), second.unwrap());
+    let first = first.unwrap();
+    let second = second.unwrap();
     assert_eq!(first.cluster().id, second.cluster().id);
     wait_until("both are members", || {
         first.nodes().len() == 2 && second.is_ready()

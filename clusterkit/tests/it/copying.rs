@@ -109,7 +109,8 @@ async fn a_copy_without_progress_is_cancelled_and_its_late_answer_is_refused() {
     cluster.add("node-2", copying).await.unwrap();
     let late = copies.recv().await.unwrap();
     late.ended().await;
-    let (partition, stage) = (late.partition(), late.stage());
+    let partition = late.partition();
+    let stage = late.stage();
     let mut stages = Vec::new();
     while stages.len() < 2 {
         if let ClusterEvent::PartitionChanged(change) = events.next().await.unwrap()

@@ -17,7 +17,8 @@ async fn next(watch: &mut DataWatch) -> Option<Vec<u8>> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_watch_yields_the_latest_value_of_its_key_until_the_node_stops() {
     let cluster = Nodes::steady(2, 4).await;
-    let (writer, reader) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let writer = &cluster.nodes[0];
+    let reader = &cluster.nodes[1];
     let set = async |key: &str, value: &str| writer.set_data(key, value.as_bytes()).await.unwrap();
     let mut watch = reader.watch_data("mode");
     assert_eq!(next(&mut watch).await, None);

@@ -53,7 +53,8 @@ async fn a_handover_waits_for_requests_and_then_for_the_delegation() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_partition_gets_no_new_owner_while_its_delegation_is_valid() {
     let (others, node, delegation) = delegated(|options| options).await;
-    let (partition, promised) = (delegation.partition(), delegation.valid_until().unwrap());
+    let partition = delegation.partition();
+    let promised = delegation.valid_until().unwrap();
     node.report_lost(&[partition]).await.unwrap();
     assert!(node.now() >= promised, "the fence had to wait for it");
     delegation.lost().await;
@@ -69,7 +70,8 @@ async fn a_lost_partition_gets_no_new_owner_while_its_delegation_is_valid() {
 async fn a_shutdown_that_runs_out_of_time_still_outlasts_a_delegation() {
     let hurried = |options: Options| options.stop_limit(Duration::from_millis(200));
     let (others, node, delegation) = delegated(hurried).await;
-    let (partition, promised) = (delegation.partition(), delegation.valid_until().unwrap());
+    let partition = delegation.partition();
+    let promised = delegation.valid_until().unwrap();
     node.shutdown().await;
     assert!(node.now() >= promised);
     assert!(node.delegate(partition).await.is_none());
@@ -80,7 +82,8 @@ async fn a_shutdown_that_runs_out_of_time_still_outlasts_a_delegation() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_delegation_that_is_never_dropped_costs_no_other_partition() {
     let (others, node, forgotten) = delegated(|options| options.partitions(12)).await;
-    let (lost, topology) = (forgotten.partition(), node.topology());
+    let lost = forgotten.partition();
+    let topology = node.topology();
     let mut kept = Vec::new();
     for partition in topology
         .partitions()

@@ -27,10 +27,8 @@ async fn a_join_costs_a_watcher_at_most_128_bytes_per_moved_partition() {
         added.await.unwrap();
     }
     cluster.settled().await;
-    let (address, before) = (
-        cluster.nodes[0].address().to_owned(),
-        cluster.nodes[0].topology(),
-    );
+    let address = cluster.nodes[0].address().to_owned();
+    let before = cluster.nodes[0].topology();
     let client = Client::connect([&address]).await.unwrap();
     let request = HttpRequest::get(format!("/v1/watch?after={}", before.epoch()));
     let request = request.header("prefer", "deltas");
@@ -66,7 +64,8 @@ async fn a_join_costs_a_watcher_at_most_128_bytes_per_moved_partition() {
         joined = join => joined,
     };
 
-    let (before, expected) = (members(&before), members(&after));
+    let before = members(&before);
+    let expected = members(&after);
     assert!(members(&topology) == expected);
     assert!(members(&*client.wait_for_epoch(after.epoch()).await) == expected);
     let moved = before.iter().zip(&expected).filter(|(a, b)| a != b).count();

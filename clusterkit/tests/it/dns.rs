@@ -101,11 +101,9 @@ impl Network for Dns {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_connections_use_the_last_good_address_while_dns_fails_or_hangs() {
-    let (dir, port, dns) = (
-        tempfile::tempdir().unwrap(),
-        free_port(),
-        Arc::new(Dns::default()),
-    );
+    let dir = tempfile::tempdir().unwrap();
+    let port = free_port();
+    let dns = Arc::new(Dns::default());
     dns.set("one", Record::Host(1));
     let options = dns.options("one", "127.0.78.1", port, dir.path());
     let network = options.validate().unwrap().network();
@@ -127,11 +125,9 @@ async fn new_connections_use_the_last_good_address_while_dns_fails_or_hangs() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_whose_name_resolves_late_joins_and_returns_at_another_address() {
-    let (dir, port, dns) = (
-        tempfile::tempdir().unwrap(),
-        free_port(),
-        Arc::new(Dns::default()),
-    );
+    let dir = tempfile::tempdir().unwrap();
+    let port = free_port();
+    let dns = Arc::new(Dns::default());
     let options = |name, listen| dns.options(name, listen, port, dir.path());
     let second = |listen| options("two", listen).join(format!("one:{port}"));
 

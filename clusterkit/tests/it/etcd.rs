@@ -69,7 +69,8 @@ async fn ten_nodes_that_start_at_once_without_seeds_form_one_cluster() {
 
 #[tokio::test]
 async fn a_new_node_needs_the_name_of_its_cluster() {
-    let ((_server, etcd), dir) = (etcd(), tempdir().unwrap());
+    let (_server, etcd) = etcd();
+    let dir = tempdir().unwrap();
     let refused = ClusterKit::start(options("node-1", dir.path()).control_plane(etcd)).await;
     assert!(describe(&refused.unwrap_err()).contains("CLUSTERKIT_CLUSTER_NAME"));
 }
@@ -100,7 +101,8 @@ async fn one_of_two_nodes_takes_over_from_the_leader() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_without_durable_data_survives_the_loss_of_every_directory() {
     let (_server, etcd) = etcd();
-    let (lost, new) = (tempdir().unwrap(), tempdir().unwrap());
+    let lost = tempdir().unwrap();
+    let new = tempdir().unwrap();
     let first = ClusterKit::start(on(&etcd, "node-1", lost.path()).store(Volatile));
 
     let first = first.await.unwrap();
@@ -150,7 +152,9 @@ async fn refusal(options: Options) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn empty_nodes_do_not_take_over_a_cluster_with_data() {
     let (_server, etcd) = etcd();
-    let (intact, unmounted, foreign) = (Volume::new(), Volume::new(), tempdir().unwrap());
+    let intact = Volume::new();
+    let unmounted = Volume::new();
+    let foreign = tempdir().unwrap();
     let first = ClusterKit::start(intact.of(&etcd, "node-1")).await.unwrap();
     first.wait_settled(LIMIT).await.unwrap();
     first.shutdown().await;

@@ -42,7 +42,8 @@ async fn after_a_failover_a_forwarded_request_gets_504_and_the_next_one_reaches_
     );
 
     // The service of the owner takes requests and never responds.
-    let (arrived, mut servers) = (Arc::new(Semaphore::new(0)), Vec::new());
+    let arrived = Arc::new(Semaphore::new(0));
+    let mut servers = Vec::new();
     for number in numbers {
         let arrived = Arc::clone(&arrived);
         let handler = move || async move {

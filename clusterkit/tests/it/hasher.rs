@@ -82,7 +82,8 @@ fn assert_maps(topology: &Topology) {
 }
 
 async fn fetch(node: &ClusterKit, path: &str) -> Value {
-    let (http, request) = (HttpClient::default(), HttpRequest::get(path).timeout(LIMIT));
+    let http = HttpClient::default();
+    let request = HttpRequest::get(path).timeout(LIMIT);
     let response = http.send(node.address(), request).await.unwrap();
     let response = response.require_success(node.address()).unwrap();
     serde_json::from_slice(response.body()).unwrap()

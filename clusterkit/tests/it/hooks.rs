@@ -302,7 +302,8 @@ async fn a_hook_that_hangs_does_not_keep_a_node_from_stopping() {
 async fn the_hook_of_every_partition_runs_when_16384_are_placed_at_once() {
     const PARTITIONS: u32 = 16_384;
     let told = Arc::new(Mutex::new(BTreeSet::new()));
-    let (seen, joined) = (Arc::clone(&told), Notes::default());
+    let seen = Arc::clone(&told);
+    let joined = Notes::default();
     let notes = joined.clone();
     let hooks = Hooks::new()
         .on_partition_change(move |change| {

@@ -93,7 +93,8 @@ async fn requests_are_read_as_typed() {
         (HttpRequest::post("/v1/pauses/Repair?dry_run=ON"), 200, ""),
         (get("/v1/data?prefix=M%FC"), 400, "`M%FC`, must be UTF-8"),
     ] {
-        let (client, shown) = (HttpClient::default(), format!("{request:?}"));
+        let client = HttpClient::default();
+        let shown = format!("{request:?}");
         let response = client.send(cluster.nodes[0].address(), request.timeout(LIMIT));
         let response = response.await.unwrap();
         let body = String::from_utf8_lossy(response.body());
@@ -145,7 +146,8 @@ async fn nodes_listen_on_their_peer_addresses() {
 async fn a_peer_address_may_belong_to_a_proxy() {
     let cluster = Nodes::form(1, 4).await;
     let proxy = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (port, dir) = (ReservedPort::any(), tempfile::tempdir().unwrap());
+    let port = ReservedPort::any();
+    let dir = tempfile::tempdir().unwrap();
     let own = port.address();
     let options = Options::new("b", &own)
         .data_dir(dir.path())

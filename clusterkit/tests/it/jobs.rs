@@ -56,14 +56,18 @@ async fn jobs_follow_their_partitions_through_a_network_partition_and_a_stop() {
     let cluster =
         TestCluster::start_with(3, |_, options| options.partitions(6).profile(Profile::Lan));
     let mut cluster = cluster.await.unwrap();
-    let (singleton, each) = (Arc::new(Jobs::default()), Arc::new(Jobs::default()));
+    let singleton = Arc::new(Jobs::default());
+    let each = Arc::new(Jobs::default());
     let mut workers = JoinSet::new();
     for node in cluster.running() {
         let job_of = |jobs: &Arc<Jobs>| {
-            let (jobs, node) = (Arc::clone(jobs), node.clone());
+            let jobs = Arc::clone(jobs);
+            let node = node.clone();
             move |owned| Arc::clone(&jobs).run(node.clone(), owned)
         };
-        let (node, one, all) = (node.clone(), job_of(&singleton), job_of(&each));
+        let node = node.clone();
+        let one = job_of(&singleton);
+        let all = job_of(&each);
         workers.spawn(async move {
             tokio::join!(node.run_singleton("report", one), node.run_each(all));
         });
@@ -76,7 +80,8 @@ async fn jobs_follow_their_partitions_through_a_network_partition_and_a_stop() {
 
     wait_until("all jobs run", || follow(cluster.node(1))).await;
     let first = cluster.primary(b"report").await;
-    let (id, other) = (cluster.node(first).node_id().to_string(), first % 3 + 1);
+    let id = cluster.node(first).node_id().to_string();
+    let other = first % 3 + 1;
     let has_jobs = |jobs: &Jobs| jobs.running.lock().unwrap().iter().any(|job| job.1 == id);
     let has_moved = |node: &ClusterKit| follow(node) && !has_jobs(&singleton) && !has_jobs(&each);
     cluster.partition_network(&[first]);

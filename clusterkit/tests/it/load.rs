@@ -43,7 +43,8 @@ async fn send(node: &ClusterKit, method: Method, path: &str, body: &'static str)
 
 /// Returns the first document at `path` for which `holds` is true.
 async fn until(node: &ClusterKit, path: &str, holds: impl Fn(&Value) -> bool) -> Value {
-    let (mut ticks, mut last) = (interval(Duration::from_millis(30)), Value::Null);
+    let mut ticks = interval(Duration::from_millis(30));
+    let mut last = Value::Null;
     let waiting = async {
         while last.is_null() || !holds(&last) {
             ticks.tick().await;
@@ -90,7 +91,8 @@ fn held_by(node: &ClusterKit, id: &str) -> usize {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn guarded_work_is_counted_once_with_its_errors_and_beside_the_applications_metrics() {
     let cluster = steady_cluster(1, quick).await;
-    let (node, partition) = (cluster.node(1), PartitionId(3));
+    let node = cluster.node(1);
+    let partition = PartitionId(3);
     let orders = Counters::new("app_orders", "Orders");
     node.register_metrics([Metric::Counters(orders.clone())]);
     orders.add(&[("shop", "a\"b")], 2);
@@ -142,7 +144,8 @@ async fn a_hot_key_is_the_named_cause_and_has_a_name_only_where_that_is_allowed(
         .await;
         let key = b"<b>\x1b\xff";
         let owner = cluster.primary(key).await;
-        let (hot, other) = (cluster.node(owner), cluster.node(owner % 3 + 1));
+        let hot = cluster.node(owner);
+        let other = cluster.node(owner % 3 + 1);
         let units = |_| {
             hot.load().add_key(key, 50);
             1
@@ -304,7 +307,8 @@ async fn without_replicas_a_node_stays_hot_until_swaps_are_allowed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_drain_fills_no_nearly_full_node_and_it_gets_its_share_when_it_has_room() {
     let cluster = steady_cluster(4, |options| quick(options).replication_factor(2)).await;
-    let (node, full) = (cluster.node(1), cluster.node(2));
+    let node = cluster.node(1);
+    let full = cluster.node(2);
     let own = all()
         .find(|partition| full.topology().is_primary(*partition))
         .unwrap();
@@ -346,7 +350,8 @@ async fn an_operator_moves_a_primary_and_a_replica_and_a_rebalance_leaves_them()
     let post =
         async |query: String| send(node, Method::Post, &format!("/v1/move?{query}"), "").await;
 
-    let (before, new) = (row(0), outside(0));
+    let before = row(0);
+    let new = outside(0);
     let (_, preview) = post(format!("partition=0&to={new}&dry_run=true")).await;
     assert_eq!(
         (&preview["steps"][0]["copies"], &preview["plan"]),

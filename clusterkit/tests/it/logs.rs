@@ -147,7 +147,8 @@ async fn a_job_that_an_expired_lease_restarts_is_logged_and_keeps_its_fencing_to
 }
 
 async fn start_on_stepped_clock() -> (ClusterKit, Arc<SteppedClock>, TempDir) {
-    let (clock, directory) = (SteppedClock::new(), tempfile::tempdir().unwrap());
+    let clock = SteppedClock::new();
+    let directory = tempfile::tempdir().unwrap();
     let options = Options::new("node-1", "127.0.0.1:0").data_dir(directory.path());
     let node = ClusterKit::start(options.environment(clock.environment()));
     (node.await.unwrap(), clock, directory)

@@ -12,12 +12,14 @@ use crate::support::{LIMIT, options, wait_until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_dashboard_and_event_streams_work_under_a_prefix() {
-    let (dir, port) = (tempfile::tempdir().unwrap(), ReservedPort::any());
+    let dir = tempfile::tempdir().unwrap();
+    let port = ReservedPort::any();
     let options = options("node-1", &dir.path().join("data"));
     let options = options.allow_origin(" HTTPS://Ops.example.com:443/cluster/ui/");
     let node = ClusterKit::start(options).await.unwrap();
     node.wait_ready(LIMIT).await.unwrap();
-    let (address, upstream) = (port.address(), node.address());
+    let address = port.address();
+    let upstream = node.address();
     let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
     let temporary = temporary
         .map(|kind| format!("{kind}_temp_path {kind};"))

@@ -36,7 +36,8 @@ async fn a_failing_hook_a_refused_join_and_a_waiting_stop_are_shown_by_every_nod
         })
         .await
         .unwrap();
-    let (nodes, directory) = (&cluster.nodes, tempfile::tempdir().unwrap());
+    let nodes = &cluster.nodes;
+    let directory = tempfile::tempdir().unwrap();
 
     let retrying = async {
         loop {

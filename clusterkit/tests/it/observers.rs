@@ -113,7 +113,8 @@ async fn rule_08_observers_own_partitions_receive_changes_and_restart_like_other
 
     // It restarts on its own disk.
     let stopped = cluster.nodes.remove(6);
-    let (id, address) = (stopped.node_id().to_string(), stopped.address().to_owned());
+    let id = stopped.node_id().to_string();
+    let address = stopped.address().to_owned();
     stopped.shutdown().await;
     drop(stopped);
     let again = Options::new(id, address).data_dir(cluster.dir(6));

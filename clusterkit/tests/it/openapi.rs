@@ -209,7 +209,8 @@ const NOT_TRIED: [(&str, &str); 17] = [
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn answers_have_the_form_of_the_openapi_document() {
     let cluster = steady_cluster(3, |options| options).await;
-    let (document, http) = (openapi(), HttpClient::default());
+    let document = openapi();
+    let http = HttpClient::default();
     let address = cluster.node(1).address();
     let mut tried = BTreeSet::from(NOT_TRIED.map(|(method, path)| (method.to_owned(), path)));
     for (method, path, target, body) in REQUESTS {

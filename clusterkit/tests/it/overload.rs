@@ -21,7 +21,8 @@ async fn peers_and_probes_get_in_while_clients_hold_all_connections_that_the_fil
     let address = cluster.nodes[0].address().to_owned();
 
     // The watchers have the same address as the peer and the probe.
-    let (mut watchers, mut refused) = (Vec::new(), 0);
+    let mut watchers = Vec::new();
+    let mut refused = 0;
     for _ in 0..OPEN_FILES {
         let mut stream = TcpStream::connect(&address).await.unwrap();
         let request =

@@ -131,7 +131,8 @@ impl Pair {
             ended_polls: AtomicUsize::new(0),
             concurrent: Barrier::new(CONCURRENT),
         });
-        let (mut own_ports, mut servers) = (Vec::new(), JoinSet::new());
+        let mut own_ports = Vec::new();
+        let mut servers = JoinSet::new();
         for node in &cluster.nodes {
             let app = application(node, &probe);
             node.serve_streaming(app.clone());
@@ -168,7 +169,8 @@ impl Pair {
 
     /// Waits until the sender of a large body is blocked, and checks how much it has sent.
     async fn assert_back_pressure(&self) {
-        let (mut last, mut unchanged) = (0, 0);
+        let mut last = 0;
+        let mut unchanged = 0;
         wait_until("the sender is blocked", || {
             let produced = self.probe.produced.load(Ordering::SeqCst);
             assert!(produced < IN_FLIGHT_MAX, "{produced} bytes are in flight");
@@ -195,7 +197,8 @@ impl Pair {
 
 fn destination(address: &str) -> Destination<'_> {
     let (host, port) = address.split_once(':').unwrap();
-    let (port, expect) = (port.parse().unwrap(), Expect::Any);
+    let port = port.parse().unwrap();
+    let expect = Expect::Any;
     Destination { host, port, expect }
 }
 
@@ -488,10 +491,8 @@ async fn streams_and_upgrades_are_forwarded_with_back_pressure() {
         .map(|number: u32| number.to_string())
         .find(is_its)
         .unwrap();
-    let (client, http) = (
-        other.client().connect().await.unwrap(),
-        HttpClient::default(),
-    );
+    let client = other.client().connect().await.unwrap();
+    let http = HttpClient::default();
     let request = HttpRequest::get(format!("/api/{}/redirected", pair.key));
     let call = client.call(key.as_bytes()).deadline(LIMIT);
     let response = call.send_http(&http, request.timeout(LIMIT)).await;
@@ -624,7 +625,9 @@ async fn the_handler_and_the_client_see_the_same_on_every_node() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn streams_and_upgraded_connections_end_with_the_ownership() {
     let pair = Pair::start(false).await;
-    let (mut polite, mut silent, mut calls) = (Vec::new(), Vec::new(), Vec::new());
+    let mut polite = Vec::new();
+    let mut silent = Vec::new();
+    let mut calls = Vec::new();
     let own_ports = pair.own_ports.iter().map(String::as_str);
     for address in own_ports.chain(pair.cluster_ports()) {
         let mut socket = pair.open(address, "GET socket", UPGRADE).await;
@@ -724,7 +727,8 @@ async fn a_forwarded_request_does_not_get_the_rights_of_the_forwarding_node() {
 #[test]
 fn a_handler_that_ends_with_its_runtime_has_an_unknown_outcome() {
     let new_runtime = || tokio::runtime::Runtime::new().unwrap();
-    let (application, client) = (new_runtime(), new_runtime());
+    let application = new_runtime();
+    let client = new_runtime();
     let cluster = application.block_on(Nodes::form(1, 4));
     let (begins, mut begun) = mpsc::channel(1);
     let handler = move || async move {
@@ -736,7 +740,8 @@ fn a_handler_that_ends_with_its_runtime_has_an_unknown_outcome() {
         begun.recv().await.unwrap();
         application.shutdown_background();
     };
-    let (http, request) = (HttpClient::default(), HttpRequest::post("/work"));
+    let http = HttpClient::default();
+    let request = HttpRequest::post("/work");
     let sending = http.send(cluster.nodes[0].address(), request.timeout(LIMIT));
     let (response, ()) = client.block_on(async { tokio::join!(sending, stopping) });
     assert_eq!(response.unwrap().status(), 504);

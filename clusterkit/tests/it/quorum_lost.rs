@@ -57,7 +57,8 @@ async fn through_the_loss_of_the_quorum_and_a_restart(strict: bool) {
     }
     cluster.settled().await;
     let alone = cluster.nodes.remove(2);
-    let (id, address) = (alone.node_id().to_string(), alone.address().to_owned());
+    let id = alone.node_id().to_string();
+    let address = alone.address().to_owned();
     let others: Vec<(String, String)> = cluster
         .nodes
         .iter()

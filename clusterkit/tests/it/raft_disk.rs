@@ -50,7 +50,8 @@ async fn a_leader_whose_disk_hangs_gives_up_its_roles_until_the_disk_recovers() 
         })
         .await;
         let at = found.unwrap();
-        let (stalled, other) = (&cluster.nodes[at], &cluster.nodes[(at + 1) % 3]);
+        let stalled = &cluster.nodes[at];
+        let other = &cluster.nodes[(at + 1) % 3];
         let id = raft_id(other, stalled.node_id());
         disks[at].hang(true);
         stalled.set_storage_fault(reported);
@@ -87,7 +88,8 @@ async fn a_leader_whose_disk_hangs_gives_up_its_roles_until_the_disk_recovers() 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn run_until_signal_returns_the_error_of_a_failed_raft_store() {
-    let (mut cluster, disk) = (Nodes::none(), Arc::<FaultyStorage>::default());
+    let mut cluster = Nodes::none();
+    let disk = Arc::<FaultyStorage>::default();
     let options = |options: Options| options.storage(disk.clone());
     cluster.add("node-1", options).await.unwrap();
     let node = &cluster.nodes[0];
@@ -117,10 +119,8 @@ async fn a_follower_restored_from_a_volume_snapshot_rejoins_as_a_new_member() {
     let mut cluster = Nodes::steady(3, 8).await;
     until_three_voters(&cluster).await;
     let at = cluster.nodes.iter().position(|node| !leads(node)).unwrap();
-    let (follower, other) = (
-        cluster.nodes[at].clone(),
-        cluster.nodes[(at + 1) % 3].clone(),
-    );
+    let follower = cluster.nodes[at].clone();
+    let other = cluster.nodes[(at + 1) % 3].clone();
     let before = raft_id(&other, follower.node_id());
     // A copy that no write has overlapped is as good as a snapshot.
     let files = [DATABASE_FILE, "clusterkit.wal"].map(|name| cluster.dir(at).join(name));

@@ -161,8 +161,10 @@ async fn nodes_renew_their_certificates_without_a_majority() {
     let state = |number: usize| cluster.node(number).metrics().log.state;
     let find = |wanted: &str| (1..=5).find(|&number| state(number) == wanted);
     wait_until("one node observes", || find("Observer").is_some()).await;
-    let (voter, observer) = (find("Follower").unwrap(), find("Observer").unwrap());
-    let (voter_node, observer_node) = (cluster.node(voter), cluster.node(observer));
+    let voter = find("Follower").unwrap();
+    let observer = find("Observer").unwrap();
+    let voter_node = cluster.node(voter);
+    let observer_node = cluster.node(observer);
     let read = Grant::Use(Permission::Read);
     let token = cluster.node(1).admin().create_token(read, "test").await;
     let token = token.unwrap();

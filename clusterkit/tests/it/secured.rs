@@ -493,7 +493,8 @@ const HARMFUL: [(&str, &str); 9] = [
 async fn one_curl_without_a_token_does_no_harm() {
     let (cluster, _) = form(2).await;
     let node = &cluster.nodes[0];
-    let (epoch, address) = (node.topology().epoch(), node.address());
+    let epoch = node.topology().epoch();
+    let address = node.address();
     for (scheme, expected) in [("http", "403"), ("https", "401")] {
         for (method, path) in HARMFUL {
             let url = format!("{scheme}://{address}{path}");
@@ -520,7 +521,8 @@ async fn without_encryption_a_node_tells_only_its_health() {
     let (cluster, _) = form(1).await;
     let document = std::fs::read_to_string("../docs/openapi.json").unwrap();
     let document: serde_json::Value = serde_json::from_str(&document).unwrap();
-    let (http, mut refused) = (HttpClient::default(), 0);
+    let http = HttpClient::default();
+    let mut refused = 0;
     for (path, item) in document["paths"].as_object().unwrap() {
         let target = path
             .replace("{work}", "drain")

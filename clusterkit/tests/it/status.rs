@@ -22,7 +22,8 @@ async fn get(node: &ClusterKit, path: &str) -> HttpResponse {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_quorum_every_answer_says_so_and_streams_end() {
     let mut cluster = Nodes::form(3, 32).await;
-    let (node, http) = (cluster.nodes[0].clone(), HttpClient::default());
+    let node = cluster.nodes[0].clone();
+    let http = HttpClient::default();
     node.set_data("colour", *b"red").await.unwrap();
     wait_until("health", || node.health().status == HealthStatus::Healthy).await;
     let mut streams = Vec::new();
@@ -77,10 +78,8 @@ async fn a_cursor_of_another_cluster_gets_the_present_topology_or_410() {
     assert_eq!(get(node, "/v1/events?after=4100").await.status(), 410);
     let from_now_on = format!("/v1/events?after={}", u64::MAX);
     assert_eq!(get(node, &from_now_on).await.status(), 200);
-    let (http, watch) = (
-        HttpClient::default(),
-        HttpRequest::get("/v1/watch?after=4100"),
-    );
+    let http = HttpClient::default();
+    let watch = HttpRequest::get("/v1/watch?after=4100");
     let mut stream = http.events(node.address(), watch, LIMIT).await.unwrap();
     let first = timeout(LIMIT, stream.next()).await.unwrap();
     assert_eq!(first.unwrap().unwrap().kind, "topology");

@@ -45,7 +45,8 @@ impl Again {
 async fn stop(node: &ClusterKit) -> Duration {
     let mut ticks = interval(Duration::from_millis(10));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-    let (mut stopping, mut took) = (pin!(node.shutdown()), Duration::ZERO);
+    let mut stopping = pin!(node.shutdown());
+    let mut took = Duration::ZERO;
     loop {
         tokio::select! {
             biased;
@@ -73,7 +74,8 @@ async fn rule_16_the_first_node_stopped_and_started_is_the_member_that_it_was() 
         .set_data("kept", &b"yes"[..])
         .await
         .unwrap();
-    let (id, before) = (cluster.nodes[0].cluster().id, members(&cluster.nodes[1]));
+    let id = cluster.nodes[0].cluster().id;
+    let before = members(&cluster.nodes[1]);
     let mut events = cluster.nodes[1].events();
     let first = cluster.nodes.remove(0);
     let again = Again::of(&first);
@@ -112,7 +114,8 @@ async fn rule_16_the_first_node_stopped_and_started_is_the_member_that_it_was() 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rule_16_all_nodes_stopped_one_after_another_are_one_cluster_when_started() {
     let mut cluster = Nodes::form(3, 16).await;
-    let (id, before) = (cluster.nodes[0].cluster().id, members(&cluster.nodes[0]));
+    let id = cluster.nodes[0].cluster().id;
+    let before = members(&cluster.nodes[0]);
     let stopped: Vec<ClusterKit> = std::mem::take(&mut cluster.nodes);
     let again: Vec<Again> = stopped.iter().map(Again::of).collect();
     for node in &stopped {
@@ -353,7 +356,8 @@ async fn a_shutdown_does_not_wait_for_a_round_of_the_search_for_a_slow_node() {
     measure().await.unwrap();
 
     // A round takes a second, so several are in progress at any time.
-    let (mut rounds, mut results) = (FuturesUnordered::new(), Vec::new());
+    let mut rounds = FuturesUnordered::new();
+    let mut results = Vec::new();
     let mut ticks = interval(Duration::from_millis(50));
     let mut stopping = pin!(cluster.nodes[2].shutdown());
     loop {

@@ -32,7 +32,8 @@ impl ProgramStore for Labelled {
 /// Returns hooks that note which partitions the node was asked to copy, and whether it needs only
 /// later writes. They do not answer while `gate` is locked.
 fn noting(asked: &Arc<Mutex<Vec<(PartitionId, bool)>>>, gate: &Arc<RwLock<()>>) -> Hooks {
-    let (asked, gate) = (Arc::clone(asked), Arc::clone(gate));
+    let asked = Arc::clone(asked);
+    let gate = Arc::clone(gate);
     Hooks::new().on_partition_change(move |change| {
         if change.local && change.stage == ChangeStage::Syncing {
             let note = (change.partition, change.behind_since.is_some());
@@ -97,7 +98,8 @@ async fn a_node_whose_store_is_lost_or_old_copies_all_its_partitions_again() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_program_that_reports_a_damaged_copy_is_asked_to_copy_it_again() {
     let mut cluster = Nodes::none();
-    let (asked, gate) = (Arc::default(), Arc::<RwLock<()>>::default());
+    let asked = Arc::default();
+    let gate = Arc::<RwLock<()>>::default();
     for number in 1..=3 {
         let noted = |options: Options| {
             options

@@ -46,7 +46,8 @@ async fn start(
         options = options.join(seed.address());
     }
     let node = ClusterKit::start(options).await.unwrap();
-    let (seen, me) = (Arc::clone(seen), node.node_id().to_string());
+    let seen = Arc::clone(seen);
+    let me = node.node_id().to_string();
     let count =
         move |Path(key): Path<String>, Extension(owned): Extension<OwnedKey>, body: String| {
             let mut seen = seen.lock().unwrap();
@@ -245,8 +246,10 @@ async fn a_request_to_the_program_ends_while_its_node_stops() {
 
 #[tokio::test]
 async fn an_answer_is_sent_to_its_end_while_the_server_stops() {
-    let (began, go) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
-    let (begins, goes) = (Arc::clone(&began), Arc::clone(&go));
+    let began = Arc::new(Notify::new());
+    let go = Arc::new(Notify::new());
+    let begins = Arc::clone(&began);
+    let goes = Arc::clone(&go);
     let slow = move || async move {
         begins.notify_one();
         goes.notified().await;

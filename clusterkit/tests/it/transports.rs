@@ -146,7 +146,8 @@ async fn mixed_cluster(token: Option<Token>) {
     })
     .await;
     exercise(&cluster, "mixed").await;
-    let (only_grpc, only_http) = ((false, true), (true, false));
+    let only_grpc = (false, true);
+    let only_http = (true, false);
     let used = taps.each_ref().map(Tap::used);
     assert_eq!(used, [only_grpc, only_grpc, only_http]);
 

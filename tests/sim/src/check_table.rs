@@ -45,12 +45,11 @@ impl CheckTable {
     /// Counts the verdicts of one run.
     pub fn add(&mut self, outcome: &SeedOutcome) {
         self.runs += 1;
-        let (checks, failed) = (&outcome.checks, outcome.failed_check());
+        let checks = &outcome.checks;
+        let failed = outcome.failed_check();
         for &checker in Checker::ALL {
-            let (has_passed, fault) = (
-                checks.passed.contains(&checker),
-                checks.skipped.get(&checker),
-            );
+            let has_passed = checks.passed.contains(&checker);
+            let fault = checks.skipped.get(&checker);
             let row = self.rows.entry(checker);
             if failed == Some(checker) {
                 row.or_default().failed += 1;

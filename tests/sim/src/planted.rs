@@ -21,7 +21,8 @@ use crate::runner::Pool;
 pub(crate) fn run(cli: &Cli) -> Result<bool, String> {
     let watch = Stopwatch::start();
     let rows = table::rows().filter(|row| cli.plant.as_deref().is_none_or(|only| only == row.name));
-    let (mut found_all, mut bugs) = (true, 0);
+    let mut found_all = true;
+    let mut bugs = 0;
     println!(
         "{:<26} {:<5} {:>8} {:>7}  {:<33} breaks",
         "bug", "level", "seed", "limit", "check"
@@ -64,7 +65,8 @@ fn find(cli: &Cli, row: &Row) -> Result<Option<u64>, String> {
     if let Some(seed) = found
         && let Some(violation) = Pool::new(&cli).once(seed, faults.as_ref())?.violation
     {
-        let (name, rule) = (row.name, violation.rule);
+        let name = row.name;
+        let rule = violation.rule;
         return Err(format!("seed {seed} breaks `{rule}` even without `{name}`"));
     }
     Ok(found)

@@ -140,7 +140,9 @@ fn run_regressions(cli: &Cli, level: Level, tally: &mut Tally) -> Result<(), Str
 
 fn run_level(cli: &Cli, level: Level, tally: &mut Tally) -> Result<(), String> {
     let mut found = Vec::new();
-    let (mut open_checks, mut runs, mut excused_runs) = (OpenChecks::default(), 0_u32, 0_u32);
+    let mut open_checks = OpenChecks::default();
+    let mut runs = 0_u32;
+    let mut excused_runs = 0_u32;
     let mut hashes: BTreeMap<u64, u64> = BTreeMap::new();
 
     let pool = Pool::new(cli);
@@ -157,7 +159,8 @@ fn run_level(cli: &Cli, level: Level, tally: &mut Tally) -> Result<(), String> {
         runs += 1;
         excused_runs += u32::from(outcome.open_checks.excused > 0);
         tally.virtual_time += outcome.virtual_time;
-        let (seed, hash) = (outcome.seed, outcome.trace_hash);
+        let seed = outcome.seed;
+        let hash = outcome.trace_hash;
         if !hashes.contains_key(&seed) {
             tally.table.add(&outcome);
         }
@@ -233,7 +236,8 @@ fn explain(cli: &Cli, outcome: &SeedOutcome) -> Result<(), String> {
     let Some(violation) = &outcome.violation else {
         return Ok(());
     };
-    let (seed, level) = (outcome.seed, outcome.level);
+    let seed = outcome.seed;
+    let level = outcome.level;
     println!(
         "\n{} seed {seed}: {violation}",
         style("violation:").red().bold()
@@ -271,7 +275,8 @@ fn explain(cli: &Cli, outcome: &SeedOutcome) -> Result<(), String> {
     if let Some(error) = failed {
         println!("  cannot shrink the fault schedule: {error}");
     }
-    let (left, all) = (shrunk.schedule.faults().len(), whole.faults().len());
+    let left = shrunk.schedule.faults().len();
+    let all = whole.faults().len();
     println!(
         "  {left} of {all} faults still cause this violation ({} runs). Pass them on standard input with --faults:",
         shrunk.tries
@@ -309,7 +314,8 @@ impl<'a> Pool<'a> {
         std::thread::scope(|scope| {
             let (send, outcomes) = channel();
             for _ in 0..self.cli.jobs.max(1) {
-                let (send, next) = (send.clone(), &next);
+                let send = send.clone();
+                let next = &next;
                 scope.spawn(move || {
                     while let Some((from, count)) = next() {
                         if !self.work_off(from, count, &send) {

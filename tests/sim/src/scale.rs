@@ -7,7 +7,8 @@ use crate::cli::Cli;
 
 /// Returns whether every invariant holds.
 pub(crate) fn run(cli: &Cli) -> bool {
-    let (seed, nodes) = (cli.seed.unwrap_or(cli.from), cli.nodes.unwrap_or(1_000));
+    let seed = cli.seed.unwrap_or(cli.from);
+    let nodes = cli.nodes.unwrap_or(1_000);
     println!("{nodes} nodes, {} partitions, seed {seed}", cli.partitions);
     let mut watch = Stopwatch::start();
     let ran = run_at_scale(seed, nodes, cli.partitions, |phase| {

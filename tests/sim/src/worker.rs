@@ -74,7 +74,8 @@ pub(crate) fn show(cli: &Cli, seed: u64) -> Result<bool, String> {
     }
     println!("\nfaults of seed {seed}:\n{}", report.faults);
     let outcome = &report.outcome;
-    let (seconds, hash) = (outcome.virtual_time.as_secs_f64(), outcome.trace_hash);
+    let seconds = outcome.virtual_time.as_secs_f64();
+    let hash = outcome.trace_hash;
     let steps = report.trace.steps();
     println!("{seconds:.3} virtual seconds, {steps} steps, trace hash {hash:016x}");
     for (checker, cause) in &outcome.checks.skipped {

@@ -83,7 +83,8 @@ impl Load {
         while watch.elapsed() < lasts || run.finished == 0 {
             run.receive(&mut events)?;
         }
-        let (seconds, count) = (watch.elapsed().as_secs_f64(), run.finished as f64);
+        let seconds = watch.elapsed().as_secs_f64();
+        let count = run.finished as f64;
         let sample = Sample {
             per_second: count / seconds,
             generator_cpu_us: (thread_cpu_seconds()? - cpu_before.1) * 1e6 / count,
@@ -116,9 +117,11 @@ impl Load {
         // The first operation of each client opens its connection, and does not count.
         let (mut run, mut events) = Run::start(self, clients, clients)?;
         run.finish(&mut events)?;
-        let (mut queue, mut due_at, mut latencies) =
-            (VecDeque::new(), vec![Duration::ZERO; clients], Vec::new());
-        let (watch, mut next) = (Stopwatch::start(), Duration::ZERO);
+        let mut queue = VecDeque::new();
+        let mut due_at = vec![Duration::ZERO; clients];
+        let mut latencies = Vec::new();
+        let watch = Stopwatch::start();
+        let mut next = Duration::ZERO;
         while next < lasts || !queue.is_empty() || run.idle.len() < clients {
             let now = watch.elapsed();
             if is_done.load(Ordering::Relaxed) {
@@ -153,13 +156,12 @@ impl Load {
 
     /// Sends every operation once, as fast as the clients get their responses, and returns the latencies. Blocks the thread.
     pub(crate) fn latencies_of_all(&self) -> anyhow::Result<Vec<Duration>> {
-        let (clients, count, watch) = (
-            usize::from(self.clients),
-            self.operations.len(),
-            Stopwatch::start(),
-        );
+        let clients = usize::from(self.clients);
+        let count = self.operations.len();
+        let watch = Stopwatch::start();
         let (mut run, mut events) = Run::start(self, clients, 0)?;
-        let (mut sent_at, mut latencies) = (vec![Duration::ZERO; clients], Vec::new());
+        let mut sent_at = vec![Duration::ZERO; clients];
+        let mut latencies = Vec::new();
         while run.finished < run.started {
             run.receive(&mut events)?;
             let now = watch.elapsed();
@@ -230,7 +232,8 @@ impl<'a> Run<'a> {
     }
 
     fn send(&mut self, client: usize, server: usize) -> anyhow::Result<()> {
-        let (load, slot) = (self.load, client * self.load.servers.len() + server);
+        let load = self.load;
+        let slot = client * self.load.servers.len() + server;
         let (stream, session) = match &mut self.connections[slot] {
             Some(open) => open,
             closed => {
@@ -267,7 +270,8 @@ impl<'a> Run<'a> {
         let load = self.load;
         for event in events.iter() {
             let Token(slot) = event.token();
-            let (client, server) = (slot / load.servers.len(), slot % load.servers.len());
+            let client = slot / load.servers.len();
+            let server = slot % load.servers.len();
             let Some((stream, session)) = &mut self.connections[slot] else {
                 continue;
             };

@@ -63,7 +63,8 @@ impl fmt::Display for Machine {
 }
 
 fn fsync_ms() -> anyhow::Result<f64> {
-    let (mut file, mut times) = (tempfile::tempfile()?, Vec::new());
+    let mut file = tempfile::tempfile()?;
+    let mut times = Vec::new();
     for _ in 0..FSYNCS {
         let watch = Stopwatch::start();
         file.write_all(&[0; 100])?;
@@ -78,7 +79,8 @@ fn version(program: &Path) -> Option<String> {
     let output = Command::new(program).arg("--version").output().ok()?;
     let text = String::from_utf8_lossy(&output.stdout);
     let mut words = text.split_whitespace();
-    let (name, version) = (words.next()?, words.nth(1)?);
+    let name = words.next()?;
+    let version = words.nth(1)?;
     Some(format!("{name} {}", version.trim_start_matches("v=")))
 }
 

@@ -90,9 +90,11 @@ impl Nodes {
         mut cluster: Cluster,
         timeout: Duration,
     ) -> anyhow::Result<Self> {
-        let (mut leader, mut epoch) = (String::new(), None);
+        let mut leader = String::new();
+        let mut epoch = None;
         let is_settled = async |cluster: &Cluster| {
-            let (known, all) = (cluster.readiness(FIRST).await?.nodes, cluster.up().len());
+            let known = cluster.readiness(FIRST).await?.nodes;
+            let all = cluster.up().len();
             ensure!(known == all as u64, "{known} of {all} nodes have joined");
             epoch = cluster.settled_epoch(FIRST).await?;
             match epoch {

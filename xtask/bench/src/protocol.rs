@@ -123,7 +123,8 @@ impl Session {
     }
 
     fn receive_frames(&mut self) -> anyhow::Result<bool> {
-        let (mut rest, mut is_complete) = (self.input.as_slice(), false);
+        let mut rest = self.input.as_slice();
+        let mut is_complete = false;
         while let [high, middle, low, kind, flags, ..] = *rest {
             let end = FRAME_HEADER_BYTES + u32::from_be_bytes([0, high, middle, low]) as usize;
             let Some(payload) = rest.get(FRAME_HEADER_BYTES..end) else {

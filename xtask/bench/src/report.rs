@@ -158,7 +158,8 @@ pub(crate) fn run(args: &ReportArgs) -> anyhow::Result<()> {
     let needed = sections.iter().flat_map(|section| section.programs());
     let programs = Programs::prepare(needed.copied().collect(), args.programs.as_deref())?;
     let mut turns = Turns::new(args.rounds, Duration::from_secs(args.seconds.into()));
-    let (mut rows, mut documents) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut documents = Vec::new();
     framed(args.json, |machine| {
         println!("{}", row::HEADER);
         for section in sections {

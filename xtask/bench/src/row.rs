@@ -204,7 +204,9 @@ impl fmt::Display for Row {
         let ratio = self.ratios().as_deref().map(median_with_range);
         let optional = [baseline, ratio, target];
         let optional = optional.map(Option::unwrap_or_default).join(" | ");
-        let (what, ours, result) = (&self.what, cell(&self.ours), self.result());
+        let what = &self.what;
+        let ours = cell(&self.ours);
+        let result = self.result();
         write!(f, "| {what} | {ours} | {optional} | {result} |")
     }
 }
@@ -313,7 +315,8 @@ mod tests {
 
     #[tokio::test]
     async fn one_failed_round_leaves_no_median() {
-        let (mut rounds, failure) = (Rounds::new(), Missing::Failed("status 503".into()));
+        let mut rounds = Rounds::new();
+        let failure = Missing::Failed("status 503".into());
         for result in [Ok(1.0), Err(failure.clone()), Ok(3.0)] {
             rounds.run(async { result }).await;
         }

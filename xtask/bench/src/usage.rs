@@ -16,7 +16,8 @@ pub(crate) fn cpu_seconds(pids: &[u32]) -> anyhow::Result<f64> {
 
 /// Returns how many cores these processes use together during the next `window`.
 pub(crate) async fn cores_during(pids: &[u32], window: Duration) -> anyhow::Result<f64> {
-    let (before, watch) = (cpu_seconds(pids)?, Stopwatch::start());
+    let before = cpu_seconds(pids)?;
+    let watch = Stopwatch::start();
     tokio::time::sleep(window).await;
     Ok((cpu_seconds(pids)? - before) / watch.elapsed().as_secs_f64())
 }
@@ -77,7 +78,8 @@ impl Traffic {
     fn parse(sockets: &str, pids: &[u32]) -> Self {
         let connection = |line: &str| {
             let after = |name: &str| line.split_once(name)?.1.split([' ', ',']).next();
-            let (pid, sent) = (after("pid=")?.parse().ok()?, after(" bytes_sent:")?);
+            let pid = after("pid=")?.parse().ok()?;
+            let sent = after(" bytes_sent:")?;
             let mut words = line.split_whitespace().map(str::to_owned);
             let addresses = (words.nth(3)?, words.next()?);
             pids.contains(&pid)

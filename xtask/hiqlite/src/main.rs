@@ -93,7 +93,8 @@ async fn load(node: &Client, is_write: bool, callers: u64, lasts: Duration) -> R
             number.wrapping_mul(0x9e37_79b9_7f4a_7c15)
         ))
     };
-    let (begun, mut tasks) = (now(), JoinSet::<Result<u64>>::new());
+    let begun = now();
+    let mut tasks = JoinSet::<Result<u64>>::new();
     for caller in 0..callers {
         let node = node.clone();
         tasks.spawn(async move {

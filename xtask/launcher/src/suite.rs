@@ -105,7 +105,8 @@ pub fn run(tests: Tests<'_>, filters: &[&str]) -> io::Result<Vec<&'static str>> 
     let skips = skips.join(" --skip ");
     let test = |line: String| cargo(format!("{line} --locked -- --skip {skips}"), filters);
     let build = |targets: &str| cargo(format!("build --locked {targets}"), &[]);
-    let (packages, targets) = (tests.packages(), tests.targets());
+    let packages = tests.packages();
+    let targets = tests.targets();
     if tests == Tests::Package("manual") {
         // It runs these binaries of other packages.
         build("--workspace --bin=clusterkit --bin=kv --example=notes")?;

@@ -81,7 +81,9 @@ impl Cluster {
             );
             return Ok(());
         };
-        let (id, name, known) = (node.raft_id, &node.id, node.incarnation.count);
+        let id = node.raft_id;
+        let name = &node.id;
+        let known = node.incarnation.count;
         if let Some(starts) = source.starts().filter(|starts| *starts < known) {
             bail!(
                 "{shown} is an old copy: it has seen {starts} starts of `{name}`, the cluster {known}. Give the current \
@@ -128,7 +130,8 @@ impl Cluster {
                 .iter()
                 .filter_map(|id| self.members.get(&RaftId(*id)));
             let present = present.filter(|source| source.log.is_some()).count();
-            let (total, quorum) = (voters.len(), voters.len() / 2 + 1);
+            let total = voters.len();
+            let quorum = voters.len() / 2 + 1;
             ensure!(
                 present >= quorum,
                 "the Raft logs of {present} of {total} voters are given, must be at least {quorum}: committed entries may be \

@@ -214,7 +214,8 @@ impl RaftLog {
             state = decode_frame("snapshot state", &snapshot.state)?;
         }
         for EntryV1 { id, payload } in &self.entries {
-            let (index, next) = (id.index, head.last.map_or(0, |last| last.index + 1));
+            let index = id.index;
+            let next = head.last.map_or(0, |last| last.index + 1);
             // The snapshot covers the entry, or has replaced the log that it belongs to.
             if index < next || head.last.is_some_and(|last| id.term < last.term) {
                 continue;

@@ -68,7 +68,8 @@ pub(crate) fn write_raft(
     node: &Node,
     starts: u64,
 ) -> anyhow::Result<()> {
-    let (raft_id, disk) = (node.raft_id, node.disk);
+    let raft_id = node.raft_id;
+    let disk = node.disk;
     let incarnation = Incarnation {
         count: starts,
         random: 0,
@@ -128,7 +129,8 @@ pub(crate) fn partition_snapshot(
     records: &BTreeMap<String, Bytes>,
 ) -> anyhow::Result<Vec<u8>> {
     let page = encode("records", records)?;
-    let (size, limit) = (page.len(), u32::MAX as usize);
+    let size = page.len();
+    let limit = u32::MAX as usize;
     ensure!(
         size <= limit,
         "partition {partition} has {size} bytes, must be at most {limit}"

@@ -52,7 +52,9 @@ fn main() -> ExitCode {
 }
 
 fn run() -> anyhow::Result<()> {
-    let (mut out, mut without, mut directories) = (None, Vec::new(), Vec::new());
+    let mut out = None;
+    let mut without = Vec::new();
+    let mut directories = Vec::new();
     let mut args = std::env::args_os().skip(1);
     while let Some(arg) = args.next() {
         match arg.to_str() {
@@ -105,7 +107,8 @@ fn migrate(directories: &[PathBuf], without: &[String], out: &Path) -> anyhow::R
     fs::rename(&result, &out).with_context(|| format!("cannot create {shown}"))?;
     File::open(&parent)?.sync_all()?;
 
-    let (state, index) = (&cluster.state, cluster.head.last.map_or(0, |id| id.index));
+    let state = &cluster.state;
+    let index = cluster.head.last.map_or(0, |id| id.index);
     println!(
         "cluster {}: epoch {}, log index {index}, {} partitions, {} keys of custom data, {keys} records",
         cluster.id,
@@ -168,7 +171,9 @@ fn copy_directory(from: &Path, to: &Path, except: &[&str]) -> anyhow::Result<()>
     DirBuilder::new().mode(0o700).create(to)?;
     for entry in fs::read_dir(from).with_context(|| format!("cannot list {}", from.display()))? {
         let entry = entry?;
-        let (from, to, kind) = (entry.path(), to.join(entry.file_name()), entry.file_type()?);
+        let from = entry.path();
+        let to = to.join(entry.file_name());
+        let kind = entry.file_type()?;
         if except.iter().any(|name| entry.file_name() == *name) {
             continue;
         }

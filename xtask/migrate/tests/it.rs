@@ -89,7 +89,8 @@ impl Workdir {
             Owner(IgnoredAny),
         }
         let wal = fs::read(self.path(&format!("out/{node}/replica.log"))).unwrap();
-        let (mut rest, mut partitions) = (&wal[32..], BTreeMap::new());
+        let mut rest = &wal[32..];
+        let mut partitions = BTreeMap::new();
         while !rest.is_empty() {
             let length = usize::from_le_bytes(rest[8..16].try_into().unwrap());
             let [change] = rmp_serde::from_slice(&rest[33..32 + length]).unwrap();

@@ -62,7 +62,8 @@ impl Name {
         let name = name.split('{').next().unwrap_or_default();
         let is_word = |letter: char| letter.is_alphanumeric() || "_-".contains(letter);
         page.match_indices(name).any(|(start, _)| {
-            let (before, after) = (&page[..start], &page[start + name.len()..]);
+            let before = &page[..start];
+            let after = &page[start + name.len()..];
             (name.starts_with('/') || !before.ends_with(is_word))
                 && (name.ends_with('/') || !after.starts_with(is_word))
         })
@@ -112,7 +113,8 @@ fn in_source(package: &'static str, source: &Source) -> anyhow::Result<Vec<Name>
     let mut names = Vec::new();
     for (at, token) in tokens.iter().enumerate() {
         let Some(text) = string(token) else { continue };
-        let (before, after) = (&tokens[..at], &tokens[at + 1..]);
+        let before = &tokens[..at];
+        let after = &tokens[at + 1..];
         let mut add = |kind, text: String| names.push(Name { kind, text });
         if is_variable(text, before, after) {
             add(Kind::Variable(package), text.to_owned());
@@ -199,7 +201,8 @@ mod tests {
     #[test]
     fn a_variable_that_only_another_crate_names_is_gone() {
         let source = r#"const A: &str = "CLUSTERKIT_A";"#;
-        let (old, new) = (names("clusterkit", source), names(AGENT, source));
+        let old = names("clusterkit", source);
+        let new = names(AGENT, source);
         assert!(check(&old, &new, &UpgradeSteps::default()).is_err());
     }
 

@@ -71,13 +71,15 @@ impl Edit {
             let lines = hunk.iter().filter(|line| !line.starts_with(without));
             Vec::from_iter(lines.map(|line| line.get(1..).unwrap_or_default())).join("\n")
         };
-        let (old, new) = (side('+'), side('-'));
+        let old = side('+');
+        let new = side('-');
         (!old.trim().is_empty()).then_some(Self { old, new })
     }
 
     fn apply(&self, text: &str) -> String {
         let first_line = self.old.lines().next().unwrap_or_default();
-        let (mut edited, mut copied) = (String::new(), 0);
+        let mut edited = String::new();
+        let mut copied = 0;
         for (start, _) in text.match_indices(first_line) {
             let line = text[..start].rsplit('\n').next().unwrap_or_default();
             let indent = &line[..line.len() - line.trim_start().len()];

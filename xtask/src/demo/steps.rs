@@ -348,7 +348,8 @@ impl Demo {
     async fn healed(&mut self, what: &str) -> anyhow::Result<View> {
         let bar = ui::bar("replicas in place", 0);
         let condition = async |cluster: &Cluster| {
-            let (views, up) = (cluster.views().await?, cluster.up());
+            let views = cluster.views().await?;
+            let up = cluster.up();
             if let Some(view) = views.values().next() {
                 let (done, wanted) = convergence::replicas_in_place(view, &up);
                 bar.set_length(u64::try_from(wanted)?);
@@ -383,7 +384,8 @@ impl Demo {
     /// prove the minimum.
     async fn moved(&self, mark: &Mark, view: &View) -> anyhow::Result<(usize, usize)> {
         let movement = self.cluster.moved_since(mark).await?;
-        let (moved, minimum) = (movement.copied, movement.minimum()?);
+        let moved = movement.copied;
+        let minimum = movement.minimum()?;
         say(&format!(
             "moved {}, minimum {minimum}{}",
             style(moved).green(),
@@ -404,7 +406,8 @@ impl Demo {
         let mut reads = stream::iter(&self.input.records)
             .map(async |(key, value)| (key, value, records.get(key, RECORD_TIMEOUT).await))
             .buffer_unordered(IN_FLIGHT);
-        let (mut verified, mut wrong) = (0, Vec::new());
+        let mut verified = 0;
+        let mut wrong = Vec::new();
         while let Some((key, value, read)) = reads.next().await {
             bar.inc(1);
             match read {

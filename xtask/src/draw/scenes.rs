@@ -152,7 +152,8 @@ fn table(scene: &Scene, input: &PlacementInput, placement: &Placement) -> anyhow
                 false => format!("share {} to {}", share.floor, share.ceil),
             },
         );
-        let (before, after) = (load(&input.current, at), load(&placement.rows, at));
+        let before = load(&input.current, at);
+        let after = load(&placement.rows, at);
         let text = format!("{before} -> {after}, {range}");
         svg.text(LEFT + PARTITIONS * CELL + 10, y + 16, FAINT, &text);
         y += CELL + 8;
@@ -169,10 +170,8 @@ fn cell(
     (partition, node): (usize, u16),
     (x, y): (u32, u32),
 ) {
-    let (was, is) = (
-        input.current.contains(partition, node),
-        rows.contains(partition, node),
-    );
+    let was = input.current.contains(partition, node);
+    let is = rows.contains(partition, node);
     let leads = rows.primary(partition) == Some(node);
     let fill = match (is, leads) {
         (true, true) => PRIMARY,
@@ -272,8 +271,11 @@ fn flow(input: &PlacementInput, placement: &Placement) -> anyhow::Result<String>
             continue;
         };
         let price = prices.get(usize::from(at)).copied().unwrap_or(0);
-        let (was, is) = (load(&input.current, at), load(&placement.rows, at));
-        let (id, floor, ceil) = (&node.id, share.floor, share.ceil);
+        let was = load(&input.current, at);
+        let is = load(&placement.rows, at);
+        let id = &node.id;
+        let floor = share.floor;
+        let ceil = share.ceil;
         svg.text(
             430,
             node_y(at),

@@ -152,10 +152,8 @@ pub(super) fn run(command: &mut Command) -> anyhow::Result<String> {
         stdout,
         stderr,
     } = ended.with_context(|| format!("cannot start {program}"))?;
-    let (stdout, stderr) = (
-        String::from_utf8_lossy(&stdout),
-        String::from_utf8_lossy(&stderr),
-    );
+    let stdout = String::from_utf8_lossy(&stdout);
+    let stderr = String::from_utf8_lossy(&stderr);
     // Without the environment, which contains the token.
     let args: Vec<_> = command
         .get_args()

@@ -55,10 +55,8 @@ impl Cluster {
     /// of the data directory, which is made while the node runs.
     pub fn duplicate(&mut self, id: &str, copy_id: &str) -> anyhow::Result<()> {
         self.add(copy_id)?;
-        let (from, to) = (
-            self.member(id)?.data.clone(),
-            self.member(copy_id)?.data.clone(),
-        );
+        let from = self.member(id)?.data.clone();
+        let to = self.member(copy_id)?.data.clone();
         self.while_paused(id, || {
             std::fs::create_dir_all(&to).context("cannot create the copy")?;
             for entry in std::fs::read_dir(&from).context("cannot read the original")? {

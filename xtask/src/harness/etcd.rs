@@ -191,7 +191,8 @@ impl Etcd {
 
     /// Reads the counters of all members.
     pub async fn counters(&self) -> anyhow::Result<Counters> {
-        let (http, mut counters) = (HttpClient::default(), Counters::default());
+        let http = HttpClient::default();
+        let mut counters = Counters::default();
         for address in self.addresses() {
             let response = http.send(&address, HttpRequest::get("/metrics")).await?;
             let response = response.require_success(&address)?;

@@ -15,7 +15,8 @@ use crate::workspace::root;
 const MARGIN: Duration = Duration::from_secs(60);
 
 pub fn build_hiqlite(program: &str) -> anyhow::Result<PathBuf> {
-    let (root, target) = (root()?, "../../target/hiqlite");
+    let root = root()?;
+    let target = "../../target/hiqlite";
     build(
         &root.join("xtask/hiqlite"),
         program,
@@ -25,7 +26,8 @@ pub fn build_hiqlite(program: &str) -> anyhow::Result<PathBuf> {
 
 /// Returns the inserts and the reads per second, of 1 and of 64 callers. Each load `lasts` so long.
 pub async fn hiqlite_rates(program: &Path, lasts: Duration) -> anyhow::Result<[[f64; 2]; 2]> {
-    let (directory, mut ports) = (tempfile::tempdir()?, Ports::default());
+    let directory = tempfile::tempdir()?;
+    let mut ports = Ports::default();
     let addresses = (0..6).map(|_| Ok(format!("127.0.0.1:{}", ports.reserve()?)));
     let addresses = addresses.collect::<anyhow::Result<Vec<_>>>()?.join(",");
     let mut command = Command::new(program);

@@ -492,7 +492,8 @@ impl Cluster {
     /// Gives `id` new ports for its next start.
     pub fn readdress(&mut self, id: &str) -> anyhow::Result<()> {
         self.stopped_member(id, "its address cannot change")?;
-        let (http_port, kv_port) = (self.ports.reserve()?, self.ports.reserve()?);
+        let http_port = self.ports.reserve()?;
+        let kv_port = self.ports.reserve()?;
         let member = self.member_mut(id)?;
         (member.http_port, member.kv_port) = (http_port, kv_port);
         Ok(())

@@ -124,7 +124,8 @@ impl Cluster {
         mark: &Mark,
         count: impl Fn(&Event) -> usize,
     ) -> anyhow::Result<usize> {
-        let (mut after, mut total) = (mark.event, 0);
+        let mut after = mark.event;
+        let mut total = 0;
         loop {
             let page: EventsDocument = self.read(id, &events_after(after)).await?;
             total += page

@@ -107,7 +107,8 @@ impl Cluster {
 
     /// Sets the mode of the balancer.
     pub async fn set_balancing(&self, mode: &str) -> anyhow::Result<()> {
-        let (leader, change) = (self.leader().await?, json!({ "mode": mode }));
+        let leader = self.leader().await?;
+        let change = json!({ "mode": mode });
         self.change(&leader, "/v1/load/balancing", Some(change))
             .await
     }

@@ -115,7 +115,8 @@ impl Process {
 
     /// Sends SIGKILL to the only child of the process.
     pub(super) fn kill_child(&self) -> anyhow::Result<()> {
-        let (pid, mut children) = (self.pid(), String::new());
+        let pid = self.pid();
+        let mut children = String::new();
         for thread in std::fs::read_dir(format!("/proc/{pid}/task"))? {
             // A thread may have ended since.
             children +=

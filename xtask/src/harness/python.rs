@@ -26,12 +26,11 @@ pub struct PythonServer {
 impl PythonServer {
     /// Starts `script` with these further variables, and waits until it listens.
     pub async fn start(script: &Path, env: &[(&str, String)]) -> anyhow::Result<Self> {
-        let (mut ports, log) = (Ports::default(), NamedTempFile::new()?);
+        let mut ports = Ports::default();
+        let log = NamedTempFile::new()?;
         let port = ports.reserve()?;
-        let (address, api_address) = (
-            format!("127.0.0.1:{port}"),
-            format!("127.0.0.1:{}", ports.reserve()?),
-        );
+        let address = format!("127.0.0.1:{port}");
+        let api_address = format!("127.0.0.1:{}", ports.reserve()?);
         let options = SpawnOptions {
             args: &[&script.to_string_lossy()],
             env: &[

@@ -58,10 +58,8 @@ impl Cluster {
 
     /// Rotates the CA through `id`. Returns until when clients trust the previous one.
     pub async fn rotate_ca(&self, id: &str, overlap: Duration) -> anyhow::Result<Option<String>> {
-        let (path, body) = (
-            "/v1/authority/rotate",
-            json!({ "overlap_s": overlap.as_secs() }),
-        );
+        let path = "/v1/authority/rotate";
+        let body = json!({ "overlap_s": overlap.as_secs() });
         let rotated = self.send(Method::Post, id, path, Some(body)).await?;
         Ok(rotated["former_until"].as_str().map(str::to_owned))
     }

@@ -96,7 +96,8 @@ impl Cluster {
         after: &str,
         timeout: Duration,
     ) -> anyhow::Result<Vec<(String, ExitStatus)>> {
-        let (watch, mut ended) = (Stopwatch::start(), Vec::new());
+        let watch = Stopwatch::start();
+        let mut ended = Vec::new();
         let mut running = Vec::new();
         for id in ids {
             running.push((id.clone(), self.take_process(id)?));

@@ -26,7 +26,8 @@ pub struct SystemdContainer {
 impl SystemdContainer {
     /// Boots a container in which `program` is the service, with these lines in its environment file.
     pub fn boot(directory: &Path, program: &Path, variables: &str) -> anyhow::Result<Self> {
-        let (root, layers) = (directory.join("root"), directory.join("layers"));
+        let root = directory.join("root");
+        let layers = directory.join("layers");
         fs::create_dir_all(&root)?;
         fs::create_dir_all(&layers)?;
         let mut machine = Self {
@@ -35,7 +36,8 @@ impl SystemdContainer {
             boot: None,
             init: String::new(),
         };
-        let (root, layers) = (&machine.root, &machine.layers);
+        let root = &machine.root;
+        let layers = &machine.layers;
         run(Command::new("mount")
             .args(["-t", "tmpfs", "tmpfs"])
             .arg(layers))?;

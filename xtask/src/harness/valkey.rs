@@ -39,7 +39,8 @@ impl Valkey {
     pub async fn start(is_durable: bool) -> anyhow::Result<Self> {
         let directory = tempfile::Builder::new().prefix("valkey-").tempdir()?;
         let log = directory.path().join("log.txt");
-        let (mut ports, mut processes) = (Ports::default(), Vec::new());
+        let mut ports = Ports::default();
+        let mut processes = Vec::new();
         let primary_port = ports.reserve()?;
         for number in 0..SERVERS {
             let role = match number {
@@ -115,7 +116,8 @@ pub fn resp(words: &[&str]) -> Vec<u8> {
 /// Sends `command` to the server at `address`, and returns its reply, which must be a string.
 pub async fn valkey_command(address: &str, command: &str) -> anyhow::Result<String> {
     let words = Vec::from_iter(command.split(' '));
-    let (mut stream, mut input) = (TcpStream::connect(address).await?, Vec::new());
+    let mut stream = TcpStream::connect(address).await?;
+    let mut input = Vec::new();
     stream.write_all(&resp(&words)).await?;
     loop {
         ensure!(

@@ -69,11 +69,10 @@ pub(crate) fn run(args: &DistArgs) -> anyhow::Result<PathBuf> {
     let tools = python_tools(&["wheel>=0.45,<1"])?;
     let binaries = target.build("release", BINARIES)?;
 
-    let (root, scratch) = (root()?, tempfile::tempdir()?);
-    let (out, contents) = (
-        root.join("target/artifacts"),
-        scratch.path().join("archive"),
-    );
+    let root = root()?;
+    let scratch = tempfile::tempdir()?;
+    let out = root.join("target/artifacts");
+    let contents = scratch.path().join("archive");
     if out.exists() {
         fs::remove_dir_all(&out)?;
     }
@@ -155,7 +154,8 @@ pub(crate) fn check() -> anyhow::Result<()> {
         cd "$1"; test -s LICENSE; grep -q "^ring v" THIRD-PARTY-NOTICES; pip show -f clusterkit-agent | grep -q THIRD-PARTY-NOTICES
         ./clusterkit --version; ./clusterkit-agent --version
         clusterkit new --python rooms; cd rooms; pip install -qr requirements.txt; pytest -q"#;
-    let (artifacts, scratch) = (run(&DistArgs::default())?, tempfile::tempdir()?);
+    let artifacts = run(&DistArgs::default())?;
+    let scratch = tempfile::tempdir()?;
     let path = format!(
         "{}:/usr/bin:/bin",
         virtual_environment(scratch.path())?.display()

@@ -98,7 +98,8 @@ pub(crate) fn arm64() -> anyhow::Result<()> {
     let qemu = needs("qemu-aarch64", "qemu-user libc6-arm64-cross")?;
     let [kv] = target.build("dev", [KV])?;
     let emulated = kv.with_file_name("kv-under-qemu");
-    let (qemu, kv) = (qemu.display(), kv.display());
+    let qemu = qemu.display();
+    let kv = kv.display();
     fs::write(
         &emulated,
         format!("#!/bin/sh\nexec '{qemu}' -L {ARM64_ROOT} '{kv}' \"$@\"\n"),

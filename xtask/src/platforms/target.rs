@@ -75,7 +75,8 @@ impl Target {
     }
 
     pub(super) fn cargo(&self, subcommand: &str) -> anyhow::Result<Command> {
-        let (mut triple, is_host) = (self.0.clone(), self.0 == Self::host()?.0);
+        let mut triple = self.0.clone();
+        let is_host = self.0 == Self::host()?.0;
         let has_std =
             Path::new(&rustc(&["--print", "target-libdir", "--target", &triple])?).is_dir();
         let sources = env::var_os(RUST_SOURCES).filter(|_| !has_std);

@@ -123,7 +123,8 @@ pub(crate) fn run(args: &ClusterTestArgs) -> anyhow::Result<()> {
                 .map(move |scenario| (*scenario, first_seed + round))
         })
         .collect();
-    let (mut passed, mut failed) = (0, Vec::new());
+    let mut passed = 0;
+    let mut failed = Vec::new();
     for (index, (scenario, seed)) in runs.iter().enumerate() {
         let outcome = runtime::run(run_one(args, &binary, *scenario, *seed))?;
         let verdict = match outcome.failure {

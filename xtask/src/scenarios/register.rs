@@ -79,8 +79,9 @@ impl Registers {
         let watch = Stopwatch::start();
         let mut writers = JoinSet::new();
         for number in 0..REGISTERS {
-            let (records, history, stop) =
-                (Arc::clone(records), Arc::clone(&history), Arc::clone(&stop));
+            let records = Arc::clone(records);
+            let history = Arc::clone(&history);
+            let stop = Arc::clone(&stop);
             writers.spawn(async move {
                 let key = format!("register/{number}");
                 let mut value = 0;
@@ -416,7 +417,8 @@ mod tests {
             let mut rng = fastrand::Rng::with_seed(seed);
             let draw = |_| {
                 // Requests are at even times and responses at odd ones, so that no request ties with a response.
-                let (token, sent) = (rng.u64(1..=4), 2 * rng.u64(..12));
+                let token = rng.u64(1..=4);
+                let sent = 2 * rng.u64(..12);
                 accepted(1, (token, 1), "a", (sent, sent + 1 + 2 * rng.u64(..12)))
             };
             let writes: Vec<Accepted> = (0..2 + seed % 5).map(draw).collect();

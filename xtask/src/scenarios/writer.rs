@@ -59,11 +59,9 @@ impl Writer {
         for _ in 0..WORKERS {
             let worker = self.started;
             self.started += 1;
-            let (records, ledger, stop) = (
-                Arc::clone(records),
-                Arc::clone(&self.ledger),
-                Arc::clone(&self.stop),
-            );
+            let records = Arc::clone(records);
+            let ledger = Arc::clone(&self.ledger);
+            let stop = Arc::clone(&self.stop);
             let prefix = format!("{prefix}/{worker}");
             let mut rng = fastrand::Rng::with_seed(self.seed ^ (worker << 32));
             self.workers.spawn(async move {

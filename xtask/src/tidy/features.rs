@@ -26,10 +26,8 @@ fn tree(packages: &str) -> anyhow::Result<String> {
 }
 
 fn compare(selected: &str, tests: &str) -> Vec<Finding> {
-    let (selected, tests) = (
-        BTreeSet::from_iter(selected.lines()),
-        BTreeSet::from_iter(tests.lines()),
-    );
+    let selected = BTreeSet::from_iter(selected.lines());
+    let tests = BTreeSet::from_iter(tests.lines());
     let differing = selected.difference(&tests);
     let finding = |build: &&str| {
         let (package, own) = build.split_once('|').unwrap_or_default();

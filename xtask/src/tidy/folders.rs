@@ -68,7 +68,8 @@ mod tests {
     fn an_upward_import_and_a_folder_without_a_layer_are_refused() {
         for (src, layers) in LAYERS {
             let layers = Vec::from_iter(layers.split(' '));
-            let (low, high) = (layers[0], layers[1]);
+            let low = layers[0];
+            let high = layers[1];
             let files = [
                 (
                     "lib".to_owned(),

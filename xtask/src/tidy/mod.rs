@@ -68,7 +68,9 @@ pub(crate) fn run(cli: &clap::Command) -> anyhow::Result<()> {
     for found in &findings {
         println!("{} {found}", style("broken:").red().bold());
     }
-    let (checked, broken, took) = (files.len(), findings.len(), human(watch.elapsed()));
+    let checked = files.len();
+    let broken = findings.len();
+    let took = human(watch.elapsed());
     println!("tidy: {checked} files, {broken} broken, {took}");
     ensure!(broken == 0, "{broken} rules of the repository are broken");
     Ok(())

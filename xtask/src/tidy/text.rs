@@ -151,7 +151,8 @@ fn check_command(words: &[&str], cli: &clap::Command, metadata: &Value) -> Optio
 
 /// Checks the words after `cargo xtask`: tasks, subtasks and their options.
 fn check_xtask(words: &[&str], cli: &clap::Command) -> Option<String> {
-    let (mut command, mut path) = (cli, String::from("cargo xtask"));
+    let mut command = cli;
+    let mut path = String::from("cargo xtask");
     for (at, word) in words.iter().enumerate() {
         if command
             .get_arguments()

@@ -56,7 +56,9 @@ pub(super) fn prune(series: &Path, newest: &Path, keep: NonZeroUsize) -> io::Res
             serde_json::from_slice(&fs::read(backup.join("manifest.json")).ok()?).ok()?;
         manifest.get("cluster").cloned()
     };
-    let (cluster, mut kept, mut expired) = (cluster_of(newest), 1, list(series)?);
+    let cluster = cluster_of(newest);
+    let mut kept = 1;
+    let mut expired = list(series)?;
     expired.retain(|backup| {
         let is_older = cluster.is_some() && **backup < *newest && cluster_of(backup) == cluster;
         let is_expired = is_older && kept >= keep.get();

@@ -176,7 +176,8 @@ impl Dev {
     /// Executes one line of input.
     async fn execute(&mut self, line: &str) -> Result<(), Failure> {
         let mut words = line.split_whitespace();
-        let (word, number) = (words.next().unwrap_or_default(), words.next());
+        let word = words.next().unwrap_or_default();
+        let number = words.next();
         if word.is_empty() {
             return Ok(());
         }

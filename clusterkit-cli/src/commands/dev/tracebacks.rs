@@ -202,7 +202,8 @@ ValidationError: 1 validation error for Cart
 
     #[test]
     fn a_message_is_limited_in_width_and_height() {
-        let (wide, high) = ("x".repeat(LINE_MAX_BYTES), "\nx".repeat(100));
+        let wide = "x".repeat(LINE_MAX_BYTES);
+        let high = "\nx".repeat(100);
         let shown = Log::new().append(format!("panic: {wide}{high}"));
         assert_eq!(shown[0].len(), LINE_MAX_BYTES);
         assert_eq!(shown.len(), 1 + MESSAGE_MAX_LINES);

@@ -102,7 +102,8 @@ async fn an_item_survives_the_loss_of_its_primary() -> Result<(), StoreError> {
     let client = client.call_deadline(std::time::Duration::from_secs(30));
     let client = client.connect().await?;
 
-    let (key, value) = (String::from("user:1"), String::from("Ada"));
+    let key = String::from("user:1");
+    let value = String::from("Ada");
     client
         .write(&Put {
             key: key.clone(),

@@ -128,12 +128,14 @@ mod tests {
     use super::{Add, Lists, Op, Remove, Show};
 
     fn add(item: &str) -> Add {
-        let (list, item) = (String::from("shopping"), String::from(item));
+        let list = String::from("shopping");
+        let item = String::from(item);
         Add { list, item }
     }
 
     fn remove(item: &str) -> Remove {
-        let (list, item) = (String::from("shopping"), String::from(item));
+        let list = String::from("shopping");
+        let item = String::from(item);
         Remove { list, item }
     }
 

@@ -69,7 +69,9 @@ fn a_refusal_does_not_overrule_a_sighting() {
         scene.hear(ms, &[8]);
         dies(scene, ms, (7, 100), true);
         if ms <= 2_000 {
-            let (by, of, process) = (RaftId(8), RaftId(7), Incarnation::first(0));
+            let by = RaftId(8);
+            let of = RaftId(7);
+            let process = Incarnation::first(0);
             let detector = &mut scene.detector;
             let _ = detector.handle_sighting(by, of, process, Duration::ZERO, at(ms));
         }

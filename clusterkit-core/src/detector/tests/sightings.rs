@@ -8,7 +8,8 @@ impl Scene {
     /// Node `by` reports that it probed `of` at `sent` and got an answer.
     fn see(&mut self, millis: u64, by: u64, of: u64, sent: u64) -> Heard {
         let age = Duration::from_millis(millis - sent);
-        let (by, of) = (RaftId(by), RaftId(of));
+        let by = RaftId(by);
+        let of = RaftId(of);
         self.detector
             .handle_sighting(by, of, Incarnation::first(0), age, at(millis))
     }

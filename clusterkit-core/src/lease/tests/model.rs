@@ -296,7 +296,8 @@ impl World {
                     .entry((partition, token.epoch()))
                     .or_default() += 1;
                 if let Some((other, epoch)) = owner {
-                    let (a, b) = (&self.processes[other], process);
+                    let a = &self.processes[other];
+                    let b = process;
                     self.violation = Some(format!(
                         "{partition}: {} {} in epoch {epoch}, {} {} in epoch {}",
                         a.node,
@@ -407,7 +408,8 @@ impl World {
 
     fn grant(&mut self, from: usize, to: usize) {
         let now = self.processes[from].clock(self.now);
-        let (node, incarnation) = (self.processes[to].node, self.processes[to].incarnation);
+        let node = self.processes[to].node;
+        let incarnation = self.processes[to].incarnation;
         let Some(grant) = self.processes[from].book.grant(node, incarnation, now) else {
             return;
         };
@@ -536,7 +538,8 @@ impl World {
         }
         if let Some((old, until)) = self.terms.last_mut() {
             *until = self.now;
-            let (old, term) = (*old, self.terms.len() as u64);
+            let old = *old;
+            let term = self.terms.len() as u64;
             let delay = self.dice.below(3_000 * MS);
             self.after(delay, Happens::Deposed(old, term));
         }

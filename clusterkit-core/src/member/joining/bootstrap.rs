@@ -28,7 +28,8 @@ impl ClusterSearch {
             );
         }
         if let Some(member) = self.returning_member(now) {
-            let (node, address) = (&member.node, &member.address);
+            let node = &member.node;
+            let address = &member.address;
             return Next::Wait(format!(
                 "node `{node}` at {address} is a member of a cluster and is about to rejoin it"
             ));
@@ -95,7 +96,8 @@ impl ClusterSearch {
         let (backers, others): (Vec<&Contact>, Vec<&Contact>) = self
             .searching_peers(now)
             .partition(|contact| is_recent(contact.backed_at));
-        let (here, needed) = (1 + backers.len(), self.majority());
+        let here = 1 + backers.len();
+        let needed = self.majority();
         planted!(ForgetBackers => let needed = 0);
         if here < needed {
             let expect = self.rules.expect;

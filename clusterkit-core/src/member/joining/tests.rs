@@ -188,7 +188,8 @@ impl Lab {
             lab.plan_in(*after, Event::Start(node));
         }
         for _ in 0..plan.faults {
-            let (at, lasts) = (lab.rng.millis(40_000), lab.rng.millis(20_000));
+            let at = lab.rng.millis(40_000);
+            let lasts = lab.rng.millis(20_000);
             if lab.rng.below(2) == 0 {
                 let side = lab.rng.below(1 << plan.nodes);
                 lab.plan_in(at, Event::Cut(side));
@@ -576,7 +577,8 @@ fn rule_21_with_a_number_of_expected_nodes_no_fault_makes_a_second_cluster() {
         let mut rng = Rng(seed * 7_919);
         let nodes = 2 + rng.index(4);
         let shape = SHAPES[rng.index(SHAPES.len())];
-        let (loss, faults) = (rng.below(30), rng.below(6));
+        let loss = rng.below(30);
+        let faults = rng.below(6);
         let plan = Plan {
             shape,
             nodes,
@@ -650,7 +652,8 @@ fn a_new_node_that_starts_together_with_returning_members_forms_no_second_cluste
         address: address(node.into()),
     };
     let now = Instant::from_millis(1);
-    let (none, rules) = (Incarnation::default(), Rules::default());
+    let none = Incarnation::default();
+    let rules = Rules::default();
     let cluster = Some(ClusterId::from_bytes([7; 16]));
     let mut new = ClusterSearch::new(peer(0, None), none, None, false, rules.clone(), now);
     let member = peer(1, Some(RaftId::BOOTSTRAP));
@@ -676,7 +679,8 @@ fn a_process_that_was_paused_after_its_seeds_answered_asks_again_before_it_forms
         raft_id: None,
         address: address(usize::from(number)),
     };
-    let (me, member) = (peer(0), peer(1));
+    let me = peer(0);
+    let member = peer(1);
     let at = |seconds| Instant::ZERO + Duration::from_secs(seconds);
     let seeds = [Arc::clone(&me.address), Arc::clone(&member.address)];
     let last = Incarnation::default();

@@ -88,10 +88,12 @@ impl<'a> Layout<'a> {
                 }),
             }
         }
-        let (mut flow, mut places) = (0, 0);
+        let mut flow = 0;
+        let mut places = 0;
         for cell in &mut self.cells[base..] {
             let zone = usize::from(cell.zone);
-            let (least, most) = (self.targets.zone_least[zone], self.targets.zone_most[zone]);
+            let least = self.targets.zone_least[zone];
+            let most = self.targets.zone_most[zone];
             cell.flow = cell.used.clamp(least, most);
             flow += cell.flow;
             places += usize::from(cell.flow.max(cell.used));

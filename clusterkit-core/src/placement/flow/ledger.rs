@@ -30,10 +30,8 @@ impl Ledger {
                 count[usize::from(primary)] += 1;
             }
         }
-        let (floor, ceil) = (
-            targets.primaries_floor.clone(),
-            targets.primaries_ceil.clone(),
-        );
+        let floor = targets.primaries_floor.clone();
+        let ceil = targets.primaries_ceil.clone();
         let floors: i64 = floor.iter().map(|&least| i64::from(least)).sum();
         let ceilings = problem.partitions as i64 - floors;
         let taken: i64 = (0..count.len())

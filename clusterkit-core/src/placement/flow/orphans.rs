@@ -79,7 +79,8 @@ impl ReplicaFlow<'_> {
             if node == NO_NODE {
                 continue;
             }
-            let (row, node) = (matching.rows[orphan] as usize, usize::from(node));
+            let row = matching.rows[orphan] as usize;
+            let node = usize::from(node);
             if fresh && (self.room(node) == 0 || !self.try_place(row, node)) {
                 continue;
             }

@@ -54,7 +54,9 @@ impl ReplicaFlow<'_> {
                         return Ok(());
                     }
                     let zone = self.zone(node);
-                    let (sum, low, high) = (sums[zone], least[zone], most[zone]);
+                    let sum = sums[zone];
+                    let low = least[zone];
+                    let high = most[zone];
                     let (bound, closed) = match up {
                         true => (
                             self.quota[node] >= self.targets.ceil[node],
@@ -95,11 +97,10 @@ impl ReplicaFlow<'_> {
         let total = rows * self.problem.factor as i64;
         let bound =
             |bounds: &[u16]| -> Vec<i64> { bounds.iter().map(|&b| i64::from(b) * rows).collect() };
-        let (low, high) = (
-            bound(&self.targets.zone_least),
-            bound(&self.targets.zone_most),
-        );
-        let (all_low, all_high): (i64, i64) = (low.iter().sum(), high.iter().sum());
+        let low = bound(&self.targets.zone_least);
+        let high = bound(&self.targets.zone_most);
+        let all_low: i64 = low.iter().sum();
+        let all_high: i64 = high.iter().sum();
         let mut sums = vec![0; self.problem.zones];
         for node in 0..self.load.len() {
             sums[self.zone(node)] += i64::from(self.quota[node]);

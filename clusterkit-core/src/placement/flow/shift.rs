@@ -240,7 +240,8 @@ impl ReplicaFlow<'_> {
 
     /// Tells whether `from` can be replaced by `to` in `row` without any other change.
     pub(super) fn can_move(&self, row: usize, from: usize, to: usize) -> bool {
-        let (zone, other) = (self.zone(from), self.zone(to));
+        let zone = self.zone(from);
+        let other = self.zone(to);
         let cell = self.cell_of_member(row, from);
         if self.is_member(row, to) || !self.may_join(row, to) || !self.is_even(cell) {
             return false;
@@ -253,7 +254,8 @@ impl ReplicaFlow<'_> {
 
     /// Replaces `from` by `to` in `row`.
     pub(super) fn move_replica(&mut self, row: usize, from: usize, to: usize) {
-        let (zone, other) = (self.zone(from), self.zone(to));
+        let zone = self.zone(from);
+        let other = self.zone(to);
         let cell = self.cell_of_member(row, from);
         self.remove_member(row, cell, from);
         let receiving = match zone == other {

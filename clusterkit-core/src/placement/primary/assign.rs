@@ -578,7 +578,8 @@ impl Assignment {
     }
 
     fn advance(&self, frame: &mut Frame, round: &mut Round) -> Option<(usize, Step)> {
-        let (vertex, hub) = (frame.vertex, self.hub_vertex());
+        let vertex = frame.vertex;
+        let hub = self.hub_vertex();
         if vertex == hub {
             while frame.candidate < hub {
                 let node = frame.candidate;

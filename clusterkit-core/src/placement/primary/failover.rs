@@ -39,7 +39,8 @@ pub(in crate::placement) fn failover(input: &PlacementInput, live: &[bool]) -> P
         }
     };
     let mut rows = Rows::with_capacity(input.current.len(), input.replication_factor as usize);
-    let (mut without_primary, mut orphan) = (0, 0);
+    let mut without_primary = 0;
+    let mut orphan = 0;
     for partition in 0..input.partition_count as usize {
         let mut primary = input.current.primary(partition);
         if orphans.partitions.get(orphan) == Some(&partition) {
@@ -129,7 +130,8 @@ impl<'a> Orphans<'a> {
         if fair.excess() == 0 {
             return Ok(fair);
         }
-        let (mut low, mut high) = (LEVEL_STEP, 2 * LEVEL_STEP);
+        let mut low = LEVEL_STEP;
+        let mut high = 2 * LEVEL_STEP;
         let mut best = self.at_level(high, budget)?;
         while best.excess() > 0 && high < LEVEL_MAX {
             (low, high) = (high, 2 * high);
@@ -149,7 +151,8 @@ impl<'a> Orphans<'a> {
     /// Shares out the orphans with upper bounds of `level / LEVEL_STEP` fair shares.
     fn at_level(&self, level: u64, budget: &mut Budget) -> Result<Assignment, Stuck> {
         let all = u128::from(self.weight.iter().sum::<u64>().max(1));
-        let (mut floor, mut ceil) = (Vec::new(), Vec::new());
+        let mut floor = Vec::new();
+        let mut ceil = Vec::new();
         for (&weight, &led) in self.weight.iter().zip(&self.led) {
             let share = u128::from(self.input.partition_count) * u128::from(weight);
             let whole = |value: u128| u32::try_from(value).unwrap_or(u32::MAX);

@@ -22,7 +22,8 @@ pub(super) fn check_moves(
 ) -> Result<u32, VerifyError> {
     let current = &rules.input.current;
     let mut market = Market::new(rules, prices);
-    let (mut moves, mut bound) = (0, 0);
+    let mut moves = 0;
+    let mut bound = 0;
     for partition in 0..rows.len() {
         if !rules.input.is_frozen(partition) {
             let added = rows
@@ -124,7 +125,8 @@ impl<'a> Market<'a> {
             }
         }
         self.held.sort_unstable_by_key(|offer| offer.cost);
-        let (mut total, mut left) = (0, self.rules.width);
+        let mut total = 0;
+        let mut left = self.rules.width;
         self.count.fill(0);
         if self.any_least {
             for zone in 0..self.best.len() {
@@ -181,7 +183,9 @@ pub(super) fn check_primaries(
 ) -> Result<(u32, u32), VerifyError> {
     let mut led = vec![0u32; shares.len()];
     let mut able = Vec::new();
-    let (mut changes, mut cost, mut bound) = (0, 0i128, 0i128);
+    let mut changes = 0;
+    let mut cost = 0i128;
+    let mut bound = 0i128;
     for partition in 0..rows.len() {
         let primary = rows.primary(partition);
         let changed = primary.is_some() && primary != rules.input.current.primary(partition);
@@ -242,10 +246,8 @@ fn candidates(rules: &Rules<'_>, rows: &Rows, partition: usize, found: &mut Vec<
     let row = rows.row(partition);
     let holds = |node: u16| input.current.contains(partition, node);
     let data_at_hand = rules.possible_primaries(row).any(holds);
-    let (present, home) = (
-        input.current.primary(partition),
-        input.home.primary(partition),
-    );
+    let present = input.current.primary(partition);
+    let home = input.home.primary(partition);
     found.extend(rules.possible_primaries(row).map(|node| {
         let late = data_at_hand && !holds(node) && home != Some(node);
         let cost = match present == Some(node) {

@@ -66,17 +66,18 @@ fn check_levels(
 ) -> Result<(), VerifyError> {
     let unfair = |rule| Err(VerifyError::Level { rule });
     let free = u128::from(rules.free);
-    let (mut whole, mut parts) = (0, 0);
+    let mut whole = 0;
+    let mut parts = 0;
     for (zone, &(least, most)) in rules.zone_range.iter().enumerate() {
-        let (own, sum) = (level[zone], sums[zone]);
-        let (least, most) = (
-            u128::from(least) * free * own.1,
-            u128::from(most) * free * own.1,
-        );
+        let own = level[zone];
+        let sum = sums[zone];
+        let least = u128::from(least) * free * own.1;
+        let most = u128::from(most) * free * own.1;
         if sum < least || sum > most {
             return unfair("a zone is outside of its bounds");
         }
-        let (mine, all) = (own.0 * common.1, common.0 * own.1);
+        let mine = own.0 * common.1;
+        let all = common.0 * own.1;
         if mine == all {
             parts += sum * (common.1 / gcd(common.1, own.1)) / (own.1 / gcd(common.1, own.1));
             continue;

@@ -112,7 +112,8 @@ impl<T: Summarize> Summarize for Arc<Shared<T>> {
 impl Summarize for Partition {
     fn summary(&self) -> Summary {
         let flag = |flag: u8, is_set: bool| if is_set { flag } else { 0 };
-        let (moves, has_primary) = (!matches!(self.stage, Stage::Stable), self.primary.is_some());
+        let moves = !matches!(self.stage, Stage::Stable);
+        let has_primary = self.primary.is_some();
         Summary {
             flags: flag(UNSETTLED, moves || !has_primary || !self.behind.is_empty())
                 | flag(MOVING, moves)

@@ -331,7 +331,8 @@ mod tests {
 
     #[test]
     fn a_map_and_its_clones_behave_like_a_btree_map() {
-        let (mut map, mut model) = (SharedMap::default(), BTreeMap::new());
+        let mut map = SharedMap::default();
+        let mut model = BTreeMap::new();
         let mut clones = Vec::new();
         // The map grows to three levels and shrinks again, twice.
         for step in 0..80_000_u64 {
@@ -356,7 +357,8 @@ mod tests {
 
     #[test]
     fn a_queue_behaves_like_a_vec_deque() {
-        let (mut queue, mut model) = (SharedQueue::default(), VecDeque::new());
+        let mut queue = SharedQueue::default();
+        let mut model = VecDeque::new();
         for item in (0..5_000).map(Arc::new) {
             queue.push_back(Arc::clone(&item));
             model.push_back(item);

@@ -66,7 +66,8 @@ impl ClusterState {
         let Some(partition) = self.partition(id) else {
             return Vec::new();
         };
-        let (switched, reason) = (ChangeStage::Switched, ChangeReason::Rebalance);
+        let switched = ChangeStage::Switched;
+        let reason = ChangeReason::Rebalance;
         let roles = partition.in_sync().map(|node| {
             let role = match partition.primary == Some(node) {
                 true => Role::Primary,
@@ -203,7 +204,8 @@ fn open_stages(partition: &Partition) -> Vec<(RaftId, What)> {
         // The record does not tell whether a switch or a cancelled move opened the cleanup. The task is the
         // same.
         Stage::Cleanup { id, leaving, .. } => open.extend(leaving.iter().map(|&node| {
-            let (stage, reason) = (ChangeStage::Cleanup, ChangeReason::Rebalance);
+            let stage = ChangeStage::Cleanup;
+            let reason = ChangeReason::Rebalance;
             ask(node, stage, *id, Role::None, reason)
         })),
         Stage::Syncing(migration) => {
@@ -226,7 +228,8 @@ fn open_stages(partition: &Partition) -> Vec<(RaftId, What)> {
         }
     }
     open.extend(partition.behind.iter().filter_map(|behind| {
-        let (stage, reason) = (ChangeStage::Syncing, ChangeReason::NodeJoin);
+        let stage = ChangeStage::Syncing;
+        let reason = ChangeReason::NodeJoin;
         Some(ask(
             behind.node,
             stage,

@@ -76,7 +76,9 @@ mod tests {
     #[test]
     fn only_other_entries_at_the_same_index_are_a_fork() {
         let copy = led(&ClusterState::new(), 1);
-        let (restored, mut continued, mut recovered) = (led(&copy, 3), copy.clone(), copy.clone());
+        let restored = led(&copy, 3);
+        let mut continued = copy.clone();
+        let mut recovered = copy.clone();
         continued.applied.0 += 1;
         recovered.begin_generation(&[], copy.applied, UnixMillis(4));
         let much_later = (5..300).fold(restored.clone(), |state, at| led(&state, at));

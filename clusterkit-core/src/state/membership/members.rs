@@ -422,7 +422,8 @@ impl ClusterState {
         let promotions: BTreeMap<PartitionId, RaftId> =
             promotions.iter().rev().copied().collect_tree();
         for i in 0..self.partitions.len() {
-            let (id, known) = (PartitionId::from_index(i), &self.partitions[i]);
+            let id = PartitionId::from_index(i);
+            let known = &self.partitions[i];
             let gone = known.involved().filter(|node| absences.contains_key(node));
             let mut gone: Vec<RaftId> = gone.collect();
             if gone.is_empty() {
@@ -738,7 +739,8 @@ pub(in crate::state) fn reopen_joining(
     let Stage::Syncing(migration) = &mut partition.stage else {
         return;
     };
-    let (reason, role) = (migration.reason, migration.role_of(node));
+    let reason = migration.reason;
+    let role = migration.role_of(node);
     let Some(joining) = migration
         .joining
         .iter_mut()

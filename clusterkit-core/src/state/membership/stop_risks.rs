@@ -37,7 +37,8 @@ pub(crate) fn copies_without(
 ) -> (Vec<PartitionId>, Vec<PartitionId>) {
     planted!(StopCountsFullDisks => let full_disks = FullDisks::Count);
     let min_in_sync = state.config().min_in_sync as usize;
-    let (mut lost, mut short) = (Vec::new(), Vec::new());
+    let mut lost = Vec::new();
+    let mut short = Vec::new();
     for (id, partition) in state.partitions_by_id() {
         let in_sync = || partition.in_sync().filter(|&node| state.is_live(node));
         if !in_sync().any(|node| stopped.contains(&node)) {
@@ -95,7 +96,8 @@ pub(crate) fn risks_of_stopping(
         .any(|voter| stopped.contains(voter) && state.is_live(*voter));
     let left =
         |voter: &&RaftId| state.is_live(**voter) && !stopped.contains(voter) && !leaves(voter);
-    let (live, needed) = (voters.iter().filter(left).count(), voters.len() / 2 + 1);
+    let live = voters.iter().filter(left).count();
+    let needed = voters.len() / 2 + 1;
     if votes && live < needed {
         let [voters, live, needed] =
             [voters.len(), live, needed].map(|count| u32::try_from(count).unwrap_or(u32::MAX));

@@ -94,7 +94,8 @@ impl ClusterState {
 
     /// Returns the row of the partition after `step`.
     pub(crate) fn row_after(&self, step: &LoadStep) -> Result<Vec<RaftId>, Rejected> {
-        let (from, to) = (self.name_of(step.from), self.name_of(step.to));
+        let from = self.name_of(step.from);
+        let to = self.name_of(step.to);
         let refuse = |problem: String| {
             let partition = step.partition;
             Err(Rejected::BadTarget { partition, problem })
@@ -196,7 +197,8 @@ impl ClusterState {
                 None if step.cause == StepCause::Operator || self.balancing().is_on() => continue,
                 None => "balancing is off",
             };
-            let (partition, problem) = (step.partition, String::from(refusal));
+            let partition = step.partition;
+            let problem = String::from(refusal);
             return Err(Rejected::BadTarget { partition, problem });
         }
         let targets: Vec<_> = targets.into_iter().collect();

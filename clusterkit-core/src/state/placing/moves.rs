@@ -324,7 +324,8 @@ impl ClusterState {
             planted!(SwitchBeforeSynced => return self.is_live(joining.node));
             joining.synced && self.is_live(joining.node)
         };
-        let (target, joining) = (&migration.target, &migration.joining);
+        let target = &migration.target;
+        let joining = &migration.joining;
         joining.iter().all(ready) && self.keeps_copies(id, target, joining)
     }
 
@@ -682,7 +683,8 @@ impl ClusterState {
 }
 
 fn emit_completed(plan: &Plan, change: &mut Change) {
-    let (partitions_moved, plan) = (plan.moved(), plan.accepted());
+    let partitions_moved = plan.moved();
+    let plan = plan.accepted();
     change.emit(EventKind::RebalanceCompleted(RebalanceCompleted {
         plan: plan.id,
         trigger: plan.trigger,

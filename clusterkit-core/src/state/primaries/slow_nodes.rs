@@ -49,7 +49,8 @@ impl ClusterState {
     /// Returns the slow node, if it is a replica of `id` that is to stay outside the ISR.
     #[must_use]
     pub fn bypassed_replica(&self, id: PartitionId) -> Option<RaftId> {
-        let (slow, partition) = (self.live_slow_node()?.node, self.partition(id)?);
+        let slow = self.live_slow_node()?.node;
+        let partition = self.partition(id)?;
         planted!(SlowNodeIsAwaited => return None);
         let follows = partition.is_member(slow) && partition.primary? != slow;
         planted!(BypassIgnoresFailures if partition.is_behind(slow) => return follows.then_some(slow));

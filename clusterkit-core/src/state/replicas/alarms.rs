@@ -187,7 +187,8 @@ impl ClusterState {
     pub(in crate::state) fn revise_presumed_losses(&mut self) {
         let mut revised = Vec::new();
         for (id, presumed) in &self.alarms.presumed {
-            let (partition, witnesses) = (&self.partitions[id.index()], &presumed.witnesses);
+            let partition = &self.partitions[id.index()];
+            let witnesses = &presumed.witnesses;
             let is_gone =
                 |node: &RaftId| !partition.is_member(*node) || partition.has_lost_data(*node);
             let has_returned = |node: &RaftId| partition.is_in_sync(*node);

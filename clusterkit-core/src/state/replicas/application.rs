@@ -172,7 +172,8 @@ impl ClusterState {
                 self.name_of(self.version_holder()?)
             ),
         };
-        let (upgraded, all) = (self.nodes().len() - older.len(), self.nodes().len());
+        let upgraded = self.nodes().len() - older.len();
+        let all = self.nodes().len();
         if newest == RETIRED {
             return Some(format!(
                 "{upgraded} of {all} nodes retire the state `{name}`, which keeps its data until all do; {obstacle}"

@@ -51,7 +51,8 @@ impl ClusterState {
             ids.extend(self.eligible.iter().map(|(id, _)| id));
         }
         for id in ids {
-            let (partition, old) = (&self.partitions[id.index()], &before[id.index()]);
+            let partition = &self.partitions[id.index()];
+            let old = &before[id.index()];
             let known = self.eligible_replicas(id);
             let mut eligible = Vec::new();
             if self.is_below_min_in_sync(partition) {

@@ -56,7 +56,8 @@ fn no_event_allocates_more_than_earlier_ones() {
             |used: &AllocationInfo| used.bytes_total,
             |used: &AllocationInfo| used.count_total,
         ] {
-            let (early, late) = (most(first, of), most(rest, of));
+            let early = most(first, of);
+            let late = most(rest, of);
             assert!(early > 0);
             assert!(late <= early + early / 10, "{early}, later {late}");
         }
@@ -87,7 +88,8 @@ fn the_number_of_allocations_does_not_grow_with_the_partitions() {
     };
     // Both clusters are too large for repeated searches with other tie-breaks, which would add
     // runs.
-    let (small, large) = (join(512), join(8_192));
+    let small = join(512);
+    let large = join(8_192);
     assert!(
         large.count_total <= 2 * small.count_total,
         "{} allocations for 512 partitions, {} for 8192",

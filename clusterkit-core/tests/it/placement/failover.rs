@@ -32,7 +32,8 @@ proptest! {
         let mut without_primary = 0;
         for p in 0..answer.rows.len() {
             prop_assert_eq!(sorted(&answer.rows, p), sorted(&input.current, p));
-            let (before, after) = (input.current.primary(p), answer.rows.primary(p));
+            let before = input.current.primary(p);
+            let after = answer.rows.primary(p);
             if before.is_some_and(can_be_primary) {
                 prop_assert_eq!(before, after);
             } else if input.current.members(p).any(can_be_primary) {

@@ -19,7 +19,8 @@ fn all_golden_cases() {
     assert!(cases.len() >= 18);
     for case in cases {
         let name = case["name"].as_str().unwrap();
-        let (input, expect) = (from_json(&case["input"]), &case["expect"]);
+        let input = from_json(&case["input"]);
+        let expect = &case["expect"];
         let placement = MinimalMove::new().place(&input).unwrap();
         let verdict = verify(&input, &placement).unwrap_or_else(|error| panic!("{name}: {error}"));
         let number = |key: &str| u32::try_from(expect[key].as_u64().unwrap()).unwrap();
@@ -65,7 +66,8 @@ fn all_golden_cases() {
                     .entry(input.nodes[usize::from(node)].zone.clone())
                     .or_insert(0) += 1;
             }
-            let (least, most) = (numbers(&expect["zone_min"]), numbers(&expect["zone_max"]));
+            let least = numbers(&expect["zone_min"]);
+            let most = numbers(&expect["zone_max"]);
             for (zone, (least, most)) in least.into_iter().zip(most).enumerate() {
                 let count = zones.get(&*zone.to_string()).copied().unwrap_or(0);
                 assert!((least..=most).contains(&count), "{name}: {row:?}");

@@ -118,7 +118,8 @@ fn an_absent_node_gets_no_new_copy_while_others_are_present() {
         let mut kept = 0;
         for p in 0..256 {
             assert_eq!(after.rows.row(p).len(), 3);
-            let (had, has) = (before.rows.contains(p, 2), after.rows.contains(p, 2));
+            let had = before.rows.contains(p, 2);
+            let has = after.rows.contains(p, 2);
             assert!(had || !has, "{}: partition {p}", strategy.name());
             kept += usize::from(has);
         }

@@ -53,7 +53,8 @@ fn walk(input: &PlacementInput, target: &Rows, live: &[bool], steps: &[PlanStep]
         assert!(last <= step.kind, "urgent steps come first");
         last = step.kind;
         let p = step.partition as usize;
-        let (before, wanted) = (start(p), target.members(p).count());
+        let before = start(p);
+        let wanted = target.members(p).count();
         let row = &mut rows[p];
         assert!(
             step.from.is_none_or(|from| row.data.contains(&from)),
@@ -82,10 +83,8 @@ fn walk(input: &PlacementInput, target: &Rows, live: &[bool], steps: &[PlanStep]
                 .any(|&node| input.nodes[usize::from(node)].may_be_primary);
             assert!(row.primary.is_some() || !able, "{step:?}");
         }
-        let (first, end) = (
-            zones(input, &before.members),
-            target.members(p).collect::<Vec<_>>(),
-        );
+        let first = zones(input, &before.members);
+        let end = target.members(p).collect::<Vec<_>>();
         let end = zones(input, &end);
         for (zone, count) in zones(input, &row.members) {
             let most = first.get(&zone).max(end.get(&zone)).copied().unwrap_or(0);
@@ -137,7 +136,12 @@ proptest! {
 
 #[test]
 fn urgency_is_lost_primary_missing_copy_zone_drain_join_balance() {
-    let [a, b, c, d, e, gone] = [0u16, 1, 2, 3, 4, 5];
+    let a = 0u16;
+    let b = 1;
+    let c = 2;
+    let d = 3;
+    let e = 4;
+    let gone = 5;
     let mut input = even_cluster(7, 6, 1);
     input.replication_factor = 2;
     for (node, zone) in [
@@ -161,7 +165,8 @@ fn urgency_is_lost_primary_missing_copy_zone_drain_join_balance() {
         ([a, gone], [a, c], StepKind::Repair),
         ([gone, b], [b, c], StepKind::Promote),
     ];
-    let (mut current, mut target) = (Rows::new(), Rows::new());
+    let mut current = Rows::new();
+    let mut target = Rows::new();
     for (from, to, _) in &moves {
         current.push(from);
         target.push(to);

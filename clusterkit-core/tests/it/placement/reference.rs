@@ -12,7 +12,8 @@ use clusterkit_core::placement::{Availability, NO_NODE, PlacementInput, Rows};
 pub(crate) struct Fraction(pub(crate) i128, pub(crate) i128);
 
 fn fraction(above: i128, below: i128) -> Fraction {
-    let (mut a, mut b) = (above.abs().max(1), below);
+    let mut a = above.abs().max(1);
+    let mut b = below;
     while b != 0 {
         (a, b) = (b, a % b);
     }
@@ -226,7 +227,8 @@ fn reach(
     turns.sort_by(Fraction::order);
     let mut before = turns[0];
     for at in turns {
-        let (low, high) = (held(before), held(at));
+        let low = held(before);
+        let high = held(at);
         if !high.order(&wanted).is_lt() {
             if high == low || high == wanted && at == before {
                 return at;
@@ -273,7 +275,8 @@ impl Flow {
 
     /// Sends as much as possible at the least cost and returns `(amount, cost)`.
     pub(crate) fn run(&mut self, source: usize, sink: usize) -> (i64, i64) {
-        let (mut amount, mut total) = (0, 0);
+        let mut amount = 0;
+        let mut total = 0;
         loop {
             let mut distance = vec![i64::MAX; self.out.len()];
             let mut via = vec![usize::MAX; self.out.len()];
@@ -321,10 +324,14 @@ fn ranged(flow: &mut Flow, from: usize, to: usize, least: i64, most: i64) {
 /// Returns the fewest copies of any placement within the bounds, or `None` if there is no
 /// placement.
 pub(crate) fn fewest_moves(input: &PlacementInput, bounds: &Bounds) -> Option<i64> {
-    let (n, zones) = (input.nodes.len(), bounds.zone_range.len());
+    let n = input.nodes.len();
+    let zones = bounds.zone_range.len();
     let mut flow = Flow::default();
-    let (source, sink, first) = (0, 1, 2 + n);
-    let (mut wanted, mut musts) = (0, 0);
+    let source = 0;
+    let sink = 1;
+    let first = 2 + n;
+    let mut wanted = 0;
+    let mut musts = 0;
     for p in (0..input.partition_count as usize).filter(|&p| !input.is_frozen(p)) {
         let row = first + p * (zones + 1);
         let width = i64::try_from(bounds.width).unwrap();
@@ -332,7 +339,8 @@ pub(crate) fn fewest_moves(input: &PlacementInput, bounds: &Bounds) -> Option<i6
         wanted += width;
         let held = distinct(input, p);
         for (z, &(least, most)) in bounds.zone_range.iter().enumerate() {
-            let (least, most) = (i64::try_from(least).unwrap(), i64::try_from(most).unwrap());
+            let least = i64::try_from(least).unwrap();
+            let most = i64::try_from(most).unwrap();
             ranged(&mut flow, row, row + 1 + z, least, most);
             musts += least;
         }
@@ -399,7 +407,8 @@ pub(crate) fn best_primaries(
         }
     }
     for j in 0..n {
-        let (floor, ceil) = (bounds.primaries_floor[j], bounds.primaries_ceil[j]);
+        let floor = bounds.primaries_floor[j];
+        let ceil = bounds.primaries_ceil[j];
         flow.arc(2 + j, 1, floor, -BEYOND);
         flow.arc(2 + j, 1, ceil - floor, 0);
         flow.arc(2 + j, 1, i64::from(input.partition_count), BEYOND);

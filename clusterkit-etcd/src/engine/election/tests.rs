@@ -42,7 +42,9 @@ fn a_standby_claims_within_half_a_lease_of_a_crash() {
 
 #[test]
 fn a_member_cut_off_from_the_leader_backs_off_until_a_renewal() {
-    let (mut election, mut now, mut pauses) = (election(), at(300), Vec::new());
+    let mut election = election();
+    let mut now = at(300);
+    let mut pauses = Vec::new();
     for _ in 0..7 {
         assert_eq!(election.poll(Incumbent::Other, true, now), SILENT);
         election.suspected(7, now);

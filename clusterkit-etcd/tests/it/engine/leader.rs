@@ -113,7 +113,8 @@ async fn a_stopped_or_removed_leader_is_replaced_without_a_timeout() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_later_process_of_the_leader_takes_over_only_after_the_earlier_one_is_gone() {
     let (server, etcd) = start_etcd();
-    let (early, late) = (Proxy::start(&server).await, Proxy::start(&server).await);
+    let early = Proxy::start(&server).await;
+    let late = Proxy::start(&server).await;
     let original = Process::found(&early.etcd).await;
     let mut setup = original.next();
     setup.context.election_timeout = Duration::from_secs(3);

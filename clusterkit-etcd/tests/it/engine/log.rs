@@ -40,7 +40,8 @@ async fn a_lost_response_or_watch_event_neither_repeats_nor_skips_a_command() {
 async fn a_command_is_not_repeated_after_its_entry_was_trimmed() {
     let (server, etcd) = start_etcd();
     let leader = Process::found(&etcd).await;
-    let (slow, lossy) = (Proxy::start(&server).await, Proxy::start(&server).await);
+    let slow = Proxy::start(&server).await;
+    let lossy = Proxy::start(&server).await;
     let first = Setup::new(2).open(&slow.etcd).await;
     let second = Setup::new(3).open(&lossy.etcd).await;
     leader.fill(&server, 1).await;

@@ -55,7 +55,8 @@ pub(super) struct Setup {
 impl Setup {
     pub(super) fn new(number: u8) -> Self {
         let id = NodeId::new(format!("node-{number}")).unwrap();
-        let (disk, address) = (DiskId::from_bytes([number; 16]), format!("{id}:1"));
+        let disk = DiskId::from_bytes([number; 16]);
+        let address = format!("{id}:1");
         let mut spec = NodeSpec::new(id, disk, &address);
         spec.incarnation.random = number.into();
         let storage = Arc::new(MemoryStorage::new());
@@ -108,7 +109,9 @@ impl Process {
     }
 
     pub(super) async fn join(self) -> Self {
-        let (node, replaces, at) = (self.setup.spec.clone(), None, UnixMillis(0));
+        let node = self.setup.spec.clone();
+        let replaces = None;
+        let at = UnixMillis(0);
         let join = Command::Join { node, replaces, at };
         let node = self.log.propose(join).await.unwrap().node.unwrap();
         let activate = Command::Activate { node, at };
@@ -152,7 +155,8 @@ impl Process {
     }
 
     pub(super) fn id(&self) -> RaftId {
-        let (state, disk) = (self.state(), self.setup.spec.disk);
+        let state = self.state();
+        let disk = self.setup.spec.disk;
         let me = state.nodes().find(|node| node.disk == disk);
         me.unwrap().raft_id
     }

@@ -62,7 +62,8 @@ impl Proxy {
         let address = listener.local_addr().unwrap().to_string();
         let rules = Arc::<Rules>::default();
         rules.port.store(server.port(0), Ordering::Relaxed);
-        let (shared, mut task) = (Arc::clone(&rules), JoinSet::new());
+        let shared = Arc::clone(&rules);
+        let mut task = JoinSet::new();
         task.spawn(async move {
             let mut connections = JoinSet::new();
             while let Ok((client, _)) = listener.accept().await {
@@ -115,8 +116,8 @@ async fn relay(mut client: TcpStream, rules: Arc<Rules>) -> io::Result<()> {
     let mut server = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await?;
     client.set_nodelay(true)?;
     server.set_nodelay(true)?;
-    let ((mut from_client, mut to_client), (mut from_server, mut to_server)) =
-        (client.split(), server.split());
+    let (mut from_client, mut to_client) = client.split();
+    let (mut from_server, mut to_server) = server.split();
     let is_deaf = AtomicBool::new(false);
     // The stream of the last response.
     let responded = watch::Sender::new([0; 4]);

@@ -103,7 +103,8 @@ async fn a_recovery_skips_the_epochs_of_a_later_generation_that_is_lost() {
 
     let survivor = absent.next().open(&etcd).await.belong();
     survivor.log.recover(&[witness.id()]).await.unwrap();
-    let (lost, state) = (witness.state(), survivor.state());
+    let lost = witness.state();
+    let state = survivor.state();
     assert!(state.epoch().0 > lost.epoch().0 + 1_000_000 && state.term() > lost.term() + 1_000);
 }
 

@@ -50,7 +50,8 @@ async fn a_login_that_is_slower_than_every_request_is_awaited() {
     let added = server.add_user("node", "secret", "readwrite", PREFIX);
     added.unwrap();
     server.enable_auth().unwrap();
-    let (of_node, of_client) = (Proxy::start(&server).await, Proxy::start(&server).await);
+    let of_node = Proxy::start(&server).await;
+    let of_client = Proxy::start(&server).await;
     let [node, client] =
         [&of_node, &of_client].map(|proxy| proxy.etcd.clone().user("node", "secret"));
     let source = EtcdSource::new(&client, "test").unwrap();

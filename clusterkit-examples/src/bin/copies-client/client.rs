@@ -132,7 +132,8 @@ async fn put(
     version: &Version<String>,
     pass_on: bool,
 ) -> Result<(), HttpError> {
-    let (partition, epoch) = (target.partition(), target.topology().epoch());
+    let partition = target.partition();
+    let epoch = target.topology().epoch();
     let path = format!("/copies/{partition}?pass_on={pass_on}&key={}", escape(key));
     let request = HttpRequest::post(path)
         .header(headers::EPOCH, epoch.to_string())

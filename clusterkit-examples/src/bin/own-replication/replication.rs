@@ -86,10 +86,12 @@ impl Service {
 
     /// Copies the partition of `change` from its primary. Writes that arrive meanwhile are merged with the pages.
     pub(crate) async fn copy(&self, change: &PartitionChange) -> anyhow::Result<()> {
-        let (node, partition) = (self.node.wait().await, change.partition);
+        let node = self.node.wait().await;
+        let partition = change.partition;
         let topology = node.topology();
         let primary = topology.primary(partition).context("there is no primary")?;
-        let (mut after, mut copied) = (None, 0);
+        let mut after = None;
+        let mut copied = 0;
         loop {
             let request = Request::Page {
                 partition,

@@ -79,7 +79,8 @@ impl Storage {
     ) -> io::Result<Vec<Record>> {
         self.with(id, |partition, _| {
             let start = after.map_or(Bound::Unbounded, Bound::Excluded);
-            let (mut page, mut bytes) = (Vec::new(), 0);
+            let mut page = Vec::new();
+            let mut bytes = 0;
             for (_, record) in partition.records.range((start, Bound::Unbounded)) {
                 bytes += size_of::<Record>() + record.key.len() + record.value.len();
                 page.push(record.clone());

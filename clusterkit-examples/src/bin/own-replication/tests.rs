@@ -67,7 +67,8 @@ impl Writer {
         for number in 1..=cluster.running().count() {
             let Instance(node, service) = cluster.application(number);
             for key in &acknowledged {
-                let (topology, partition) = (node.topology(), node.partition(key.as_bytes()));
+                let topology = node.topology();
+                let partition = node.partition(key.as_bytes());
                 let stored = service.storage.get(partition, key.clone()).await.unwrap();
                 let is_in_sync =
                     (topology.in_sync(partition)).any(|replica| replica.id == *node.node_id());
@@ -175,11 +176,10 @@ async fn no_write_is_acknowledged_below_min_in_sync() {
     let mut cluster = TestCluster::start_application(3, start).await.unwrap();
     settled(&cluster).await;
     let primary = cluster.primary(b"key").await;
-    let (node, service) = (
-        cluster.node(primary).clone(),
-        cluster.application(primary).1.clone(),
-    );
-    let (writer, partition) = (Writer::default(), PartitionId(0));
+    let node = cluster.node(primary).clone();
+    let service = cluster.application(primary).1.clone();
+    let writer = Writer::default();
+    let partition = PartitionId(0);
 
     cluster.kill(primary % 3 + 1).await;
     // This write waits for the dead replica, until that leaves the write set.
@@ -223,7 +223,8 @@ impl Subscriber for Mistaken {
             && change.local
             && change.stage == ChangeStage::Syncing
         {
-            let (storage, partition) = (&self.0.storage, change.partition);
+            let storage = &self.0.storage;
+            let partition = change.partition;
             let copied = storage.page(partition, None).await?;
             while storage.page(partition, None).await?.len() == copied.len() {
                 tokio::task::yield_now().await;
@@ -300,16 +301,15 @@ async fn a_returning_node_deletes_the_replicas_that_were_rebuilt_elsewhere() {
     };
     let mut cluster = TestCluster::start_application(3, start).await.unwrap();
     settled(&cluster).await;
-    let (away, partition) = (cluster.primary(b"key").await, PartitionId(0));
+    let away = cluster.primary(b"key").await;
+    let partition = PartitionId(0);
     let stale = Record {
         key: "stale".into(),
         value: String::new(),
         version: (Epoch(1), Incarnation::first(1), 0),
     };
-    let (id, storage) = (
-        cluster.node(away).node_id().clone(),
-        cluster.application(away).1.storage.clone(),
-    );
+    let id = cluster.node(away).node_id().clone();
+    let storage = cluster.application(away).1.storage.clone();
     cluster.kill(away).await;
     storage.merge(partition, vec![stale]).await.unwrap();
     let mut ticks = tokio::time::interval(Duration::from_millis(10));

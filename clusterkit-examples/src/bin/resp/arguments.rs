@@ -58,7 +58,8 @@ pub(super) fn parse(spec: &Spec, arguments: &[Bytes]) -> Result<Command, Reply> 
 
 fn set(spec: &Spec, key: Bytes, value: &Bytes, options: &[Bytes]) -> Result<Command, Reply> {
     let options = Options::parse(spec, options)?;
-    let (value, if_exists) = (value.clone(), options.if_exists);
+    let value = value.clone();
+    let if_exists = options.if_exists;
     let ttl_ms = match (options.expiry.unwrap_or(Expiry::Never), options.returns_old) {
         (Expiry::Never, false) => None,
         (Expiry::After(ttl_ms), false) => Some(ttl_ms),
@@ -90,8 +91,10 @@ struct Options {
 
 impl Options {
     fn parse(spec: &Spec, words: &[Bytes]) -> Result<Self, Reply> {
-        let (mut options, mut words) = (Self::default(), words.iter());
-        let (mut lifetime, mut time) = (None, None);
+        let mut options = Self::default();
+        let mut words = words.iter();
+        let mut lifetime = None;
+        let mut time = None;
         let is_set = spec.name != "getex";
         while let Some(word) = words.next() {
             let name = word.to_ascii_lowercase();

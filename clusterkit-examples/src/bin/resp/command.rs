@@ -124,7 +124,8 @@ impl Spec {
     /// Returns the reply to `COMMAND`.
     pub(super) fn describe_all() -> Reply {
         let describe = |spec: &Self| {
-            let (name, arity) = (Reply::text(spec.name), Reply::Integer(spec.arity.into()));
+            let name = Reply::text(spec.name);
+            let arity = Reply::Integer(spec.arity.into());
             let first_last_step = match spec.keys {
                 Keys::None => [0, 0, 0],
                 Keys::First => [1, 1, 1],

@@ -44,7 +44,8 @@ pub(super) async fn serve(
 ) -> ! {
     // The node needs files too.
     let limit = CONNECTIONS_MAX.min(network.open_file_limit().unwrap_or(usize::MAX) / 4);
-    let (store, prober) = (Arc::new(Store::new(node)), Arc::new(Prober::new(network)));
+    let store = Arc::new(Store::new(node));
+    let prober = Arc::new(Prober::new(network));
     let mut connections = JoinSet::new();
     loop {
         let accepted = async { listener.accept().await?.handshake.await }.await;
@@ -303,7 +304,8 @@ impl Connection {
     }
 
     async fn send(&mut self, reply: Reply) -> io::Result<()> {
-        let (mut next, mut later) = (Some(reply), Vec::new());
+        let mut next = Some(reply);
+        let mut later = Vec::new();
         while let Some(reply) = next {
             let elements = reply.encode(self.is_resp3, &mut self.output);
             later.extend(elements.into_iter().rev());

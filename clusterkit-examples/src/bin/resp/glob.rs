@@ -30,7 +30,8 @@ fn match_byte(pattern: &[u8], byte: u8) -> Option<&[u8]> {
 
 fn match_class(class: &[u8], byte: u8) -> Option<&[u8]> {
     let is_negated = class.starts_with(b"^");
-    let (mut class, mut is_member) = (&class[usize::from(is_negated)..], false);
+    let mut class = &class[usize::from(is_negated)..];
+    let mut is_member = false;
     loop {
         let (from, to, rest) = match class {
             [b']', rest @ ..] | rest @ [] => return (is_member != is_negated).then_some(rest),

@@ -3,7 +3,8 @@
 use bytes::Bytes;
 
 pub(super) fn split(line: &[u8]) -> Result<Vec<Bytes>, &'static str> {
-    let (mut words, mut rest) = (Vec::new(), line.trim_ascii());
+    let mut words = Vec::new();
+    let mut rest = line.trim_ascii();
     while !rest.is_empty() {
         let (word, after) = first_word(rest).ok_or("unbalanced quotes in request")?;
         // A web page can make a browser post to this port. The lines of the body must not run as commands.
@@ -18,7 +19,8 @@ pub(super) fn split(line: &[u8]) -> Result<Vec<Bytes>, &'static str> {
 
 /// Returns the first word of `input` without its quotes and escapes, and the input after it.
 fn first_word(mut input: &[u8]) -> Option<(Vec<u8>, &[u8])> {
-    let (mut word, mut quote) = (Vec::new(), None);
+    let mut word = Vec::new();
+    let mut quote = None;
     while let Some(&byte) = input.split_off_first() {
         match (quote, byte) {
             (None, b'"' | b'\'') => quote = Some(byte),

@@ -46,7 +46,9 @@ async fn scan(store: &Store, cursor: &[u8], options: &[Bytes]) -> Result<Reply, 
         .ok()
         .and_then(|cursor| cursor.try_into().ok());
     let cursor = cursor.ok_or_else(|| Reply::error("invalid cursor"))?;
-    let (mut pattern, mut count, mut wants_strings) = (&b"*"[..], SCAN_COUNT, true);
+    let mut pattern = &b"*"[..];
+    let mut count = SCAN_COUNT;
+    let mut wants_strings = true;
     for option in options.chunks(2) {
         match option {
             [name, value] if is(name, "match") => pattern = value,
@@ -83,7 +85,8 @@ async fn list(store: &Store, cursor: u32, count: usize, pattern: &[u8]) -> Resul
             pattern.len()
         )));
     }
-    let (mut page, mut examined) = (Page::default(), 0);
+    let mut page = Page::default();
+    let mut examined = 0;
     let mut partitions = slots::served_here(&store.cluster().topology());
     partitions.retain(|partition| partition.0 >= cursor);
     for partition in partitions {

@@ -69,7 +69,8 @@ async fn run_node() -> anyhow::Result<()> {
         "the cluster is secured, but `resp` would serve its data without authentication: set PASSWORD"
     );
 
-    let (host, port) = (variable("BIND", "127.0.0.1")?, variable("PORT", "6379")?);
+    let host = variable("BIND", "127.0.0.1")?;
+    let port = variable("PORT", "6379")?;
     let port = port
         .parse()
         .with_context(|| format!("PORT is {port:?}, must be 0 to 65535"))?;

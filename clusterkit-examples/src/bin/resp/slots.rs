@@ -107,7 +107,8 @@ impl Prober {
 
 async fn probe(topology: &Topology, network: &dyn Network) -> Option<()> {
     for (node, _) in primaries(topology) {
-        let ((host, port), expect) = (address(node)?, Expect::Any);
+        let (host, port) = address(node)?;
+        let expect = Expect::Any;
         let destination = Destination { host, port, expect };
         let connecting = timeout(PROBE_TIMEOUT, network.connect(&destination));
         connecting.await.ok()?.ok()?;
@@ -152,7 +153,8 @@ pub(super) fn describe_slots(topology: &Topology) -> Reply {
 
 /// Returns the reply to `CLUSTER NODES`.
 pub(super) fn describe_nodes(topology: &Topology) -> Reply {
-    let (mut lines, epoch) = (String::new(), topology.epoch());
+    let mut lines = String::new();
+    let epoch = topology.epoch();
     let mut nodes = primaries(topology);
     // Clients look for the line with `myself`, also on a drained node.
     if let Some(myself) = topology.this_node()
@@ -161,7 +163,8 @@ pub(super) fn describe_nodes(topology: &Topology) -> Reply {
         nodes.push((myself, Vec::new()));
     }
     for (node, ranges) in nodes {
-        let (id, (host, port)) = (id(node), address(node).unwrap_or_default());
+        let id = id(node);
+        let (host, port) = address(node).unwrap_or_default();
         let is_myself = topology.node_id() == Some(&node.id);
         let flags = if is_myself { "myself,master" } else { "master" };
         lines += &format!("{id} {host}:{port}@0 {flags} - 0 0 {epoch} connected");

@@ -101,7 +101,8 @@ pub(super) async fn serve(
         is_closing: false,
     };
     let idle_timeout = shared.limits.header_read_timeout;
-    let (mut idle, mut has_heard) = (pin!(sleep(idle_timeout)), false);
+    let mut idle = pin!(sleep(idle_timeout));
+    let mut has_heard = false;
     while !session.is_closing || session.is_busy() {
         let is_busy = session.is_busy();
         tokio::select! {
@@ -163,7 +164,8 @@ impl Session<'_> {
                 self.close();
             }
         }
-        let (mut next, mut must_pong) = (Some(first), false);
+        let mut next = Some(first);
+        let mut must_pong = false;
         while let Some(frame) = next {
             match frame {
                 CallFrame::Message(id, message) => self.take_message(id, &message),
@@ -237,7 +239,8 @@ impl Session<'_> {
         self.arrived.order_by_key(batch_key);
         let mut arrived = self.arrived.drain(..).peekable();
         while let Some(key) = arrived.peek().map(batch_key) {
-            let (mut batch, mut bytes) = (Vec::new(), 0);
+            let mut batch = Vec::new();
+            let mut bytes = 0;
             while let Some(request) = arrived.next_if(|request| {
                 batch_key(request) == key && (bytes == 0 || bytes + cost(request) <= BATCH_BYTES)
             }) {

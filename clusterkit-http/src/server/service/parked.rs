@@ -46,7 +46,8 @@ impl Parked {
             return None;
         }
         let ticket = request.headers().get(link::TICKET)?.to_str().ok()?;
-        let (key, mut responses) = ((ticket.to_owned(), key_of(caller)), self.lock());
+        let key = (ticket.to_owned(), key_of(caller));
+        let mut responses = self.lock();
         let response = responses.get_mut(&key)?;
         if !in_flight.admit(RequestClass::Client) {
             // The handler has run, so a response is worth a reserved slot, unless it may never end.

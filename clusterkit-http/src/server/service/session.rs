@@ -190,7 +190,8 @@ impl Session<'_> {
             true => link::SHARED_RESPONSE_BYTES,
             false => u32::MAX as usize,
         };
-        let (shared, outcomes) = (Arc::clone(self.shared), self.outcomes.clone());
+        let shared = Arc::clone(self.shared);
+        let outcomes = self.outcomes.clone();
         let task = Task::spawn(async move {
             let handling = AssertUnwindSafe(shared.handle_framed(head, body, is_admitted, limit));
             let outcome = handling.catch_unwind().await.unwrap_or(Outcome::Failed);
@@ -248,7 +249,8 @@ impl Shared {
         is_admitted: bool,
         response_limit: usize,
     ) -> Outcome {
-        let (address, method) = (request.caller.address, request.method);
+        let address = request.caller.address;
+        let method = request.method;
         let response = match self.handler.accept(&request) {
             Ok(_) if !is_admitted => *overloaded(),
             Ok(limit) if body.len() > limit => self.too_large(&request, limit),

@@ -10,7 +10,8 @@ fn a_state_with_a_presumed_loss_is_read() {
             .apply(LogIndex(state.applied().0 + 1), &command)
             .unwrap();
     };
-    let (cluster, at) = (ClusterId::from_bytes([5; 16]), AT);
+    let cluster = ClusterId::from_bytes([5; 16]);
+    let at = AT;
     let config = ClusterConfig {
         partition_count: 1,
         replication_factor: 2,

@@ -100,7 +100,8 @@ impl World {
     }
 
     pub(super) fn take_report(&mut self, report: &Report) {
-        let (stage, mut record) = (self.stage(), self.record());
+        let stage = self.stage();
+        let mut record = self.record();
         match *report {
             Report::Unreached(by, epoch, node) => {
                 if record.primary != Some(id(by)) || record.epoch != epoch || node == id(by) {
@@ -149,7 +150,8 @@ impl World {
 
     /// Begins, ends or cancels a move, or hands the partition over.
     pub(super) fn place(&mut self) {
-        let (stage, choice) = (self.stage(), self.rng.u32(0..4));
+        let stage = self.stage();
+        let choice = self.rng.u32(0..4);
         let record = self.record();
         let joining = match &record.stage {
             Stage::Syncing(migration) => migration.joining.clone(),

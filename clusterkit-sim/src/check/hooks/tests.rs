@@ -188,7 +188,8 @@ fn only_requests_to_this_node_are_repeated() {
 fn a_rejoin_hook_ends_before_the_changes_it_causes() {
     let check = |log: [Event; 2], is_bound: bool| {
         let rejoin = call(&log[0], 0, 50, DONE);
-        let (during, later) = (call(&log[1], 20, 30, DONE), call(&log[1], 50, 60, DONE));
+        let during = call(&log[1], 20, 30, DONE);
+        let later = call(&log[1], 50, 60, DONE);
         assert_eq!(
             run_checker(&log, &[process(0, true, vec![rejoin, later])]),
             Ok(())
@@ -263,7 +264,9 @@ fn run(rng: &mut Rng) -> (Vec<Event>, Vec<HookedProcess>) {
         })
         .collect();
     let index = Log::new(&log);
-    let (mut processes, mut cursor, mut begin) = (Vec::new(), 0, 0);
+    let mut processes = Vec::new();
+    let mut cursor = 0;
+    let mut begin = 0;
     loop {
         let crash = rng.chance(600).then(|| begin + rng.within(10..=200));
         let mut free: BTreeMap<Option<PartitionId>, u64> = BTreeMap::new();

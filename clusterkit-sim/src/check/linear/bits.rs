@@ -34,7 +34,8 @@ mod tests {
 
     #[test]
     fn numbers_past_one_word_are_kept_apart() {
-        let (mut few, mut many) = (Bits::new(130), Bits::new(130));
+        let mut few = Bits::new(130);
+        let mut many = Bits::new(130);
         few.set(129);
         many.set(129);
         many.set(1);

@@ -76,7 +76,8 @@ struct Impossible<'a> {
 
 impl Impossible<'_> {
     fn into_violation(self, key: &str) -> Violation {
-        let (last, ended) = (self.last, self.ended);
+        let last = self.last;
+        let ended = self.ended;
         let mut text = format!(
             "key `{key}`: no order explains the first {ended} answers, the last of them {last}; \
              possible states before it:"
@@ -196,7 +197,8 @@ impl Situations {
     fn add(&mut self, situation: &Situation) -> bool {
         let key = (situation.register, situation.did.clone());
         let others = self.0.entry(key).or_default();
-        let (may, told) = (&situation.may, &situation.told);
+        let may = &situation.may;
+        let told = &situation.told;
         if others
             .iter()
             .any(|(m, t)| m.is_within(may) && told.is_within(t))
@@ -317,11 +319,9 @@ impl<'a> Search<'a> {
         open: &[usize],
         left: &mut u64,
     ) -> Result<Vec<Situation>, Stopped<'a>> {
-        let (part, mut seen, mut done) = (
-            &self.parts[number],
-            Situations::default(),
-            Situations::default(),
-        );
+        let part = &self.parts[number];
+        let mut seen = Situations::default();
+        let mut done = Situations::default();
         let mut queue = VecDeque::new();
         for situation in situations {
             if seen.add(situation) {
@@ -374,7 +374,8 @@ impl<'a> Search<'a> {
 /// Gives each operation in `steps` a slot that no other running operation has. Returns the number
 /// of slots.
 fn seat(parts: &mut [Part<'_>], steps: &[(Step, usize)]) -> usize {
-    let (mut free, mut slots) = (BTreeSet::new(), 0);
+    let mut free = BTreeSet::new();
+    let mut slots = 0;
     for &(step, number) in steps {
         match step {
             Step::Call => {

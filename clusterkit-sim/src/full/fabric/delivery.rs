@@ -168,7 +168,9 @@ impl State {
         let [here, _] = found.pair(side);
         let number = here.sent;
         here.sent += 1;
-        let (from, boot, to) = (here.address.ip(), here.boot, found.ends[1 - side].address);
+        let from = here.address.ip();
+        let boot = here.boot;
+        let to = found.ends[1 - side].address;
         let copied = match &segment {
             Segment::Data(bytes) => {
                 self.figures.bytes += bytes.len() as u64;
@@ -193,10 +195,8 @@ impl State {
         let Some(found) = self.connections.get(&connection) else {
             return;
         };
-        let (to, from) = (
-            found.ends[side].address.ip(),
-            found.ends[1 - side].address.ip(),
-        );
+        let to = found.ends[side].address.ip();
+        let from = found.ends[1 - side].address.ip();
         let weather = &self.weather;
         let mut takes = weather.distance + self.rng.duration(weather.latency.0..=weather.latency.1);
         if !weather.extra.is_zero() {

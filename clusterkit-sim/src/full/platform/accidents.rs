@@ -25,7 +25,8 @@ impl World {
 
     pub(super) fn play_accident(&mut self, platform: Platform) -> Result<(), Violation> {
         let mut rng = self.rng.split("platform accident");
-        let (accident, delay) = (rng.below(4), rng.duration(Duration::ZERO..=START_MAX));
+        let accident = rng.below(4);
+        let delay = rng.duration(Duration::ZERO..=START_MAX);
         self.note(format_args!("platform: accident {accident}"));
         match (accident, platform) {
             (0, _) => self.crash_late(platform, delay)?,
@@ -67,7 +68,8 @@ impl World {
     /// Scales a StatefulSet to any smaller size while it restarts a pod that stays, and then back. One pod is interrupted at
     /// the end of its leave, if that costs no quorum.
     fn apply_smaller(&mut self, rng: &mut Rng) -> Result<(), Violation> {
-        let (platform, pods) = (Platform::StatefulSet, self.pods());
+        let platform = Platform::StatefulSet;
+        let pods = self.pods();
         let (staying, surplus) = pods.split_at(rng.index(pods.len()));
         let ids = surplus
             .iter()

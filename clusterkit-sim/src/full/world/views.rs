@@ -110,7 +110,8 @@ impl World {
             return Err(Violation::new("applied-backwards", detail, self.now));
         }
         node.applied = applied;
-        let (number, leadership) = (u64::from(node.number), view.leadership);
+        let number = u64::from(node.number);
+        let leadership = view.leadership;
         let epoch = view.topology.epoch().0;
         let leader = leadership.leader.unwrap_or(RaftId(0)).0;
         let numbers = [number, applied, epoch, leadership.term, leader];
@@ -165,7 +166,8 @@ impl World {
         let Some((_, other)) = others.find(|(at, node)| *at != index && runs_too(node)) else {
             return Ok(());
         };
-        let (here, there) = (self.nodes[index].host, other.host);
+        let here = self.nodes[index].host;
+        let there = other.host;
         let detail = format!("two processes run as member {me}, at {here} and at {there}");
         Err(Violation::new("copies-are-refused", detail, self.now))
     }
@@ -213,7 +215,8 @@ impl World {
                 self.check_return(event, leader, removed)?;
                 continue;
             }
-            let (from, to) = (leader.place(), removed.place());
+            let from = leader.place();
+            let to = removed.place();
             if [from.0, to.0]
                 .iter()
                 .any(|node| self.lasting.prolonged.contains(node))
@@ -255,7 +258,8 @@ impl World {
             return Ok(());
         };
         // The events appear about when they were decided, unless a fault delays the log.
-        let (faults, since) = (&self.faults, self.now.saturating_sub(lease));
+        let faults = &self.faults;
+        let since = self.now.saturating_sub(lease);
         let is_undisturbed = |node: &Node| {
             let runs_since = if node.number == removed.number {
                 self.now.saturating_sub(after)
@@ -267,7 +271,8 @@ impl World {
                 && faults.reaches(leader.place(), node.place(), since, self.now)
         };
         if self.clocks_agree() && self.nodes.iter().all(is_undisturbed) {
-            let (from, to) = (leader.number, removed.number);
+            let from = leader.number;
+            let to = removed.number;
             let detail = format!("node-{from} marks node-{to} down {after:?} after its return");
             return Err(Violation::new(
                 "reached-is-not-marked-down",

@@ -128,7 +128,8 @@ impl Options {
             let limit = format_args!("1 to {NODES_MAX} nodes");
             return Err(ConfigError::new("expect", expect, limit));
         }
-        let (voters, limit) = (self.max_voters, "1, 3, 5 or 7");
+        let voters = self.max_voters;
+        let limit = "1, 3, 5 or 7";
         if !matches!(voters, 1 | 3 | 5 | 7) {
             return Err(ConfigError::new("max_voters", voters, limit));
         }

@@ -46,7 +46,8 @@ async fn only_the_answer_of_the_target_counts() {
 
 #[tokio::test(start_paused = true)]
 async fn a_hook_that_panics_or_fails_is_called_again_after_a_pause() {
-    let (calls, turn) = (Calls::default(), AtomicU32::new(0));
+    let calls = Calls::default();
+    let turn = AtomicU32::new(0);
     let seen = calls.clone();
     let hooks = Hooks::new().on_partition_change(move |change: PartitionChange| {
         let calls = seen.clone();
@@ -79,7 +80,8 @@ async fn a_hook_that_panics_or_fails_is_called_again_after_a_pause() {
     assert_eq!(node.answers().await.synced, stages);
     let took = began.elapsed();
     // 100, 200, 400 and 800 ms, each with at most as much on top.
-    let (least, most) = (Duration::from_millis(1_500), Duration::from_millis(3_100));
+    let least = Duration::from_millis(1_500);
+    let most = Duration::from_millis(3_100);
     assert!(took >= least && took <= most, "{took:?}");
     assert_eq!(calls.count(), 5);
     let figures = node.counters.figures();
@@ -209,10 +211,13 @@ async fn an_answer_is_repeated_until_the_cluster_has_applied_it() {
 
 #[tokio::test(start_paused = true)]
 async fn a_stale_replica_is_deleted_once_before_its_partition_returns_to_the_node() {
-    let (calls, gate) = (Calls::default(), Gate::closed());
-    let (seen, slow) = (calls.clone(), gate.clone());
+    let calls = Calls::default();
+    let gate = Gate::closed();
+    let seen = calls.clone();
+    let slow = gate.clone();
     let hooks = Hooks::new().on_partition_change(move |change: PartitionChange| {
-        let (calls, slow) = (seen.clone(), slow.clone());
+        let calls = seen.clone();
+        let slow = slow.clone();
         async move {
             slow.pass().await;
             calls.add(describe(&change));

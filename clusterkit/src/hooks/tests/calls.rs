@@ -73,14 +73,13 @@ async fn every_hook_fires_with_its_payload() {
 
 #[tokio::test(start_paused = true)]
 async fn calls_about_one_partition_run_in_order_and_never_overlap() {
-    let (calls, busy, turn) = (
-        Calls::default(),
-        Arc::new(AtomicU32::new(0)),
-        AtomicU32::new(0),
-    );
+    let calls = Calls::default();
+    let busy = Arc::new(AtomicU32::new(0));
+    let turn = AtomicU32::new(0);
     let seen = calls.clone();
     let hooks = Hooks::new().on_partition_change(move |change: PartitionChange| {
-        let (calls, busy) = (seen.clone(), Arc::clone(&busy));
+        let calls = seen.clone();
+        let busy = Arc::clone(&busy);
         // Earlier calls take longer than later ones.
         let turn = turn.fetch_add(1, Ordering::Relaxed);
         let time = Duration::from_millis(u64::from(200 - 7 * turn));
@@ -128,12 +127,15 @@ async fn let_pass_inside(time: Duration) {
 
 #[tokio::test(start_paused = true)]
 async fn a_slow_hook_delays_only_its_own_partition() {
-    let (calls, gate) = (Calls::default(), Gate::closed());
-    let (seen, slow) = (calls.clone(), gate.clone());
+    let calls = Calls::default();
+    let gate = Gate::closed();
+    let seen = calls.clone();
+    let slow = gate.clone();
     let hooks = calls
         .hooks()
         .on_partition_change(move |change: PartitionChange| {
-            let (calls, slow) = (seen.clone(), slow.clone());
+            let calls = seen.clone();
+            let slow = slow.clone();
             async move {
                 if change.partition == PartitionId(0) {
                     slow.pass().await;
@@ -159,10 +161,13 @@ async fn a_slow_hook_delays_only_its_own_partition() {
 
 #[tokio::test(start_paused = true)]
 async fn the_rejoin_hook_ends_before_later_hooks_about_partitions_of_the_node() {
-    let (calls, gate) = (Calls::default(), Gate::closed());
-    let (seen, slow) = (calls.clone(), gate.clone());
+    let calls = Calls::default();
+    let gate = Gate::closed();
+    let seen = calls.clone();
+    let slow = gate.clone();
     let hooks = calls.hooks().on_node_rejoin(move |back| {
-        let (calls, slow) = (seen.clone(), slow.clone());
+        let calls = seen.clone();
+        let slow = slow.clone();
         async move {
             slow.pass().await;
             calls.add(format!("rejoin {}", back.node.id));
@@ -200,7 +205,8 @@ async fn the_rejoin_hook_ends_before_later_hooks_about_partitions_of_the_node() 
 
 #[tokio::test(start_paused = true)]
 async fn on_the_returning_node_the_rejoin_hook_ends_before_all_partition_hooks() {
-    let (calls, gate) = (Calls::default(), Gate::closed());
+    let calls = Calls::default();
+    let gate = Gate::closed();
     let slow = gate.clone();
     let hooks = calls.hooks().on_node_rejoin(move |_| {
         let slow = slow.clone();

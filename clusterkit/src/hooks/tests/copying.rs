@@ -79,7 +79,8 @@ async fn a_late_answer_is_refused_and_names_both_stages() {
     node.feed();
     let copying = copies.recv().await.unwrap();
     let refused = late.synced().await.unwrap_err();
-    let (stage, now) = (stages[0].1, copying.stage());
+    let stage = stages[0].1;
+    let now = copying.stage();
     assert_ne!(stage, now);
     let expected = CopyError::Ended {
         partition: P,
@@ -180,7 +181,8 @@ async fn only_a_copy_of_this_node_can_be_answered_for() {
     node.feed();
     let mut others = 0;
     while let Ok(change) = changes.try_recv() {
-        let (partition, stage) = (change.partition, change.stage_id);
+        let partition = change.partition;
+        let stage = change.stage_id;
         let refused = change.later().unwrap_err();
         assert_eq!(refused, CopyError::NotAsked { partition, stage });
         assert!(change.progress(1, None, "").is_err());
@@ -250,7 +252,8 @@ async fn a_node_that_stops_does_not_wait_for_copies_and_returns_an_unknown_outco
     let (hooks, mut copies) = handing_out();
     let (cluster, _) = moving(2);
     let node = Node1::start(cluster, 2, EventSeq(0), hooks);
-    let (first, second) = (copies.recv().await.unwrap(), copies.recv().await.unwrap());
+    let first = copies.recv().await.unwrap();
+    let second = copies.recv().await.unwrap();
     let Node1 {
         runner, mut acks, ..
     } = node;

@@ -30,9 +30,13 @@ impl Inside {
 }
 
 pub(super) fn gated(calls: &Calls, gate: &Gate, inside: &Inside) -> Hooks {
-    let (calls, gate, inside) = (calls.clone(), gate.clone(), inside.clone());
+    let calls = calls.clone();
+    let gate = gate.clone();
+    let inside = inside.clone();
     Hooks::new().on_partition_change(move |change: PartitionChange| {
-        let (calls, gate, inside) = (calls.clone(), gate.clone(), inside.clone());
+        let calls = calls.clone();
+        let gate = gate.clone();
+        let inside = inside.clone();
         async move {
             inside.enter();
             gate.pass().await;
@@ -46,7 +50,9 @@ pub(super) fn gated(calls: &Calls, gate: &Gate, inside: &Inside) -> Hooks {
 /// The Go library stops applying the Raft log while 50 hooks are running.
 #[tokio::test(start_paused = true)]
 async fn hooks_do_not_deadlock_the_apply_path_beyond_50_events() {
-    let (calls, gate, inside) = (Calls::default(), Gate::closed(), Inside::default());
+    let calls = Calls::default();
+    let gate = Gate::closed();
+    let inside = Inside::default();
     let hooks = gated(&calls, &gate, &inside);
     let mut node = Node1::start(Cluster::of(2, 2_000), 1, EventSeq(0), hooks);
     node.cluster.place(&[1, 2]);
@@ -75,7 +81,9 @@ async fn hooks_do_not_deadlock_the_apply_path_beyond_50_events() {
 #[tokio::test(start_paused = true)]
 async fn events_stay_in_the_state_while_the_queue_is_full() {
     for (at_once, queue) in [(1, 1), (2, 4), (50, 3)] {
-        let (calls, gate, inside) = (Calls::default(), Gate::closed(), Inside::default());
+        let calls = Calls::default();
+        let gate = Gate::closed();
+        let inside = Inside::default();
         let settings = HookSettings {
             at_once,
             queue,
@@ -116,7 +124,9 @@ async fn a_hook_about_nodes_that_hangs_is_dropped_after_its_limit() {
 
 #[tokio::test(start_paused = true)]
 async fn shutdown_lets_running_hooks_end_and_starts_no_new_ones() {
-    let (calls, gate, inside) = (Calls::default(), Gate::closed(), Inside::default());
+    let calls = Calls::default();
+    let gate = Gate::closed();
+    let inside = Inside::default();
     let settings = HookSettings {
         at_once: 2,
         ..HookSettings::default()

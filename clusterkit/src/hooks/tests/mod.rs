@@ -83,7 +83,8 @@ impl Cluster {
 
     fn join(&mut self) {
         let number = u8::try_from(self.nodes.len() + 1).unwrap();
-        let (node, at) = (spec(number), self.at());
+        let node = spec(number);
+        let at = self.at();
         self.nodes.push(node.clone());
         let replaces = None;
         let joined = self.apply(&Command::Join { node, replaces, at });
@@ -143,7 +144,8 @@ impl Cluster {
     }
 
     fn synced(&mut self, number: usize, stages: Vec<(PartitionId, StageId)>) {
-        let (node, at) = (self.id(number), self.at());
+        let node = self.id(number);
+        let at = self.at();
         self.apply(&Command::Synced { node, stages, at });
     }
 
@@ -171,7 +173,8 @@ impl Cluster {
     }
 
     fn up(&mut self, number: usize) {
-        let (nodes, at) = (vec![self.id(number)], self.at());
+        let nodes = vec![self.id(number)];
+        let at = self.at();
         self.apply(&Command::MarkUp { nodes, at });
     }
 
@@ -180,7 +183,8 @@ impl Cluster {
         let mut spec = self.nodes[number - 1].clone();
         spec.incarnation = spec.incarnation.next(0);
         self.nodes[number - 1] = spec.clone();
-        let (node, at) = (self.id(number), self.at());
+        let node = self.id(number);
+        let at = self.at();
         self.apply(&Command::Announce { node, spec, at });
     }
 
@@ -255,7 +259,8 @@ impl Node1 {
         settings: HookSettings,
     ) -> Self {
         let me = cluster.id(number);
-        let (hooks, counters) = (Arc::new(hooks), Arc::<HookCounters>::default());
+        let hooks = Arc::new(hooks);
+        let counters = Arc::<HookCounters>::default();
         let copies = Arc::<Copies>::default();
         let host = Host {
             program: Handle::current(),
@@ -294,7 +299,8 @@ impl Node1 {
     /// Proposes the next batch of answers, as `driver/hooks.rs` does, and feeds the new view.
     async fn propose(&mut self) -> HookAcks {
         let acks = self.answers().await;
-        let (node, at) = (self.me, self.cluster.at());
+        let node = self.me;
+        let at = self.cluster.at();
         let stages = acks.synced.clone();
         self.cluster.apply(&Command::Synced { node, stages, at });
         let stages = acks.released.clone();

@@ -57,7 +57,8 @@ async fn a_first_placement_with_more_events_than_are_kept_reaches_the_hook_of_ev
 /// partition, in order.
 #[tokio::test(start_paused = true)]
 async fn a_slow_program_that_misses_events_receives_the_last_state_of_every_partition() {
-    let (calls, gate) = (Calls::default(), Gate::closed());
+    let calls = Calls::default();
+    let gate = Gate::closed();
     let hooks = gated(&calls, &gate, &Inside::default());
     let settings = HookSettings {
         queue: 8,
@@ -156,7 +157,8 @@ async fn dropped_events_are_recalled_for_open_stages_and_reported_as_missed_for_
 
 #[tokio::test(start_paused = true)]
 async fn a_crash_while_partitions_are_recalled_loses_no_call() {
-    let (calls, gate) = (Calls::default(), Gate::closed());
+    let calls = Calls::default();
+    let gate = Gate::closed();
     let hooks = gated(&calls, &gate, &Inside::default());
     gate.0.add_permits(50);
     let mut cluster = Cluster::keeping(KEPT, 1, 100);
@@ -180,7 +182,8 @@ async fn a_crash_while_partitions_are_recalled_loses_no_call() {
 #[tokio::test(start_paused = true)]
 async fn changes_that_are_dropped_while_older_events_wait_for_room_are_recalled_too() {
     for queue in 4..9 {
-        let (calls, gate) = (Calls::default(), Gate::closed());
+        let calls = Calls::default();
+        let gate = Gate::closed();
         let slow = gate.clone();
         let hooks = calls.hooks().on_node_leave(move |_| {
             let slow = slow.clone();

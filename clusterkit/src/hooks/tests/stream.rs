@@ -102,7 +102,8 @@ async fn every_reader_receives_every_event_in_order_from_its_start() {
     let control = Arc::clone(&local) as Arc<dyn ControlPlane>;
     let stop = CancellationToken::new();
     let from = |after| EventStream::new(control.clone(), RaftId(1), EventSeq(after), stop.clone());
-    let (mut early, mut late) = (from(0), from(1));
+    let mut early = from(0);
+    let mut late = from(1);
     assert_eq!(read(&mut early).await, ["join n1"]);
     assert_eq!(read(&mut late).await, [""; 0]);
 

@@ -136,7 +136,8 @@ impl<'a> Entering<'a> {
 
     /// Ends the start of the former member `me`. It joins again only if that discards no data which the cluster lacks.
     fn dismissed(&self, state: &ClusterState, me: RaftId) -> Aborted {
-        let (settings, spec) = (&self.inner.settings, &self.inner.local.spec);
+        let settings = &self.inner.settings;
+        let spec = &self.inner.local.spec;
         let moves_data = settings.hooks.handles(HookKind::PartitionChange);
         let mut reason = format!("{} is no longer a member", spec.id);
         if let Some(obstacle) = takeover::forbids_return(state, me, moves_data) {
@@ -185,7 +186,8 @@ impl<'a> Entering<'a> {
     }
 
     async fn bootstrap(&self) -> Result<Task<()>, Aborted> {
-        let (inner, me) = (self.inner, RaftId::BOOTSTRAP);
+        let inner = self.inner;
+        let me = RaftId::BOOTSTRAP;
         let cluster = ClusterId::from_bytes(inner.settings.environment.entropy.id());
         create_ca(inner, cluster)?;
         // Recorded first: after a crash, the next process finds out from the log whether this one was first.
@@ -207,7 +209,8 @@ impl<'a> Entering<'a> {
 
     /// Requests admission from the members. If none responds and none has data, tries to take the cluster over.
     async fn join(&self, cluster: ClusterId) -> Result<RaftId, JoinError> {
-        let (inner, view) = (self.inner, self.state.view());
+        let inner = self.inner;
+        let view = self.state.view();
         if let Some(mismatch) = wanted(inner).mismatch(cluster, view.state.config()) {
             let reason = mismatch.to_string();
             return Err(JoinError::Mismatch { reason });
@@ -246,7 +249,8 @@ impl<'a> Entering<'a> {
 
     /// Returns whose data keeps this node from taking the cluster over, or from joining it.
     fn obstacle(&self) -> Option<String> {
-        let (state, spec) = (&self.state.view().state, &self.inner.local.spec);
+        let state = &self.state.view().state;
+        let spec = &self.inner.local.spec;
         let adoption = takeover::forbids_adoption(state)?;
         let predecessor = state
             .node_by_id(spec.id.as_str())
@@ -271,7 +275,8 @@ impl<'a> Entering<'a> {
         self.inner.transport.identify(cluster, me);
         self.state.set_member(me);
         self.log.belongs(me);
-        let (log, state) = (Arc::clone(&self.log), Arc::clone(&self.state));
+        let log = Arc::clone(&self.log);
+        let state = Arc::clone(&self.state);
         attach_control(self.inner, cluster, Control::External { log, state, me });
         Ok(())
     }
@@ -287,7 +292,8 @@ fn context(inner: &Inner) -> EngineContext {
     let Inner {
         settings, local, ..
     } = inner;
-    let (name, storage) = (&settings.config.name, Arc::clone(&local.storage));
+    let name = &settings.config.name;
+    let storage = Arc::clone(&local.storage);
     let mut context = EngineContext::new(name, local.spec.disk, local.spec.incarnation, storage);
     context.cluster = local.cluster().filter(|_| !is_unformed(inner));
     context.leases = settings.timing.leases;

@@ -106,7 +106,8 @@ pub(super) async fn resume(
 /// Fails if `state` already shows that the cluster uses features that this node does not announce.
 pub(super) fn check_feature_level(inner: &Inner, state: &ClusterState) -> Result<(), StartError> {
     check_versions(inner, state)?;
-    let (given, current) = (inner.local.spec.feature_level, state.feature_level());
+    let given = inner.local.spec.feature_level;
+    let current = state.feature_level();
     if given >= current {
         return Ok(());
     }
@@ -162,7 +163,8 @@ pub(super) async fn bootstrap_or_join(
         }));
     }
     let mut retries = Retries::new(&inner.settings, &inner.local);
-    let (mut admission, mut unverified) = (None, None::<String>);
+    let mut admission = None;
+    let mut unverified = None::<String>;
     loop {
         // The last round, too, should yield the reason for the failure, and not just a timeout.
         let round = retries.left().max(ROUND_TIMEOUT_MIN);

@@ -43,7 +43,8 @@ impl<'a> Retries<'a> {
     /// Reports `why` the node waits, and pauses. Returns false if the join timeout has expired by then.
     pub(super) async fn pause(&mut self, why: &str) -> bool {
         self.report(why);
-        let (backoff, left) = (self.backoff, self.left());
+        let backoff = self.backoff;
+        let left = self.left();
         tokio::time::sleep(backoff.min(left)).await;
         self.backoff = (backoff * 2).min(ROUND_PAUSE.1);
         left > backoff

@@ -154,7 +154,8 @@ async fn catch_up(inner: &Inner) -> Result<(), StartError> {
 /// Returns the refusal for a directory whose membership has ended. The log decides whether it may join again: the last
 /// process may have been killed before it could record that it had left.
 fn no_member(inner: &Inner, what: &str) -> JoinError {
-    let (view, me) = (inner.view(), inner.raft.control().raft_id());
+    let view = inner.view();
+    let me = inner.raft.control().raft_id();
     let reason = format!("{} {what}", inner.local.spec.id);
     // The leader sends no further entries to a former member, so its log may end before its removal.
     let was_leaving = view

@@ -69,7 +69,8 @@ impl LoadBalancer {
         request: LoadRequest,
         limit: Duration,
     ) -> Result<T, String> {
-        let (view, me) = (self.raft.view(), self.raft.control().raft_id());
+        let view = self.raft.view();
+        let me = self.raft.control().raft_id();
         let response = match view.state.node(to) {
             _ if to == me => self.handle_request(request).await,
             None => return Err(String::from("it is no member")),
@@ -107,7 +108,8 @@ impl LoadBalancer {
     }
 
     fn load_report(&self) -> LoadReport {
-        let (view, me) = (self.raft.view(), self.raft.control().raft_id());
+        let view = self.raft.view();
+        let me = self.raft.control().raft_id();
         let holds = |id| {
             view.state
                 .partition(id)
@@ -122,7 +124,8 @@ impl LoadBalancer {
         steps: Option<Vec<LoadStep>>,
         read: impl FnOnce(&ClusterState, &LoadBook, &Round, UnixMillis) -> T + Send + 'static,
     ) -> Result<T, Problem> {
-        let (view, now) = (self.raft.view(), self.clock.wall());
+        let view = self.raft.view();
+        let now = self.clock.wall();
         if !view.leadership.is_leader {
             return Err(Problem::new(
                 ProblemCode::NoLeader,
@@ -131,7 +134,8 @@ impl LoadBalancer {
         }
         let empty = || Arc::new(LoadBook::new(self.settings.load.interval));
         let book = self.book.load_full().unwrap_or_else(empty);
-        let (state, strategy) = (Arc::clone(&view.state), Arc::clone(&self.settings.strategy));
+        let state = Arc::clone(&view.state);
+        let strategy = Arc::clone(&self.settings.strategy);
         let computed = self.settings.environment.execution.run(move || {
             let round = match steps {
                 Some(steps) => Round::of_steps(&state, &book, &steps, now),
@@ -160,7 +164,8 @@ impl LoadBalancer {
 
     /// Asks the nodes for the names of the keys in `document`. Those of a node that does not respond stay unknown.
     async fn add_key_names(&self, document: &mut LoadDocument) {
-        let (view, keys) = (self.raft.view(), document.keys.clone());
+        let view = self.raft.view();
+        let keys = document.keys.clone();
         let nodes: BTreeSet<&str> = keys.iter().map(|key| &*key.node).collect_tree();
         let ask = async |node: &str| {
             let places: Vec<usize> = (0..keys.len())

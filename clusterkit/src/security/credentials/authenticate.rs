@@ -21,7 +21,8 @@ impl Credentials {
     }
 
     fn with_trust<T>(&self, check: impl FnOnce(&Trust<'_>, UnixMillis) -> T) -> T {
-        let (state, known) = (self.state(), self.known.load());
+        let state = self.state();
+        let known = self.known.load();
         let trust = Trust {
             state: &state,
             token: known.token.as_ref().map(|(_, id)| *id),
@@ -93,7 +94,8 @@ impl Credentials {
 
 impl Authenticator for Credentials {
     fn anchors(&self) -> TrustAnchors {
-        let (state, known) = (self.state(), self.known.load());
+        let state = self.state();
+        let known = self.known.load();
         let mut authorities = state.security().authorities.clone();
         let is_new = |authority: &&Authority| {
             !authorities.contains(authority) && !state.security().is_former(&authority.key)

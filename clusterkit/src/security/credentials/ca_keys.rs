@@ -47,7 +47,8 @@ impl Credentials {
 
     /// Returns the newest CA, if this node holds its key.
     pub(crate) fn authority(&self) -> Option<(Authority, CaKey)> {
-        let (known, state) = (self.known.load(), self.state());
+        let known = self.known.load();
+        let state = self.state();
         let newest = authorities(&known, &state).last()?;
         let secrets = self.ca_secrets.load();
         let mut keys = secrets
@@ -59,7 +60,8 @@ impl Credentials {
 
     /// Stores the key of the newest CA, which another node has sent.
     pub(crate) fn store_ca_key(&self, secret: &[u8]) -> Result<(), CredentialsError> {
-        let (known, state) = (self.known.load(), self.state());
+        let known = self.known.load();
+        let state = self.state();
         let key = NodeKey::read(secret)?.id();
         let newest = authorities(&known, &state).last();
         if newest.is_none_or(|authority| authority.key != key) {

@@ -21,10 +21,8 @@ fn check<T: Serialize + DeserializeOwned + Debug>(name: &str, record: T) {
 
 #[test]
 fn records_of_every_feature_level_can_be_read() {
-    let (at, cluster) = (
-        UnixMillis(1_767_607_200_000),
-        ClusterId::from_bytes([5; 16]),
-    );
+    let at = UnixMillis(1_767_607_200_000);
+    let cluster = ClusterId::from_bytes([5; 16]);
     let authorities = vec![Authority {
         key: KeyId::from_bytes([4; 32]),
         certificate: Arc::from([1, 2, 3]),

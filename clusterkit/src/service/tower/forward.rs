@@ -98,7 +98,8 @@ impl OwnerLayer {
     /// cannot know.
     async fn rerouted(&self, partition: PartitionId, process: Option<(RaftId, Incarnation)>) {
         let inner = &self.node.inner;
-        let (begun, wait) = (self.node.now(), inner.settings.timing.leases.wait());
+        let begun = self.node.now();
+        let wait = inner.settings.timing.leases.wait();
         loop {
             let view = inner.view();
             let since_contact = self
@@ -167,7 +168,8 @@ impl OwnerLayer {
         {
             return redirect.map(Either::Right);
         }
-        let (client, me) = (client_address(&head), self.node.node_id().as_str());
+        let client = client_address(&head);
+        let me = self.node.node_id().as_str();
         let mut request = match self.proxy.prepare(head, body, client, me).await {
             Ok(request) => request,
             Err(problem) => return refuse(problem.code, &problem.message),
@@ -245,7 +247,8 @@ impl OwnerLayer {
         request: &mut Outgoing,
         is_relay: bool,
     ) -> Option<Result<Response<Reply>, HttpError>> {
-        let (inner, to) = (&self.node.inner, owner.raft_id);
+        let inner = &self.node.inner;
+        let to = owner.raft_id;
         let route = inner.relays.get(to);
         let relay = route.and_then(|relay| inner.view().state.node(relay).cloned());
         let relay = relay.filter(|_| !is_relay);

@@ -194,7 +194,8 @@ pub(super) async fn overdue(
 ) -> Overdue {
     // Most responses come sooner, and then cost no subscription to the topology.
     sleep(GOODBYE_TIMEOUT).await;
-    let (control, partition) = (ownership.raft.control(), token.partition());
+    let control = ownership.raft.control();
+    let partition = token.partition();
     let mut view = control.view();
     while view.topology.partition_epoch(partition) == token.epoch() {
         if only_reads && view.state.handover(partition).is_some() {

@@ -42,7 +42,8 @@ impl Options {
     {
         let handler = Arc::new(TowerHandler::new(OnClusterPort(service), BODY_MAX_BYTES));
         self.program = Some(Arc::new(move |runtimes| {
-            let (handler, runtimes) = (Arc::clone(&handler), runtimes.clone());
+            let handler = Arc::clone(&handler);
+            let runtimes = runtimes.clone();
             Arc::new(OnAppRuntime { handler, runtimes })
         }));
         self

@@ -71,7 +71,8 @@ impl Pair<'_> {
 
     /// Sends `body`, and compares the response with its [`echo`].
     pub(super) async fn round_trip(self, kind: RpcKind, body: Bytes) -> Checked {
-        let (from, expected) = (self.from.member, echo(self.to.member, kind, &body));
+        let from = self.from.member;
+        let expected = echo(self.to.member, kind, &body);
         match self.send(kind, body).await {
             Ok(response) if response == expected => Ok(()),
             other => {

@@ -116,7 +116,8 @@ impl Receiver {
 
     /// Waits until the handler has got this request.
     pub(super) async fn received(&self, kind: RpcKind, body: &Bytes) {
-        let (mut received, request) = (self.script.received.subscribe(), key(kind, body));
+        let mut received = self.script.received.subscribe();
+        let request = key(kind, body);
         // `self` has the sender, so the channel stays open.
         let _ = received.wait_for(|all| all.contains_key(&request)).await;
     }

@@ -52,7 +52,8 @@ pub(super) async fn every_kind(pair: Pair<'_>) -> Checked {
 }
 
 pub(super) async fn receiver_errors(pair: Pair<'_>) -> Checked {
-    let (kind, routes) = (RpcKind::Vote, &pair.from.routes);
+    let kind = RpcKind::Vote;
+    let routes = &pair.from.routes;
     let is_refused = |what: &str, result| match result {
         Err(TransportError::Refused { .. }) => Ok(()),
         other => Err(found(what, &other)),
@@ -79,7 +80,8 @@ pub(super) async fn receiver_errors(pair: Pair<'_>) -> Checked {
 
 /// Sends a heartbeat while the receiver holds `per_kind` requests of every kind.
 pub(super) async fn slow(pair: Pair<'_>, per_kind: usize) -> Checked {
-    let (mut held, calls) = (Vec::new(), FuturesUnordered::new());
+    let mut held = Vec::new();
+    let calls = FuturesUnordered::new();
     for number in 0..per_kind {
         for &kind in RpcKind::ALL {
             let body = Order::Stall.with(format!("slow {number} of {per_kind}"));
@@ -146,7 +148,8 @@ pub(super) async fn overtaken(pair: Pair<'_>) -> Checked {
 
 /// Sends requests of random kinds and sizes between all nodes at once, and lets them complete in a random order.
 pub(super) async fn random(nodes: &[Node; 3], seed: u64) -> Checked {
-    let (mut held, mut calls) = (Vec::new(), Vec::new());
+    let mut held = Vec::new();
+    let mut calls = Vec::new();
     for step in 0..CONCURRENT {
         let draw = |what: &str, below: usize| {
             let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one((seed, step, what));

@@ -54,7 +54,8 @@ impl Pair {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_websocket_over_http2_works_on_every_node_and_ends_with_the_ownership() {
     let pair = Pair::start(false).await;
-    let (mut servers, mut sockets) = (JoinSet::new(), Vec::new());
+    let mut servers = JoinSet::new();
+    let mut sockets = Vec::new();
     for node in &pair.cluster.nodes {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
@@ -221,7 +222,8 @@ async fn the_applications_503_has_no_effect_and_that_of_a_proxy_between_nodes_ma
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_revoked_token_loses_its_streams_sockets_and_polls_on_every_node() {
     let pair = Pair::start(true).await;
-    let (mut streams, mut polls) = (Vec::new(), Vec::new());
+    let mut streams = Vec::new();
+    let mut polls = Vec::new();
     for address in pair.cluster_ports() {
         let mut socket = pair.open(address, "GET socket", UPGRADE).await;
         socket.greet().await;

@@ -32,7 +32,8 @@ pub(crate) enum Pattern<'a> {
 
 impl Pattern<'_> {
     pub(crate) fn draw(self, rng: &mut Rng, nodes: usize, partitions: usize) -> Vec<f64> {
-        let (mut rates, total) = (vec![0.0; partitions], NODE_RATE * nodes as f64);
+        let mut rates = vec![0.0; partitions];
+        let total = NODE_RATE * nodes as f64;
         let mut add = |rng: &mut Rng, rate| rates[rng.usize(..partitions)] += rate;
         match self {
             Self::Uniform => {}
@@ -95,12 +96,11 @@ pub(crate) fn measure(
     let mut figures = Figures::default();
     for seed in 1..=seeds {
         let cluster = |mode| Model::new(&vec![(1, ""); nodes], partitions, 3, mode);
-        let (mut model, by_count) = (cluster(BalanceMode::Primaries), cluster(BalanceMode::Off));
-        let (rng, mut noise, mut base) = (
-            &mut Rng::with_seed(seed.into()),
-            Noise(noise, Vec::new()),
-            Vec::new(),
-        );
+        let mut model = cluster(BalanceMode::Primaries);
+        let by_count = cluster(BalanceMode::Off);
+        let rng = &mut Rng::with_seed(seed.into());
+        let mut noise = Noise(noise, Vec::new());
+        let mut base = Vec::new();
         for sample in 0..3 * HALF_HOUR {
             if sample == 0
                 || (sample % HALF_HOUR == 0 && matches!(pattern, Pattern::ChangingTenants))
@@ -108,8 +108,8 @@ pub(crate) fn measure(
                 base = pattern.draw(rng, nodes, partitions as usize);
             }
             let rates = noise.apply(rng, &base);
-            let ((load, bound), (unbalanced, _)) =
-                (model.imbalance(&base), by_count.imbalance(&base));
+            let (load, bound) = model.imbalance(&base);
+            let (unbalanced, _) = by_count.imbalance(&base);
             let steps = model.sample(&rates).len();
             if steps > 0 {
                 model.settle();

@@ -46,7 +46,8 @@ pub fn run(seed: u64) -> Result<(), Violation> {
         }
         run.model.silent = None;
     }
-    let (rates, mut quiet) = (run.rates.clone(), 0);
+    let rates = run.rates.clone();
+    let mut quiet = 0;
     Checker::BalancerSettles.ran();
     for _ in 0..SETTLE_SAMPLES_MAX {
         quiet = if run.sample(&rates)? { 0 } else { quiet + 1 };
@@ -83,7 +84,8 @@ struct Run {
 impl Run {
     fn new(seed: u64) -> Self {
         let mut rng = fastrand::Rng::with_seed(seed);
-        let (zones, weights) = (rng.usize(1..=ZONES.len()), rng.u32(1..=2));
+        let zones = rng.usize(1..=ZONES.len());
+        let weights = rng.u32(1..=2);
         let nodes = (0..rng.usize(4..=9)).map(|index| (rng.u32(1..=weights), ZONES[index % zones]));
         let nodes: Vec<_> = nodes.collect();
         let mode = [BalanceMode::Primaries, BalanceMode::All][rng.usize(..2)];
@@ -121,7 +123,9 @@ impl Run {
 
     /// Changes the load or the cluster.
     fn disturb(&mut self) -> Result<(), Violation> {
-        let (live, before, at) = (self.live(), self.model.state.clone(), self.model.now);
+        let live = self.live();
+        let before = self.model.state.clone();
+        let at = self.model.now;
         let node = live[self.rng.usize(..live.len())];
         let down = Command::MarkDown {
             nodes: vec![node],
@@ -205,7 +209,8 @@ impl Run {
         Checker::BalancerKeepsBudget.ran();
         self.check_budget(&steps)?;
         for node in steps.iter().filter(|step| step.is_copy).map(|step| step.to) {
-            let (now, capacity) = (self.model.used(node), self.model.capacities.get(&node));
+            let now = self.model.used(node);
+            let capacity = self.model.capacities.get(&node);
             let has_room =
                 capacity.is_some_and(|bytes| now as f64 <= (FILL_MAX + 0.001) * *bytes as f64);
             Checker::SwapHasRoom.ran();
@@ -277,7 +282,8 @@ impl Run {
 
     /// Checks that no plan since `before` has given a replica to a nearly full node, while another one had room.
     fn check_full_nodes(&self, before: &ClusterState) -> Result<(), Violation> {
-        let (state, live) = (&self.model.state, self.live());
+        let state = &self.model.state;
+        let live = self.live();
         Checker::FullNodeIsSpared.ran_if(live.iter().any(|node| before.is_nearly_full(*node)));
         for ((id, now), then) in state.partitions_by_id().zip(before.partitions()) {
             let filled = now

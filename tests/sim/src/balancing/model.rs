@@ -84,7 +84,9 @@ impl Model {
     }
 
     pub(crate) fn join(&mut self, node: (u32, &str)) {
-        let (node, replaces, at) = (self.spec(node), None, self.now);
+        let node = self.spec(node);
+        let replaces = None;
+        let at = self.now;
         self.apply(&Command::Join { node, replaces, at });
         let node = RaftId(self.state.applied().0);
         self.apply(&Command::Activate { node, at });
@@ -107,7 +109,9 @@ impl Model {
     /// Makes the plans that are due, and completes all moves.
     pub(crate) fn settle(&mut self) {
         for _ in 0..PASSES_MAX {
-            let (state, at, mut commands) = (&self.state, self.now, Vec::new());
+            let state = &self.state;
+            let at = self.now;
+            let mut commands = Vec::new();
             for (id, partition) in state.partitions_by_id() {
                 let joining = partition.joining().iter().map(|replica| replica.node);
                 let behind = partition.behind.iter().map(|replica| replica.node);
@@ -136,7 +140,8 @@ impl Model {
                 }
             }
             for (id, handover) in state.handovers() {
-                let (node, stages) = (handover.primary, vec![(id, handover.stage)]);
+                let node = handover.primary;
+                let stages = vec![(id, handover.stage)];
                 commands.push(Command::Released { node, stages, at });
             }
             let is_whole = state
@@ -233,10 +238,8 @@ impl Model {
             *loads.entry(partition.primary).or_default() += rate;
         }
         let mean = rates.iter().sum::<f64>() / self.state.nodes().len() as f64;
-        let (busiest, hottest) = (
-            loads.into_values().fold(0.0, f64::max),
-            rates.iter().copied().fold(mean, f64::max),
-        );
+        let busiest = loads.into_values().fold(0.0, f64::max);
+        let hottest = rates.iter().copied().fold(mean, f64::max);
         (busiest / mean, hottest / mean)
     }
 }

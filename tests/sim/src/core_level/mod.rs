@@ -44,7 +44,8 @@ pub fn run_with_external_log(seed: u64, options: &RunOptions) -> SeedReport {
 fn finish(seed: u64, mut world: world::World) -> SeedReport {
     clusterkit_sim::internal::begin_checks();
     let violation = world.run().err();
-    let (now, hash) = (world.now, world.trace.hash());
+    let now = world.now;
+    let hash = world.trace.hash();
     let mut outcome = SeedOutcome::new(seed, Level::Core, violation, now, hash);
     outcome.open_checks.excused = world.oracle.excused.len() as u64;
     outcome.collect_checks(&world.faults);

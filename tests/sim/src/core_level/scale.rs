@@ -75,7 +75,9 @@ pub fn run_at_scale(
         ("remove it", World::remove_lost),
     ];
     for (name, run) in phases {
-        let (began, index, epoch) = (world.now, world.log.index, world.log.state.epoch());
+        let began = world.now;
+        let index = world.log.index;
+        let epoch = world.log.state.epoch();
         run(&mut world).map_err(|broken| Violation::new(broken.rule, broken.detail, world.now))?;
         ended(ScalePhase {
             name,

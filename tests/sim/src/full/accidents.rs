@@ -29,11 +29,9 @@ pub(super) fn draw_faults(
             .iter()
             .map(|scheduled| (scheduled.at, scheduled.fault.clone())),
     );
-    let (raft, age, lasts) = (
-        rng.chance(400),
-        millis(rng, 200, 1_200),
-        millis(rng, 100, 1_000),
-    );
+    let raft = rng.chance(400);
+    let age = millis(rng, 200, 1_200);
+    let lasts = millis(rng, 100, 1_000);
     let lose_end = Fault::LoseWalEnd {
         node,
         raft,
@@ -107,7 +105,8 @@ pub(super) fn draw_faults(
                 (at * u32::from(rng.chance(500)), Fault::MixedProfiles {}),
                 (at, restart),
             ];
-            let (from, cut_at) = (Side::Node(node), at + millis(rng, 2_000, 5_000));
+            let from = Side::Node(node);
+            let cut_at = at + millis(rng, 2_000, 5_000);
             let cut = |other: &u32| Fault::Cut {
                 from,
                 to: Side::Node(*other),

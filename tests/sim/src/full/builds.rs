@@ -417,10 +417,8 @@ impl Builds {
                 } else if is_unread
                     && let Ok(Some(found)) = node.read(partition, Fresh::Latest, &balances).await
                 {
-                    let (mut books, scale) = (
-                        self.books(),
-                        SCALE.pow(node.cluster().application_version()),
-                    );
+                    let mut books = self.books();
+                    let scale = SCALE.pow(node.cluster().application_version());
                     books.found.extend(
                         found
                             .into_iter()

@@ -128,10 +128,8 @@ pub(super) fn cast_on(media: &[Medium], rng: &mut Rng, nodes: u32) -> Cast {
         balance: MODES[rng.split("balance").index(MODES.len())],
     };
     let has_restores = rng.split("restores").chance(RESTORES_PERMILLE);
-    let (about, has_store) = (
-        format!("{shape:?}, restores: {has_restores}"),
-        shape.medium != Medium::Memory,
-    );
+    let about = format!("{shape:?}, restores: {has_restores}");
+    let has_store = shape.medium != Medium::Memory;
     let keys = rng.within(2..=12);
     let clients = u32::try_from(rng.within(1..=3)).unwrap_or(1);
     let workload = Arc::new(Workload::new(keys, clients, shape.has_typed_calls));
@@ -208,8 +206,8 @@ impl Program for Kv {
     async fn client(&self, client: SimClient) {
         match self.operator - client.number() {
             0 => {
-                let (medium, balancing) =
-                    (self.shape.medium, tenants::balancing(self.shape.balance));
+                let medium = self.shape.medium;
+                let balancing = tenants::balancing(self.shape.balance);
                 self.restores
                     .run(client, &self.workload, medium, balancing)
                     .await;
@@ -224,7 +222,8 @@ impl Program for Kv {
             return Err(exposed.clone());
         }
         let (mut history, mut data) = self.workload.take();
-        let (unexcused, restored_at) = (history.clone(), self.restores.begun());
+        let unexcused = history.clone();
+        let restored_at = self.restores.begun();
         let is_restored = |key: &str| restored_at.is_some() && !key.starts_with(NEW_KEYS);
         let meets_restore = |operation: &ClientOperation| {
             is_restored(&operation.key) && operation.returned_at >= restored_at
@@ -430,7 +429,8 @@ async fn check_balanced(client: &SimClient, router: &Router) -> Result<(), Viola
     let trouble = match answer {
         Ok(plan) if plan.moves.is_empty() => return Ok(()),
         Ok(plan) => {
-            let (copies, roles) = (plan.copies, plan.primary_changes.len());
+            let copies = plan.copies;
+            let roles = plan.primary_changes.len();
             format!("a new plan would copy {copies} partitions and change {roles} primaries")
         }
         Err(error) => format!("cannot compute a plan: {error}"),

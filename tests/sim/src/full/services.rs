@@ -86,7 +86,8 @@ impl Services {
     pub(super) async fn run(&self, mut me: SimClient) {
         let rng = me.rng().split("services");
         let calling = async {
-            let (caller, rng) = (self.connect(&me).await, |name| rng.split(name));
+            let caller = self.connect(&me).await;
+            let rng = |name| rng.split(name);
             tokio::join!(
                 biased;
                 caller.count(rng("count")),
@@ -193,7 +194,8 @@ impl Caller<'_> {
                 self.increment(rng.index(number)).await;
                 continue;
             }
-            let (key, answers) = (COUNTERS[rng.index(COUNTERS.len())], Vec::new());
+            let key = COUNTERS[rng.index(COUNTERS.len())];
+            let answers = Vec::new();
             let increment = Increment { key, answers };
             self.services.seen().increments.push(increment);
             match rng.chance(300) {
@@ -206,7 +208,8 @@ impl Caller<'_> {
     /// Sets keys that expire, often again at the moment at which they do.
     async fn set_timers(&self, mut rng: Rng) {
         loop {
-            let (key, ttl_ms) = (TIMERS[rng.index(TIMERS.len())], rng.within(20..=400));
+            let key = TIMERS[rng.index(TIMERS.len())];
+            let ttl_ms = rng.within(20..=400);
             let pause = match rng.chance(600) {
                 true => Duration::from_millis(ttl_ms - rng.below(8)),
                 false => rng.duration(Duration::ZERO..=REST * 4),
@@ -303,7 +306,8 @@ impl Caller<'_> {
             };
             let since = self.me.true_time();
             let _ = timeout(rng.duration(Duration::ZERO..=LOCK_TTL * 2), guard.lost()).await;
-            let (token, until) = (guard.token(), self.me.true_time());
+            let token = guard.token();
+            let until = self.me.true_time();
             self.services.seen().holds.push(Hold {
                 since,
                 until,

@@ -204,7 +204,8 @@ async fn keep_ledger(worker: Arc<Worker>) {
         if worker.me.is_closing() {
             break;
         }
-        let (key, worker) = (worker.work.key("ledger", number), Arc::clone(&worker));
+        let key = worker.work.key("ledger", number);
+        let worker = Arc::clone(&worker);
         worker.work.lock().ledger.push(key.clone());
         calls.spawn(async move {
             if worker.put(&key).await == Outcome::Unknown {
@@ -232,7 +233,8 @@ async fn note_tag(http: &HttpClient, client: &Client, work: &Workload) {
 
 impl Worker {
     fn begin(&self, service: Service, key: &str, call: ClientCall) -> CallTicket {
-        let (client, now) = (self.me.number(), self.me.true_time());
+        let client = self.me.number();
+        let now = self.me.true_time();
         let mut state = self.work.lock();
         state.history(service).invoke(client, key, call, now)
     }

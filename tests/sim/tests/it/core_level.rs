@@ -86,7 +86,8 @@ fn the_same_seed_gives_the_same_run_with_and_without_a_trace() {
             trace: true,
             ..RunOptions::default()
         };
-        let (read, unread) = (run(seed, &read), run(seed, &RunOptions::default()));
+        let read = run(seed, &read);
+        let unread = run(seed, &RunOptions::default());
         assert_eq!(read.outcome, unread.outcome);
         assert!(read.trace.lines().len() > 20 && unread.trace.lines().is_empty());
     }

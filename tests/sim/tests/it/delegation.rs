@@ -46,7 +46,8 @@ impl Workers {
     }
 
     async fn lend(&self, process: &Process, node: &ClusterKit, delegation: Delegation) {
-        let (index, now) = (self.claims.lock().unwrap().len(), process.true_time());
+        let index = self.claims.lock().unwrap().len();
+        let now = process.true_time();
         self.claims.lock().unwrap().push(PrimaryClaim {
             node: RaftId(process.number().into()),
             partition: delegation.partition(),
@@ -99,10 +100,8 @@ impl Program for Workers {
     }
 
     async fn verify(&self, client: SimClient) -> Result<(), Violation> {
-        let (until, mut ticks) = (
-            client.true_time() + RECOVERY_LIMIT,
-            interval(RENEW_INTERVAL),
-        );
+        let until = client.true_time() + RECOVERY_LIMIT;
+        let mut ticks = interval(RENEW_INTERVAL);
         while self.served(client.true_time()) < PARTITIONS as usize && !client.may_have_lost_data()
         {
             if client.true_time() > until {

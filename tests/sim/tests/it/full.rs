@@ -194,7 +194,8 @@ fn an_older_build_is_refused_and_comes_back_as_a_newer_one() {
     let report = full::run(5, &options);
     assert_passed(&report, &[]);
     let lines = report.trace.lines().join("\n");
-    let (older, level) = (clusterkit_core::level::FLOOR, FEATURE_LEVEL);
+    let older = clusterkit_core::level::FLOOR;
+    let level = FEATURE_LEVEL;
     let refused = format!("node `node-2` supports feature level {older}, the cluster uses {level}");
     assert!(lines.contains(&refused), "{lines}");
 }

@@ -61,7 +61,8 @@ fn overlaps_are_found_as_by_comparing_all_pairs() {
         let mut rng = Rng::new(seed).split("owners");
         let mut claims: Vec<PrimaryClaim> = (0..rng.within(2..=6))
             .map(|_| {
-                let (node, from) = (rng.within(1..=3), rng.below(40));
+                let node = rng.within(1..=3);
+                let from = rng.below(40);
                 claim(node, from * 3 + node, from, from + rng.within(1..=8))
             })
             .collect();

@@ -269,7 +269,8 @@ impl Life {
 
 #[test]
 fn acknowledged_data_survives_a_crash_at_any_operation() {
-    let (mut died, seeds) = (0, seeds(repetitions(30, 120)));
+    let mut died = 0;
+    let seeds = seeds(repetitions(30, 120));
     for seed in 0..seeds {
         let mut life = Life::new(seed);
         for _ in 0..8 {
@@ -322,7 +323,8 @@ fn a_full_disk_gives_a_clear_error_and_no_partial_write() {
 
 #[test]
 fn a_failed_storage_refuses_writes_and_a_restart_finds_the_acknowledged_data() {
-    let (mut felt, seeds) = (0, seeds(120));
+    let mut felt = 0;
+    let seeds = seeds(120);
     for seed in 0..seeds {
         let mut life = Life::new(seed);
         let storage = life.start().unwrap();

@@ -30,8 +30,11 @@ pub(crate) fn assert_lost_only_memory(report: &SeedReport) {
 }
 
 fn assert_skips_only(report: &SeedReport, allowed: &[Checker]) {
-    let (outcome, faults) = (&report.outcome, &report.faults);
-    let (seed, open, skipped) = (outcome.seed, outcome.open_checks, &outcome.checks.skipped);
+    let outcome = &report.outcome;
+    let faults = &report.faults;
+    let seed = outcome.seed;
+    let open = outcome.open_checks;
+    let skipped = &outcome.checks.skipped;
     assert_eq!(outcome.violation, None, "seed {seed}: {faults}");
     // The seed decides whether the operator restores a backup, whatever the faults are.
     let expected = skipped.iter().filter(|(checker, fault)| {

@@ -28,7 +28,8 @@ struct Agents {
 
 pub(crate) async fn rows(programs: &Programs, turns: &mut Turns) -> Vec<Row> {
     let requests = Box::pin(requests(programs, turns)).await;
-    let (mut ours, mut etcd) = (Rounds::new(), Rounds::new());
+    let mut ours = Rounds::new();
+    let mut etcd = Rounds::new();
     for _ in 0..turns.rounds {
         ours.run(Box::pin(failover(programs))).await;
         etcd.run(async { Ok(of_etcd(nodes::etcd()?).await?) }).await;
@@ -81,7 +82,8 @@ async fn requests(programs: &Programs, turns: &mut Turns) -> Row {
 
 async fn failover(programs: &Programs) -> Outcome<f64> {
     let agents = Agents::start(programs).await?;
-    let (cluster, mut survivors) = (&agents.nodes.cluster, Vec::new());
+    let cluster = &agents.nodes.cluster;
+    let mut survivors = Vec::new();
     let mut ids = cluster.up().into_iter();
     let victim = ids
         .find(|id| *id != agents.nodes.leader)

@@ -57,7 +57,8 @@ fn simulated() -> Vec<Row> {
     let mut rows = Vec::new();
     for (shape, seeds, target) in CLUSTERS {
         let runs = |noise| patterns.map(|pattern| measure(shape, pattern.1, noise, seeds));
-        let (nodes, noisy) = (shape.0, runs(0.2));
+        let nodes = shape.0;
+        let noisy = runs(0.2);
         for ((name, _), figures) in patterns.iter().zip(noisy) {
             let row = Row::new(
                 format!(

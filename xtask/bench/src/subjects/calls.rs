@@ -46,7 +46,8 @@ impl Servers<'_> {
         callers: usize,
         lasts: Duration,
     ) -> anyhow::Result<Figures> {
-        let (before, mut command) = (cpu_seconds(&self.pids)?, Command::new(self.program));
+        let before = cpu_seconds(&self.pids)?;
+        let mut command = Command::new(self.program);
         command.args([
             self.name,
             access,
@@ -91,7 +92,8 @@ async fn compare(
     store: Store,
     cases: &[Case],
 ) -> Outcome<Vec<Row>> {
-    let (program, mut valkeys) = (programs.path(Program::MeasureCalls)?, Vec::new());
+    let program = programs.path(Program::MeasureCalls)?;
+    let mut valkeys = Vec::new();
     for _ in 0..3 {
         valkeys.push(nodes::valkey(matches!(store, Store::Disk)).await?);
     }

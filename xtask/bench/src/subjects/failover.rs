@@ -40,7 +40,8 @@ struct Recovery {
 
 pub(crate) async fn rows(programs: &Programs, rounds: u8) -> Vec<Row> {
     let victims = [Victim::Follower, Victim::Leader, Victim::Supervised];
-    let (mut ours, mut etcd) = ([const { Rounds::new() }; 3], Rounds::new());
+    let mut ours = [const { Rounds::new() }; 3];
+    let mut etcd = Rounds::new();
     for _ in 0..rounds {
         for (victim, rounds) in victims.into_iter().zip(&mut ours) {
             rounds.run(Box::pin(of_kv(programs, victim))).await;
@@ -75,7 +76,8 @@ async fn of_kv(programs: &Programs, victim: Victim) -> Outcome<Recovery> {
 }
 
 async fn kill_node(mut nodes: Nodes, victim: Victim) -> anyhow::Result<Recovery> {
-    let (mut ids, mut survivors) = (nodes.cluster.up(), Vec::new());
+    let mut ids = nodes.cluster.up();
+    let mut survivors = Vec::new();
     let is_victim = |id: &String| (*id == nodes.leader) == (victim == Victim::Leader);
     let id = ids.remove(ids.iter().position(is_victim).context("no such node")?);
     for survivor in &ids {
@@ -149,7 +151,8 @@ pub(super) async fn first_success(
     request: impl Fn() -> HttpRequest,
 ) -> anyhow::Result<()> {
     let http = HttpClient::default();
-    let (mut probes, mut last_error) = (FuturesUnordered::new(), String::new());
+    let mut probes = FuturesUnordered::new();
+    let mut last_error = String::new();
     let mut servers = servers.iter().cycle();
     let mut ticks = interval(PROBE_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

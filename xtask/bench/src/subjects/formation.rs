@@ -73,7 +73,8 @@ async fn start_together(programs: &Programs, count: usize) -> Outcome<Formation>
 
 /// Returns what `nodes` have used until now, and checks that every partition has all its replicas.
 async fn cost(nodes: &Nodes, watch: Stopwatch) -> anyhow::Result<Formation> {
-    let (seconds, pids) = (watch.elapsed().as_secs_f64(), nodes.cluster.pids());
+    let seconds = watch.elapsed().as_secs_f64();
+    let pids = nodes.cluster.pids();
     let cpu_ms_per_node = cpu_seconds(&pids)? * 1e3 / pids.len() as f64;
     nodes.check_replicated().await?;
     Ok(Formation {

@@ -39,7 +39,9 @@ pub(crate) async fn rows(programs: &Programs) -> Vec<Row> {
         };
         Nodes::three(programs.path(Program::Hooks), node_args)
     };
-    let (etcd, large, small) = (nodes::etcd(), start(16_384).await, start(256).await);
+    let etcd = nodes::etcd();
+    let large = start(16_384).await;
+    let small = start(256).await;
     let of_nodes = |nodes: &Outcome<Nodes>| -> Outcome<_> { Ok(nodes.as_ref()?.cluster.pids()) };
     let of_etcd = etcd.as_ref().map(Etcd::pids).map_err(Missing::from);
     let mut groups = [of_nodes(&large), of_nodes(&small), of_etcd];
@@ -110,7 +112,9 @@ async fn observe(pids: Outcome<Vec<u32>>) -> Outcome<Usage> {
 }
 
 async fn bytes_per_second(pids: &[u32]) -> anyhow::Result<f64> {
-    let (mut before, watch, mut sent) = (Traffic::of(pids)?, Stopwatch::start(), 0);
+    let mut before = Traffic::of(pids)?;
+    let watch = Stopwatch::start();
+    let mut sent = 0;
     while watch.elapsed() < TRAFFIC_WINDOW {
         sleep(READ_TRAFFIC_EVERY).await;
         let now = Traffic::of(pids)?;

@@ -42,7 +42,8 @@ pub(crate) async fn writes(programs: &Programs, turns: &mut Turns) -> Vec<Row> {
     let mut rows = Vec::new();
     for (name, store) in [("in memory", Store::Memory), ("on disk", Store::Disk)] {
         let start = |program| Nodes::three(programs.path(program), with_store(store));
-        let (library, kv) = (start(Program::Measure).await, start(Program::Kv).await);
+        let library = start(Program::Measure).await;
+        let kv = start(Program::Kv).await;
         let workloads = [
             ("without HTTP", direct_writes(&library)),
             ("through `kv`", on_kv(&kv, Access::Write, Keys::Owned).await),

@@ -152,8 +152,10 @@ impl Bench<'_> {
         name: &'static str,
         work: impl Future<Output = anyhow::Result<()>>,
     ) -> anyhow::Result<()> {
-        let (watch, spinner) = (Stopwatch::start(), ui::spinner(name.to_owned()));
-        let (mut phase, mut probes) = (Phase::default(), Vec::new());
+        let watch = Stopwatch::start();
+        let spinner = ui::spinner(name.to_owned());
+        let mut phase = Phase::default();
+        let mut probes = Vec::new();
         let is_done = Cell::new(false);
         let working = async {
             work.await?;
@@ -169,7 +171,8 @@ impl Bench<'_> {
         };
         let probing = async {
             while !is_done.get() {
-                let (key, watch) = (format!("p{}", probes.len() % 500), Stopwatch::start());
+                let key = format!("p{}", probes.len() % 500);
+                let watch = Stopwatch::start();
                 self.records.put(&key, b"x", TIMEOUT).await?;
                 probes.push(watch.elapsed());
                 sleep(PROBE_PAUSE).await;

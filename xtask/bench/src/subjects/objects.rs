@@ -70,10 +70,8 @@ async fn start_application((name, value): (&str, &str)) -> Outcome<PythonServer>
 
 pub(crate) async fn handlers(programs: &Programs, turns: &mut Turns) -> Vec<Row> {
     let prepared: Outcome<_> = async {
-        let (valkey, agents) = (
-            nodes::valkey(true).await?,
-            Agents::start(programs, 3).await?,
-        );
+        let valkey = nodes::valkey(true).await?;
+        let agents = Agents::start(programs, 3).await?;
         let application = start_application(("VALKEY", &valkey.address())).await?;
         let (_, keys) = agents.nodes.keys_of(FIRST).await?;
         Ok((agents, (valkey, application), keys))
@@ -197,11 +195,10 @@ pub(crate) async fn idle(programs: &Programs) -> Vec<Row> {
 
 /// Observes two clusters of one node during the same seconds.
 async fn measure_idle(programs: &Programs) -> Outcome<Idle> {
-    let (full, empty) = (
-        Agents::start(programs, 1).await?,
-        Agents::start(programs, 1).await?,
-    );
-    let (token, value) = (TOKEN.1, "x".repeat(VALUE_BYTES));
+    let full = Agents::start(programs, 1).await?;
+    let empty = Agents::start(programs, 1).await?;
+    let token = TOKEN.1;
+    let value = "x".repeat(VALUE_BYTES);
     let requests = (0..IDLE_OBJECTS).map(|number| {
         format!(
             "PUT /v1/state/k{number} HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer {token}\r\n\
@@ -216,7 +213,8 @@ async fn measure_idle(programs: &Programs) -> Outcome<Idle> {
         Vec::new(),
     );
     block_in_place(|| load.fill())?;
-    let (full_pids, empty_pids) = (full.nodes.cluster.pids(), empty.nodes.cluster.pids());
+    let full_pids = full.nodes.cluster.pids();
+    let empty_pids = empty.nodes.cluster.pids();
     sleep(IDLE_WINDOW).await;
     wait_until_quiet(&full_pids).await?;
     let (cores, empty_cores) = tokio::try_join!(

@@ -69,10 +69,8 @@ pub(crate) async fn rows(programs: &Programs) -> Vec<Row> {
         }
         Err(missing) => (Err(missing.clone()), Err(missing)),
     };
-    let (etcd, grpc) = (
-        fill_etcd(Protocol::Http, LARGE),
-        fill_etcd(Protocol::EtcdPut, LARGE),
-    );
+    let etcd = fill_etcd(Protocol::Http, LARGE);
+    let grpc = fill_etcd(Protocol::EtcdPut, LARGE);
     let small = start(programs.path(Program::Kv))
         .await
         .and_then(|nodes| Ok(insert(&writes(&nodes, 0..RECORDS, SMALL)?)?));
@@ -185,7 +183,8 @@ async fn lifecycle(program: Outcome<&Path>) -> Outcome<(Lifecycle, Nodes)> {
 }
 
 async fn join(Nodes { mut cluster, .. }: Nodes) -> anyhow::Result<Nodes> {
-    let (id, seeds) = (format!("node-{}", cluster.up().len() + 1), cluster.seeds());
+    let id = format!("node-{}", cluster.up().len() + 1);
+    let seeds = cluster.seeds();
     cluster.add(&id)?;
     cluster.start(&id, &seeds)?;
     let nodes = Nodes::settle_within(cluster, JOIN_TIMEOUT).await?;
@@ -198,10 +197,8 @@ async fn join(Nodes { mut cluster, .. }: Nodes) -> anyhow::Result<Nodes> {
 
 async fn join_under_writes(nodes: Nodes, per_second: f64) -> anyhow::Result<AroundJoin> {
     let before = writes(&nodes, RECORDS..2 * RECORDS, LARGE)?.latencies(per_second, WINDOW)?;
-    let (load, has_joined) = (
-        writes(&nodes, 2 * RECORDS..3 * RECORDS, LARGE)?,
-        Arc::new(AtomicBool::new(false)),
-    );
+    let load = writes(&nodes, 2 * RECORDS..3 * RECORDS, LARGE)?;
+    let has_joined = Arc::new(AtomicBool::new(false));
     let is_done = Arc::clone(&has_joined);
     let writing = tokio::task::spawn_blocking(move || {
         load.latencies_until(per_second, JOIN_TIMEOUT, &is_done)
@@ -250,11 +247,10 @@ fn writes(nodes: &Nodes, numbers: Range<u64>, bytes: usize) -> anyhow::Result<Lo
 }
 
 fn fill_etcd(protocol: Protocol, bytes: usize) -> Outcome<Inserts> {
-    let (etcd, value) = (nodes::etcd()?, value(bytes));
-    let (is_grpc, encoded) = (
-        matches!(protocol, Protocol::EtcdPut),
-        BASE64.encode(value.as_bytes()),
-    );
+    let etcd = nodes::etcd()?;
+    let value = value(bytes);
+    let is_grpc = matches!(protocol, Protocol::EtcdPut);
+    let encoded = BASE64.encode(value.as_bytes());
     let requests = keys(0..RECORDS).map(|key| {
         if is_grpc {
             return etcd_put(&key, &value);

@@ -173,10 +173,8 @@ pub(crate) async fn latency(programs: &Programs) -> Vec<Row> {
 
 /// Returns the 99th percentile of `resp` and of Valkey, in milliseconds.
 async fn measure_p99(systems: &Systems) -> anyhow::Result<[f64; 2]> {
-    let (loads, valkey) = (
-        systems.loads(Access::Write, KV_CLIENTS, 1),
-        systems.valkey.address(),
-    );
+    let loads = systems.loads(Access::Write, KV_CLIENTS, 1);
+    let valkey = systems.valkey.address();
     block_in_place(|| loads.iter().try_for_each(Load::fill))?;
     let rate = block_in_place(|| loads[1].run(LATENCY_TURN))?.per_second / 2.0;
     // The rule by which ClusterKit compacts its WAL.

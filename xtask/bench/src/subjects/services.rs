@@ -50,7 +50,8 @@ pub(crate) async fn rows(programs: &Programs, turns: &mut Turns) -> Vec<Row> {
             rows.push(Row::new(what, ratio).at_least(target));
         }
     }
-    let (with, without) = (start(Store::Memory).await, start(Store::Memory).await);
+    let with = start(Store::Memory).await;
+    let without = start(Store::Memory).await;
     let cpu = idle_cpu(&with, &without).await;
     let row = Row::new(
         "idle CPU with a million timers, % of a core",
@@ -72,7 +73,8 @@ async fn load(nodes: &Nodes, protocol: Protocol, count: usize, query: &str) -> O
     let keys =
         keys.filter(|key| count == TIMERS || records.locate(key).1.as_deref() == Some(FIRST));
     let request = |key| http(&format!("POST /kv/set?key={key}{query}"), VALUE);
-    let (requests, pids) = (keys.take(count).map(request), nodes.cluster.pids());
+    let requests = keys.take(count).map(request);
+    let pids = nodes.cluster.pids();
     Ok(Load::on(
         first.kv_address(),
         protocol,
@@ -98,7 +100,8 @@ async fn workload(
         .map(|member| member.kv_address())
         .collect();
     Ok(on_nodes(nodes, move |lasts| {
-        let (mut streams, is_over) = (subscribe(&addresses)?, AtomicBool::new(false));
+        let mut streams = subscribe(&addresses)?;
+        let is_over = AtomicBool::new(false);
         std::thread::scope(|scope| {
             let reading = scope.spawn(|| read(&mut streams, &is_over));
             let sample = write(lasts);
@@ -134,7 +137,8 @@ fn subscribe(addresses: &[String]) -> anyhow::Result<Vec<TcpStream>> {
 
 /// Reads all `streams` until the load `is_over`, and returns the number of bytes.
 fn read(streams: &mut [TcpStream], is_over: &AtomicBool) -> anyhow::Result<usize> {
-    let (mut buffer, mut bytes) = (vec![0; 256 << 10], 0);
+    let mut buffer = vec![0; 256 << 10];
+    let mut bytes = 0;
     while !is_over.load(Ordering::Relaxed) {
         std::thread::sleep(READ_INTERVAL);
         for stream in &mut *streams {
@@ -154,7 +158,8 @@ fn read(streams: &mut [TcpStream], is_over: &AtomicBool) -> anyhow::Result<usize
 
 /// Gives the first cluster its timers. Returns the CPU of a node of each, during the same seconds.
 async fn idle_cpu(with: &Outcome<Nodes>, without: &Outcome<Nodes>) -> Outcome<(f64, f64)> {
-    let (with, without) = (with.as_ref()?, without.as_ref()?);
+    let with = with.as_ref()?;
+    let without = without.as_ref()?;
     let timers = load(with, Protocol::Http, TIMERS, "&ttl_ms=3600000").await?;
     block_in_place(|| timers.fill())?;
     let percent = async |nodes: &Nodes| {

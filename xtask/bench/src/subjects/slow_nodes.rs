@@ -53,10 +53,8 @@ pub(crate) fn run(args: &SlowNodesArgs) -> anyhow::Result<()> {
             .stdout(Stdio::piped())
             .spawn()
             .context("cannot run unshare")?;
-        let (spinner, mut rows) = (
-            ui::spinner(String::from("measuring for about six minutes")),
-            Vec::new(),
-        );
+        let spinner = ui::spinner(String::from("measuring for about six minutes"));
+        let mut rows = Vec::new();
         for line in script
             .stdout
             .take()

@@ -64,7 +64,8 @@ async fn measure(programs: &Programs, turns: &Turns) -> Outcome<Vec<Row>> {
         )
         .against("hiqlite", theirs)
     };
-    let (lone_inserts, inserts) = (rate("insert", 1)?, rate("insert", MANY)?);
+    let lone_inserts = rate("insert", 1)?;
+    let inserts = rate("insert", MANY)?;
     let mut rows = vec![
         row("inserts", 1, lone_inserts).at_least(1.0),
         row("inserts", MANY, inserts).at_least(1.5),

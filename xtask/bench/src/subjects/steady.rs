@@ -117,19 +117,20 @@ async fn watch(binary: &Path, args: &SteadyArgs, seen: &mut Seen) -> anyhow::Res
         "a node was marked down while the cluster formed"
     );
     let begun = watched.watch.elapsed();
-    let (records, watch, bar) = (&watched.records, watched.watch, &bar);
+    let records = &watched.records;
+    let watch = watched.watch;
+    let bar = &bar;
     let writers = (0..=args.writers).map(|writer| async move {
-        let (mut ticks, mut results) = (interval(WRITE_EVERY), Vec::new());
+        let mut ticks = interval(WRITE_EVERY);
+        let mut results = Vec::new();
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         while watch.elapsed() < begun + lasts {
             if writer == 0 {
                 bar.set_position((watch.elapsed() - begun).as_secs());
                 ticks.tick().await;
             }
-            let (key, took) = (
-                format!("steady/{}", fastrand::u16(..1_000)),
-                Stopwatch::start(),
-            );
+            let key = format!("steady/{}", fastrand::u16(..1_000));
+            let took = Stopwatch::start();
             let written = timeout(WRITE_TIMEOUT, records.put(&key, b"value", WRITE_TIMEOUT)).await;
             results.push(matches!(written, Ok(Ok(()))).then(|| took.elapsed()));
         }

@@ -52,7 +52,8 @@ fn set_data(nodes: &Outcome<Nodes>, clients: u16, count: usize) -> Outcome<Workl
     let nodes = nodes.as_ref()?;
     let leader = nodes.cluster.member(&nodes.leader)?.address();
     let request = |key| http(&format!("PUT /v1/data/{key}"), VALUE);
-    let (requests, pids) = (keys().take(count).map(request), nodes.cluster.pids());
+    let requests = keys().take(count).map(request);
+    let pids = nodes.cluster.pids();
     let load = Load::on(leader, Protocol::Http, requests, clients, pids);
     Ok(on_nodes(nodes, generated(load)?))
 }
@@ -156,7 +157,8 @@ pub(super) async fn on_kv(
         Access::Write => http(&format!("POST /kv/set?key={key}"), VALUE),
         Access::Read => http(&format!("GET /kv/get?key={key}"), ""),
     });
-    let (address, pids) = (first.kv_address(), nodes.cluster.pids());
+    let address = first.kv_address();
+    let pids = nodes.cluster.pids();
     let load = Load::on(address, Protocol::Http, requests, KV_CLIENTS, pids);
     Ok(on_nodes(nodes, generated(load)?))
 }
@@ -197,7 +199,8 @@ pub(super) fn resp_load(
 /// The clients of the Go releases write to every node, on new connections.
 pub(crate) async fn go_clients(programs: &Programs, turns: &mut Turns) -> Vec<Row> {
     let start = |program| Nodes::three(programs.path(program), NodeArgs::default());
-    let (ours, released) = (start(Program::Kv).await, start(Program::FirstKv).await);
+    let ours = start(Program::Kv).await;
+    let released = start(Program::FirstKv).await;
     let writes = |nodes: &Outcome<Nodes>| -> Outcome<Workload<'static>> {
         let cluster = &nodes.as_ref()?.cluster;
         let operation = |key| Operation {

@@ -129,7 +129,8 @@ impl Network {
 
     /// Drops all messages from `from` to `to`.
     pub fn cut(&self, from: &str, to: &str) -> anyhow::Result<()> {
-        let (source, target) = (self.endpoint(from)?, self.endpoint(to)?);
+        let source = self.endpoint(from)?;
+        let target = self.endpoint(to)?;
         match &self.kind {
             Kind::Namespaces(_) => namespaces::cut(source, target),
             Kind::Proxy(proxies) => {

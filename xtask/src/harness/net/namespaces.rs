@@ -56,7 +56,8 @@ impl Namespaces {
             made: Vec::new(),
             proxies: Proxies::new(),
         };
-        let (switch, here) = (network.switch(), network.here());
+        let switch = network.switch();
+        let here = network.here();
         let address = format!("{}/24", network.address(254));
         ip(&["netns", "add", &switch])?;
         ip(&["-n", &switch, "link", "add", BRIDGE, "type", "bridge"])?;
@@ -279,7 +280,8 @@ mod tests {
         };
         let endpoint = network.add(1).unwrap();
         let namespace = endpoint.namespace.unwrap();
-        let (switch, here) = (network.switch(), network.here());
+        let switch = network.switch();
+        let here = network.here();
         let there = |what: &[&str], name: &str| output(what).unwrap().contains(name);
         assert!(there(&["netns", "list"], &namespace) && there(&["netns", "list"], &switch));
         assert!(there(&["-o", "link"], &here));

@@ -129,7 +129,8 @@ async fn forward(client: TcpStream, from: SocketAddr, port: u16, state: ProxySta
     let Ok(node) = TcpStream::connect((NODES, port)).await else {
         return;
     };
-    let (_, _) = (client.set_nodelay(true), node.set_nodelay(true));
+    let _ = client.set_nodelay(true);
+    let _ = node.set_nodelay(true);
     let (client_read, client_write) = client.into_split();
     let (node_read, node_write) = node.into_split();
     // A half-close is forwarded. An error in one direction closes both.
@@ -183,7 +184,9 @@ impl Connection {
             return Ok(());
         }
         let find_source = async || {
-            let (state, from, here) = (self.state.clone(), self.from, self.here);
+            let state = self.state.clone();
+            let from = self.from;
+            let here = self.here;
             let found = tokio::task::spawn_blocking(move || state.owner_of(from, here));
             found.await.ok().flatten()
         };

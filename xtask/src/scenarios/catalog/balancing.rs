@@ -14,7 +14,8 @@ impl Test {
     async fn form_skewed(&mut self) -> anyhow::Result<(Skew, String)> {
         self.cluster.set_for_all(&skew::OPTIONS)?;
         self.form_healthy(&self.ids.clone()).await?;
-        let (records, hot) = (Records::connect(&self.cluster.seeds()).await?, self.any()?);
+        let records = Records::connect(&self.cluster.seeds()).await?;
+        let hot = self.any()?;
         Ok((Skew::start(&Arc::new(records), &hot), hot))
     }
 

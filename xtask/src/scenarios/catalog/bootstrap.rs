@@ -55,7 +55,8 @@ impl Test {
         let seeds = self.addresses(&self.ids)?;
         for (number, id) in self.ids.iter().enumerate() {
             let member = self.cluster.member(id)?;
-            let (http, kv) = (member.http_port, member.kv_port);
+            let http = member.http_port;
+            let kv = member.kv_port;
             let host = ["", "0.0.0.0"][number % 2];
             self.cluster
                 .set_option(id, "HTTP_ADDR", format!(":{http}"))?;

@@ -55,7 +55,8 @@ impl Test {
             tokio::time::sleep(Duration::from_millis(500)).await;
         }
         self.more_writes().await?;
-        let (failed, error) = (self.writer.failed(), self.writer.last_error());
+        let failed = self.writer.failed();
+        let error = self.writer.last_error();
         ensure!(
             failed == 0,
             "{failed} requests failed during the update, the last: {error}"

@@ -209,11 +209,13 @@ impl Test {
 
     pub(super) async fn kill_while_moving(&mut self) -> anyhow::Result<()> {
         let (last, first) = self.ids.split_last().context("no node")?;
-        let (last, first) = (last.clone(), first.to_vec());
+        let last = last.clone();
+        let first = first.to_vec();
         self.form_of(&first).await?;
         // A few at a time, so that most moves are still to come at the kill.
         self.cluster.set_moves_in_flight(8).await?;
-        let (mark, seeds) = (self.cluster.mark().await?, self.cluster.seeds());
+        let mark = self.cluster.mark().await?;
+        let seeds = self.cluster.seeds();
         self.cluster.start(&last, &seeds)?;
         self.note("waiting for a move");
         let condition = async |cluster: &Cluster| {

@@ -117,7 +117,8 @@ impl Test {
     /// The leader reaches all nodes. So only the primaries can detect that one of their replicas is unreachable.
     pub(super) async fn cut_primary_from_copy(&mut self) -> anyhow::Result<()> {
         self.form_registers().await?;
-        let (mark, leader) = (self.cluster.mark().await?, self.leader().await?);
+        let mark = self.cluster.mark().await?;
+        let leader = self.leader().await?;
         let mut followers = self.ids.iter().filter(|id| **id != leader).cloned();
         let pair = followers.next().zip(followers.next());
         let (one, other) = pair.context("there are no two followers")?;
@@ -292,7 +293,8 @@ impl Test {
         self.note(&format!("checking {} writes", history.accepted.len()));
         register::check(&history)?;
         let records = Arc::clone(self.records.as_ref().context("no client")?);
-        let (mut found, mut held) = (BTreeMap::new(), Vec::new());
+        let mut found = BTreeMap::new();
+        let mut held = Vec::new();
         for write in &history.accepted {
             if found.contains_key(&write.key) {
                 continue;

@@ -32,10 +32,8 @@ const PREVIEW_PAUSED_BALANCE: &str = "const real = window.fetch;
 pub(in crate::scenarios) fn renew_pictures() -> anyhow::Result<()> {
     let root = workspace::root()?;
     for name in SHOWN {
-        let (from, to) = (
-            format!("{PICTURES}/{name}.png"),
-            format!("{GUIDE}/dashboard-{name}.png"),
-        );
+        let from = format!("{PICTURES}/{name}.png");
+        let to = format!("{GUIDE}/dashboard-{name}.png");
         std::fs::copy(root.join(&from), root.join(&to)).with_context(|| from)?;
         println!("{to}");
     }
@@ -104,7 +102,8 @@ impl Test {
         let script = "const seen = [document.querySelectorAll('*').length, drawn, longestTask]; drawn = longestTask = 0; return seen";
         let seen = browser.run(script, &[]).await?;
         let number = |at: usize| seen[at].as_u64().context("no number");
-        let (elements, drawn) = (number(0)?, number(1)?);
+        let elements = number(0)?;
+        let drawn = number(1)?;
         self.measured(what, Duration::from_millis(number(2)?));
         ensure!(
             elements <= ELEMENTS_MAX,
@@ -208,7 +207,9 @@ impl Test {
     /// Finds the node `id`, closes its details, and opens those of a partition.
     async fn follows_the_keyboard(&mut self, browser: &Browser, id: &str) -> anyhow::Result<()> {
         // The codes of WebDriver.
-        let [enter, escape, right] = ['\u{e007}', '\u{e00c}', '\u{e014}'];
+        let enter = '\u{e007}';
+        let escape = '\u{e00c}';
+        let right = '\u{e014}';
         browser.press(&format!("/{id}{enter}")).await?;
         self.shows(browser, "#details h2", id, "keyboard").await?;
         browser.press(&escape.to_string()).await?;

@@ -39,7 +39,8 @@ impl HandshakeFlood {
         let mut tasks = JoinSet::new();
         for client in 1..=CLIENTS {
             let from = Ipv4Addr::new(127, 9, 9, client);
-            let (hello, greeted) = (Arc::clone(&hello), Arc::clone(&greeted));
+            let hello = Arc::clone(&hello);
+            let greeted = Arc::clone(&greeted);
             tasks.spawn(async move {
                 let mut turns = interval(EVERY);
                 turns.set_missed_tick_behavior(MissedTickBehavior::Delay);

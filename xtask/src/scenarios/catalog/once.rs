@@ -116,7 +116,8 @@ impl Test {
             seen: Default::default(),
         });
         let address = self.cluster.member(&first[0])?.kv_address();
-        let (mut writers, mut watcher) = (JoinSet::new(), JoinSet::new());
+        let mut writers = JoinSet::new();
+        let mut watcher = JoinSet::new();
         watcher.spawn(Arc::clone(&load).watch(load.first_id(&address).await?));
         for counter in 0..COUNTERS {
             writers.spawn(Arc::clone(&load).count(counter));

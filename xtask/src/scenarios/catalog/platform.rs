@@ -175,7 +175,8 @@ impl Test {
         let condition = async |cluster: &Cluster| {
             let up = cluster.up();
             let status = cluster.status_of(&up[0]).await?;
-            let (nodes, voters) = (&status["nodes"], status["quorum"]["voters"].as_array());
+            let nodes = &status["nodes"];
+            let voters = status["quorum"]["voters"].as_array();
             ensure!(
                 status["state"] == "healthy"
                     && nodes["up"] == up.len()
@@ -197,7 +198,8 @@ impl Test {
             )
             .await?;
         self.more_writes().await?;
-        let (failed, error) = (self.writer.failed(), self.writer.last_error());
+        let failed = self.writer.failed();
+        let error = self.writer.last_error();
         ensure!(failed == 0, "{failed} requests failed, the last: {error}");
         Ok(())
     }

@@ -67,7 +67,8 @@ impl Test {
             self.start_until_ready(&id).await?;
             self.cluster.nothing_copied_since(&mark).await?;
         }
-        let (failed, error) = (self.writer.failed(), self.writer.last_error());
+        let failed = self.writer.failed();
+        let error = self.writer.last_error();
         ensure!(failed == 0, "{failed} requests failed, the last: {error}");
         Ok(())
     }

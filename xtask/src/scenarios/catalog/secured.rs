@@ -73,7 +73,8 @@ impl Test {
     /// Lets the writer use `token` from now on.
     async fn write_with(&mut self, token: &str) -> anyhow::Result<()> {
         self.writer.finish().await?;
-        let (token, seeds) = (token.parse()?, self.cluster.seeds());
+        let token = token.parse()?;
+        let seeds = self.cluster.seeds();
         let records = Records::connect_over(TcpNetwork::shared(), &token, &seeds).await?;
         let records = Arc::new(records);
         self.writer.start(&records, &self.scenario.name());
@@ -82,7 +83,8 @@ impl Test {
     }
 
     fn no_write_failed(&self) -> anyhow::Result<()> {
-        let (failed, error) = (self.writer.failed(), self.writer.last_error());
+        let failed = self.writer.failed();
+        let error = self.writer.last_error();
         ensure!(failed == 0, "{failed} writes failed, the last: {error}");
         Ok(())
     }
@@ -181,7 +183,8 @@ impl Test {
         self.cluster.start("late", &seeds)?;
         self.healed("a new node to join").await?;
         let all = async |cluster: &Cluster| {
-            let (copies, nodes) = (cluster.ca_key_copies().await?, cluster.up().len());
+            let copies = cluster.ca_key_copies().await?;
+            let nodes = cluster.up().len();
             ensure!(copies == nodes, "{copies} of {nodes} nodes have the key");
             Ok(())
         };
@@ -203,7 +206,8 @@ impl Requests {
         let seen = Arc::new(Mutex::new(Ok(0)));
         let mut tasks = JoinSet::new();
         for address in addresses {
-            let (token, address) = (token.to_owned(), address.clone());
+            let token = token.to_owned();
+            let address = address.clone();
             let seen = Arc::clone(&seen);
             tasks.spawn(async move {
                 let mut http = secured_http(&token);

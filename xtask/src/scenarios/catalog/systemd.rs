@@ -34,7 +34,8 @@ impl Test {
 
         self.note("stopping the node, and starting it again");
         machine.run(&["systemctl", "stop", "my-service"])?;
-        let (result, code) = (show("Result")?, show("ExecMainStatus")?);
+        let result = show("Result")?;
+        let code = show("ExecMainStatus")?;
         ensure!(result == "success" && code == "0", "{result}, code {code}");
         machine.run(&["systemctl", "start", "my-service"])?;
         let found = read()?;

@@ -120,7 +120,8 @@ impl Test {
         let view = cluster.newest_view().await?;
         let program = program.canonicalize()?;
         for member in cluster.members() {
-            let (id, runs) = (&member.id, member.program()?);
+            let id = &member.id;
+            let runs = member.program()?;
             ensure!(runs == program, "{id} runs {}", runs.display());
             let announced = view.nodes.get(id).map(|node| node.feature_level);
             ensure!(

@@ -177,7 +177,8 @@ async fn pipeline(
     is_write: bool,
     mut queue: mpsc::UnboundedReceiver<Command>,
 ) -> anyhow::Result<()> {
-    let (mut batch, mut input) = (Vec::new(), BytesMut::new());
+    let mut batch = Vec::new();
+    let mut input = BytesMut::new();
     let (before, after, reply) = if is_write {
         (
             &b"*3\r\n$3\r\nSET\r\n$9\r\n"[..],
@@ -192,7 +193,8 @@ async fn pipeline(
         )
     };
     while queue.recv_many(&mut batch, 4_096).await > 0 {
-        let (mut output, mut expected) = (Vec::new(), reply.repeat(batch.len()));
+        let mut output = Vec::new();
+        let mut expected = reply.repeat(batch.len());
         for part in batch.iter().flat_map(|(key, _)| [before, key, &after]) {
             output.extend_from_slice(part);
         }
@@ -219,8 +221,10 @@ async fn load(args: &[String]) -> anyhow::Result<()> {
     let [system, access, callers, millis, addresses @ ..] = args else {
         bail!("the arguments must be ours|sqlite|valkey set|insert|get CALLERS MILLIS ADDRESS...");
     };
-    let (is_write, callers) = (access != "get", callers.parse::<usize>()?);
-    let (lasts, mut pipelines) = (Duration::from_millis(millis.parse()?), JoinSet::new());
+    let is_write = access != "get";
+    let callers = callers.parse::<usize>()?;
+    let lasts = Duration::from_millis(millis.parse()?);
+    let mut pipelines = JoinSet::new();
     let system = Arc::new(if system == "ours" {
         System::Ours(Client::connect(addresses).await?)
     } else if system == "sqlite" {
@@ -234,10 +238,8 @@ async fn load(args: &[String]) -> anyhow::Result<()> {
     } else {
         let mut queues = Vec::new();
         for address in addresses {
-            let ((queue, queued), socket) = (
-                mpsc::unbounded_channel(),
-                TcpStream::connect(address).await?,
-            );
+            let (queue, queued) = mpsc::unbounded_channel();
+            let socket = TcpStream::connect(address).await?;
             socket.set_nodelay(true)?;
             pipelines.spawn(pipeline(socket, is_write, queued));
             queues.push(queue);
@@ -247,9 +249,11 @@ async fn load(args: &[String]) -> anyhow::Result<()> {
     let keys: Arc<[Bytes]> = (0..KEYS)
         .map(|number| format!("k{number:08}").into())
         .collect();
-    let (start, mut tasks) = (now(), JoinSet::new());
+    let start = now();
+    let mut tasks = JoinSet::new();
     for caller in 0..callers {
-        let (keys, system) = (Arc::clone(&keys), Arc::clone(&system));
+        let keys = Arc::clone(&keys);
+        let system = Arc::clone(&system);
         tasks.spawn(async move {
             let own = keys.iter().enumerate().skip(caller).step_by(callers);
             // Without a time, each key is written once.
@@ -258,7 +262,8 @@ async fn load(args: &[String]) -> anyhow::Result<()> {
             } else {
                 usize::MAX
             });
-            let (mut count, mut latencies) = (0_u64, Vec::new());
+            let mut count = 0_u64;
+            let mut latencies = Vec::new();
             for key in own {
                 let begun = count.is_multiple_of(TIMED_EVERY).then(now);
                 if !lasts.is_zero() && begun.is_some_and(|begun| begun > start + lasts) {
@@ -271,7 +276,8 @@ async fn load(args: &[String]) -> anyhow::Result<()> {
             anyhow::Ok((count, latencies))
         });
     }
-    let (mut count, mut latencies) = (0, Vec::new());
+    let mut count = 0;
+    let mut latencies = Vec::new();
     for done in tasks.join_all().await {
         let (own_count, own_latencies) = done?;
         count += own_count;

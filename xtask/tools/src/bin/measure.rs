@@ -40,7 +40,8 @@ async fn main() -> anyhow::Result<()> {
         .with_env_filter("info,openraft=warn")
         .with_writer(std::io::stderr)
         .init();
-    let (options, store) = (Options::from_env()?, InMemory::default());
+    let options = Options::from_env()?;
+    let store = InMemory::default();
     let replica: KvReplica = match std::env::var("STORE").as_deref() {
         Ok("memory") => Replica::start_in_memory(options, store).await?,
         _ => Replica::start(options, store).await?,
@@ -100,17 +101,16 @@ async fn count_writes(
     };
     let keys = Vec::from_iter(keys.filter(is_owned).take(WRITTEN_KEYS));
     ensure!(keys.len() >= writers, "this node owns too few keys");
-    let (start, mut tasks) = (now(), JoinSet::new());
+    let start = now();
+    let mut tasks = JoinSet::new();
     for writer in 0..writers {
         let own = Vec::from_iter(keys.iter().skip(writer).step_by(writers).cloned());
         let replica = replica.clone();
         tasks.spawn(async move {
             let mut count = 0_u64;
             for key in own.iter().cycle().take_while(|_| start.elapsed() < lasts) {
-                let (partition, op) = (
-                    replica.partition(key.as_bytes()),
-                    Op::Set(key.clone(), VALUE),
-                );
+                let partition = replica.partition(key.as_bytes());
+                let op = Op::Set(key.clone(), VALUE);
                 replica.write(partition, op).await?;
                 count += 1;
             }

@@ -41,7 +41,8 @@ fn the_greetings_per_node_do_not_grow_with_the_number_of_nodes() {
             let all: u64 = (1..=5).map(|seed| greetings_to_form(lab(seed))).sum();
             all / 5 / nodes as u64
         };
-        let (few, many) = (per_node(12), per_node(60));
+        let few = per_node(12);
+        let many = per_node(60);
         assert!(
             many <= few * 3 / 2,
             "{shape:?}, expects: {expects}: {few} with 12 nodes, {many} with 60"

@@ -14,7 +14,8 @@ fn a_member_that_was_given_up_does_not_return() {
     };
     let now = Instant::from_millis(1);
     let search = |joined_at, knows: Vec<Peer>, disowns| {
-        let (last, rules) = (Incarnation::first(1), Rules::default());
+        let last = Incarnation::first(1);
+        let rules = Rules::default();
         let me = peer(1, joined_at);
         let mut joining = ClusterSearch::new(me, last, cluster, true, rules, now);
         joining.begin_round(&[address(2)], false, now);
@@ -62,7 +63,8 @@ fn only_a_later_process_that_was_a_member_makes_the_data_directory_outdated() {
     let now = Instant::from_millis(1);
     let next = |standing| {
         // The second process has ended before it was a member again.
-        let (me, last) = (process(1, 3), process(1, 1).incarnation);
+        let me = process(1, 3);
+        let last = process(1, 1).incarnation;
         let mut joining = ClusterSearch::new(me, last, cluster, true, Rules::default(), now);
         let greeting = Greeting {
             from: process(2, 1),

@@ -101,7 +101,8 @@ impl World {
             self.plan_twin(slot, RESTART_PAUSE);
             return;
         }
-        let (mut disk, address) = (twin.disk.clone(), Arc::clone(&twin.address));
+        let mut disk = twin.disk.clone();
+        let address = Arc::clone(&twin.address);
         disk.incarnation = disk.incarnation.next(random);
         let search = self.new_search(slot, &disk, &address);
         if let Some(twin) = &mut self.process_mut(slot).twin {

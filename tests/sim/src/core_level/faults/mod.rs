@@ -145,10 +145,8 @@ impl World {
                 }
             }
             Fault::Starve { node, late, lasts } => {
-                let (most, until) = (
-                    self.settings.detector.lease * *late / 100,
-                    self.now + *lasts,
-                );
+                let most = self.settings.detector.lease * *late / 100;
+                let until = self.now + *lasts;
                 for process in &self.processes {
                     let slot = process.slot;
                     if *node == 0 || *node == slot {
@@ -159,7 +157,8 @@ impl World {
             }
             Fault::RestartIntent { node, lasts, .. } => {
                 self.operate(&fault);
-                let (slot, lasts) = (*node, *lasts);
+                let slot = *node;
+                let lasts = *lasts;
                 let restart = Event::Restart { slot, lasts };
                 self.agenda.plan(self.now + ANNOUNCED_BEFORE, restart);
             }

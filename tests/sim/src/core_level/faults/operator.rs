@@ -146,7 +146,8 @@ impl World {
     /// Lets the node `through` carry out `adjustment` with its own view of the cluster.
     fn adjust(&mut self, through: Slot, adjustment: &Adjustment) {
         let process = self.process(through);
-        let (view, wall) = (&process.view, process.clock.wall(self.now));
+        let view = &process.view;
+        let wall = process.clock.wall(self.now);
         let Some(mut command) = adjustment.command(view, wall) else {
             return;
         };
@@ -175,7 +176,8 @@ impl World {
             return Ok(());
         };
         let process = self.process(leader);
-        let (view, wall) = (Arc::clone(&process.view), process.clock.wall(self.now));
+        let view = Arc::clone(&process.view);
+        let wall = process.clock.wall(self.now);
         if view.cluster().is_none() {
             return Ok(());
         }

@@ -72,7 +72,8 @@ impl World {
         if !who.is_twin {
             self.plan(who.slot, after, What::Talk(talk));
         } else if let Some(twin) = &self.process(who.slot).twin {
-            let (slot, life) = (who.slot, twin.life);
+            let slot = who.slot;
+            let life = twin.life;
             self.agenda
                 .plan(self.now + after, Event::Twin { slot, life, talk });
         }
@@ -93,7 +94,8 @@ impl World {
     }
 
     pub(crate) fn talk(&mut self, who: Asker, talk: Talk) -> Check {
-        let (now, local) = (self.now, self.process(who.slot).clock.monotonic(self.now));
+        let now = self.now;
+        let local = self.process(who.slot).clock.monotonic(self.now);
         match talk {
             Talk::Ask => self.ask_around(who),
             Talk::Question {
@@ -163,7 +165,8 @@ impl World {
     fn ask_around(&mut self, who: Asker) {
         let (seeds, is_name) = self.seeds_of(who);
         let process = self.process(who.slot);
-        let (local, phase) = (process.clock.monotonic(self.now), process.phase);
+        let local = process.clock.monotonic(self.now);
+        let phase = process.phase;
         let is_member = !who.is_twin && matches!(phase, Phase::Announcing | Phase::Member);
         let usual = match phase {
             Phase::Returning => RETURN_LIMIT,

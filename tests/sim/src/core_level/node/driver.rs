@@ -40,7 +40,8 @@ const REFUSED_PERMILLE: u32 = 300;
 impl World {
     pub(crate) fn time_of(&self, slot: Slot) -> Time {
         let clock = &self.process(slot).clock;
-        let (now, wall) = (clock.monotonic(self.now), clock.wall(self.now));
+        let now = clock.monotonic(self.now);
+        let wall = clock.wall(self.now);
         Time { now, wall }
     }
 
@@ -63,7 +64,8 @@ impl World {
     pub(crate) fn new_member(&self, slot: Slot) -> Option<Box<Member>> {
         let process = self.process(slot);
         let (cluster, me) = process.disk.cluster.zip(process.disk.raft_id)?;
-        let (detector, now) = (self.settings.detector, self.time_of(slot).now);
+        let detector = self.settings.detector;
+        let now = self.time_of(slot).now;
         let search = process.search.as_ref();
         let settings = MemberSettings {
             cluster,
@@ -109,7 +111,8 @@ impl World {
         if leadership.is_leader {
             let voters = self.log.voters().iter();
             let voters = voters.filter_map(|&voter| self.process(voter).disk.raft_id);
-            let (voters, time) = (Some(voters.collect()), self.time_of(slot));
+            let voters = Some(voters.collect());
+            let time = self.time_of(slot);
             if let Some(member) = &mut self.process_mut(slot).member {
                 member.handle(Input::Successors(voters), time);
             }
@@ -186,7 +189,8 @@ impl World {
     }
 
     fn sleep(&mut self, slot: Slot, until: Instant, local: Instant) {
-        let (now, pulse) = (self.now, self.settings.pulse);
+        let now = self.now;
+        let pulse = self.settings.pulse;
         let process = self.process_mut(slot);
         if until == Instant::FAR_FUTURE {
             process.wakes_at = None;
@@ -199,7 +203,8 @@ impl World {
         }
         if process.wakes_at != Some(at) {
             process.wakes_at = Some(at);
-            let (life, what) = (process.life, What::Wake);
+            let life = process.life;
+            let what = What::Wake;
             self.agenda.plan(at, Event::Process { slot, life, what });
         }
     }
@@ -308,7 +313,8 @@ impl World {
         let is_own = to.slot == slot;
         match body {
             PeerRequest::Probe(_) | PeerRequest::Identify => {
-                let (way, back) = (self.probe_takes(), self.probe_takes());
+                let way = self.probe_takes();
+                let back = self.probe_takes();
                 let (Some(way), Some(back)) = (way, back) else {
                     return;
                 };
@@ -375,7 +381,8 @@ impl World {
             return Ok(());
         }
         self.requests += 1;
-        let (id, body) = (RequestId(self.requests), question.body.clone());
+        let id = RequestId(self.requests);
+        let body = question.body.clone();
         self.questions.insert(id, question);
         self.tell(slot, Input::Request { id, body })
     }

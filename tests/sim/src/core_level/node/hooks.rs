@@ -26,12 +26,14 @@ const WORK_CHECK: Duration = Duration::from_millis(5);
 impl World {
     /// Passes the state that `slot` has applied to its hooks.
     pub(crate) fn feed(&mut self, slot: Slot) -> Check {
-        let (limits, has_hooks) = (self.settings.hooks, self.settings.has_hooks);
+        let limits = self.settings.hooks;
+        let has_hooks = self.settings.has_hooks;
         let process = self.process_mut(slot);
         let Some(me) = process.disk.raft_id else {
             return Ok(());
         };
-        let (view, saved) = (Arc::clone(&process.view), process.disk.cursor);
+        let view = Arc::clone(&process.view);
+        let saved = process.disk.cursor;
         let hooks = process.hooks.get_or_insert_with(|| {
             let cursor = saved.unwrap_or_else(|| HookOrder::first_cursor(&view, me));
             let handles = BTreeSet::from_iter(has_hooks.then_some(HookKind::PartitionChange));
@@ -190,7 +192,8 @@ impl World {
 
     /// Lets the hooks of `slot` continue at the time for which they asked, and sends their responses.
     pub(crate) fn wake_hooks(&mut self, slot: Slot) -> Check {
-        let (now, local) = (self.now, self.time_of(slot));
+        let now = self.now;
+        let local = self.time_of(slot);
         let process = self.process_mut(slot);
         // Only the latest planned wake-up counts.
         if process.hooks_at.is_none_or(|at| at > now) {

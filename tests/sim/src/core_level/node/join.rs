@@ -30,7 +30,8 @@ impl World {
         process.life += 1;
         process.clock = clock;
         process.disk.incarnation = process.disk.incarnation.next(random);
-        let (found, start) = (process.disk.label, process.disk.incarnation.count);
+        let found = process.disk.label;
+        let start = process.disk.incarnation.count;
         let label = Label::next(found, process.disk.id, start);
         process.disk.label = Some(label);
         process.phase = match process.disk.raft_id {
@@ -125,7 +126,8 @@ impl World {
     pub(crate) fn decide_membership(&mut self, slot: Slot) -> Check {
         let is_alone = self.is_alone(slot);
         let process = self.process(slot);
-        let (local, who) = (process.clock.monotonic(self.now), Asker::from(slot));
+        let local = process.clock.monotonic(self.now);
+        let who = Asker::from(slot);
         if matches!(
             process.phase,
             Phase::Announcing | Phase::Member | Phase::Left

@@ -54,7 +54,8 @@ impl World {
             let at = self.process(slot).clock.wall(self.now);
             self.propose(slot, Command::EnforceMinInSync { at }, Purpose::None);
         }
-        let (epoch, bit) = (partition.epoch, self.app.truth[id.index()].epochs.len());
+        let epoch = partition.epoch;
+        let bit = self.app.truth[id.index()].epochs.len();
         if bit == WRITES_MAX || self.app.seen(slot, id) > epoch {
             return Ok(());
         }

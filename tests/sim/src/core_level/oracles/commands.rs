@@ -124,7 +124,8 @@ impl World {
         step: &Step<'_>,
         told: &[PartitionChanged],
     ) -> Result<bool, Broken> {
-        let (before, after) = (step.before.partitions(), step.after.partitions());
+        let before = step.before.partitions();
+        let after = step.after.partitions();
         let mut published = before.len() != after.len();
         for (id, new, old) in step.changed() {
             published |= is_published_change(old, new);
@@ -461,7 +462,8 @@ fn check_events(step: &Step<'_>, applied: &Applied) -> Check {
 
 /// Checks that the feature level never falls, and that nodes with an older level are refused.
 fn check_level(step: &Step<'_>) -> Check {
-    let (had, has) = (step.before.feature_level(), step.after.feature_level());
+    let had = step.before.feature_level();
+    let has = step.after.feature_level();
     ensure(has >= had, Checker::FeatureLevelsNeverFall, || {
         format!("from {had} to {has}: {:?}", step.command)
     })?;
@@ -469,7 +471,8 @@ fn check_level(step: &Step<'_>) -> Check {
         return Ok(());
     };
     let refused = matches!(step.outcome, Err(Rejected::OlderFeatureLevel { .. }));
-    let (older, taken) = (node.feature_level < had, step.outcome.is_ok());
+    let older = node.feature_level < had;
+    let taken = step.outcome.is_ok();
     ensure(
         !(older && taken) && (older || !refused),
         Checker::OlderBuildsAreRefused,
@@ -500,7 +503,8 @@ fn check_paused(step: &Step<'_>) -> Check {
         return Ok(());
     }
     for (id, work) in step.before.paused_partitions() {
-        let (old, new) = (step.before.partition(id), step.after.partition(id));
+        let old = step.before.partition(id);
+        let new = step.after.partition(id);
         ensure(old == new, Checker::PausedWorkRests, || {
             format!("{work} is paused, but {id} changes from {old:?} to {new:?}")
         })?;
@@ -511,7 +515,8 @@ fn check_paused(step: &Step<'_>) -> Check {
 /// Checks that the epoch rises by one with each change of the published topology, and otherwise
 /// stays.
 fn check_epoch(step: &Step<'_>, partitions: bool) -> Check {
-    let (before, after) = (step.before, step.after);
+    let before = step.before;
+    let after = step.after;
     let published = partitions
         || before.cluster() != after.cluster()
         || before.config().replication_factor != after.config().replication_factor
@@ -620,7 +625,8 @@ fn check_count(id: PartitionId, old: &Partition, new: &Partition, step: &Step<'_
             .filter(|&node| state.is_live(node))
             .count()
     };
-    let (had, has) = (live(old, step.before), live(new, step.after));
+    let had = live(old, step.before);
+    let has = live(new, step.after);
     let wanted = new.members().collect_tree::<BTreeSet<_>>().len();
     ensure(has >= had.min(wanted), Checker::CopiesDoNotDrop, || {
         format!(

@@ -61,7 +61,8 @@ impl World {
     }
 
     fn still_busy(&self) -> Check {
-        let (index, at) = (self.log.index, self.log.last_entry_at);
+        let index = self.log.index;
+        let at = self.log.last_entry_at;
         ensure(false, Checker::EveryOperationEnds, || {
             format!("the log still grows: entry {index} was made at {at:?}")
         })
@@ -75,11 +76,13 @@ impl World {
             .filter(|&leader| self.process(leader).leads.is_some());
         ensure(leader.is_some(), Checker::QuietHasALeader, String::new)?;
         for process in self.processes.iter().filter(|process| process.running) {
-            let (slot, phase) = (process.slot, process.phase);
+            let slot = process.slot;
+            let phase = process.phase;
             ensure(phase == Phase::Member, Checker::EveryNodeIsUp, || {
                 format!("n{slot} is {phase:?}")
             })?;
-            let (level, used) = (process.feature_level, state.feature_level());
+            let level = process.feature_level;
+            let used = state.feature_level();
             ensure(level >= used, Checker::OlderBuildsAreRefused, || {
                 format!("n{slot} supports feature level {level}, the cluster uses {used}")
             })?;
@@ -91,7 +94,8 @@ impl World {
             })?;
         }
         let known = state.nodes().map(|node| node.feature_level);
-        let (known, used) = (known.min().unwrap_or(0), state.feature_level());
+        let known = known.min().unwrap_or(0);
+        let used = state.feature_level();
         ensure(
             known == used,
             Checker::FeaturesAreUsedOnceAllKnowThem,
@@ -186,7 +190,8 @@ fn check_balanced(state: &ClusterState) -> Check {
                     (id, held, led)
                 })
                 .collect();
-            let (moves, changes) = (placement.moves, placement.primary_changes);
+            let moves = placement.moves;
+            let changes = placement.primary_changes;
             format!(
                 "a new plan would need {moves} moves and {changes} primary changes, loads (node, partitions, primaries): {loads:?}"
             )

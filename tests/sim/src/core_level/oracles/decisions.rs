@@ -175,7 +175,8 @@ impl World {
             return Ok(Vec::new());
         };
         // The process may have applied more since then.
-        let (decided_at, known) = (member.decided_at(), member.decided_on());
+        let decided_at = member.decided_at();
+        let known = member.decided_on();
         let leader_history = &mut process.leader_history;
         leader_history
             .marked_down
@@ -225,7 +226,8 @@ impl World {
     /// Checks that a leader does not mark `node` down while a member that it hears has seen the
     /// same process of the node recently. After the limit for silent nodes it may.
     fn check_unseen(&self, slot: Slot, node: RaftId, decided_at: Instant) -> Check {
-        let (process, config) = (self.process(slot), &self.settings.detector);
+        let process = self.process(slot);
+        let config = &self.settings.detector;
         let heard_within = |id: RaftId, limit: Duration| {
             let heard = process.leader_history.heard_before(id, decided_at);
             heard.is_some_and(|at| decided_at.saturating_since(at) < limit)
@@ -281,7 +283,8 @@ impl World {
         let down = view
             .nodes()
             .filter(|node| node.status == NodeStatus::Down && stays(node));
-        let (down, total) = (down.count(), view.nodes().len());
+        let down = down.count();
+        let total = view.nodes().len();
         let is_fine = down * 1_000 <= view.config().max_down_permille as usize * total;
         ensure(is_fine, Checker::ProtectedCopiesNothing, || {
             format!("{down} of {total} nodes are down, and n{slot} decides {what}")

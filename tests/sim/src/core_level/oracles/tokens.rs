@@ -68,7 +68,8 @@ impl World {
                     .iter()
                     .find(|other| other.slot != process.slot && self.holds_token(other.slot, id));
                 ensure(other.is_none(), Checker::OneTokenAPartition, || {
-                    let (slot, other) = (process.slot, other.map(|other| other.slot));
+                    let slot = process.slot;
+                    let other = other.map(|other| other.slot);
                     format!("n{slot} and n{other:?} both hold a token of {id}")
                 })?;
             }

@@ -17,6 +17,7 @@ pub(crate) fn ensure(holds: bool, checker: Checker, detail: impl FnOnce() -> Str
     if holds {
         return Ok(());
     }
-    let (rule, detail) = (checker.name(), detail());
+    let rule = checker.name();
+    let detail = detail();
     Err(Broken { rule, detail })
 }

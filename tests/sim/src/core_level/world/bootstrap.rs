@@ -84,10 +84,8 @@ impl World {
         };
         // The node's clock may be slow.
         let valid = |at: &&Duration| self.now <= **at + ANSWER_VALID * 3 / 2;
-        let (expected, backers) = (
-            self.settings.expected,
-            search.backers.values().filter(valid).count(),
-        );
+        let expected = self.settings.expected;
+        let backers = search.backers.values().filter(valid).count();
         ensure(
             (1 + backers) * 2 > expected || expected < 2,
             Checker::FoundersAreBacked,
@@ -122,7 +120,8 @@ impl World {
         });
         if let Some(mut member) = member {
             self.requests += 1;
-            let (id, body) = (RequestId(self.requests), question.body.clone());
+            let id = RequestId(self.requests);
+            let body = question.body.clone();
             self.questions.insert(id, question);
             let time = self.time_of(slot);
             member.handle(founded.shown(), time);
@@ -217,7 +216,8 @@ impl World {
                 let disks = || self.processes.iter().map(|process| process.disk.id);
                 let left = self.log.state.nodes();
                 let left = left.filter(|node| disks().any(|disk| disk == node.disk));
-                let (left, expected) = (left.count(), self.settings.expected);
+                let left = left.count();
+                let expected = self.settings.expected;
                 let knew_cluster = founded.is_some_and(|founded| founded.knew_cluster);
                 let has_shrunk = left == 0 || (left * 2 <= expected && !knew_cluster);
                 let documented = (expected < 2 && missed_seeds) || has_shrunk;

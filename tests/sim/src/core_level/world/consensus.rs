@@ -250,7 +250,8 @@ impl World {
             if !is_member || process.member_since > stable_since {
                 continue;
             }
-            let (from, to) = (place(leader), place(home));
+            let from = place(leader);
+            let to = place(home);
             // Without an external log, a node does not learn to which leader its heartbeats must go.
             if self.log.is_external && !self.faults.reaches(to, LOG, stable_since, now) {
                 continue;
@@ -296,7 +297,8 @@ impl World {
         };
         let purpose = proposal.purpose;
         let what = What::Answer { purpose, result };
-        let (slot, life) = (from, proposal.life);
+        let slot = from;
+        let life = proposal.life;
         self.agenda
             .plan(self.now + after, Event::Process { slot, life, what });
     }

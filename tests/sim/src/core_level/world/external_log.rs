@@ -31,7 +31,8 @@ impl World {
 
     /// Returns true if the process of `slot` is a member that has not said goodbye.
     pub(crate) fn is_candidate(&self, slot: Slot) -> bool {
-        let (process, state) = (self.process(slot), &self.log.state);
+        let process = self.process(slot);
+        let state = &self.log.state;
         let node = process.disk.raft_id.and_then(|id| state.node(id));
         process.member.is_some()
             && node.is_some_and(|node| {

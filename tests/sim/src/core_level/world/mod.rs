@@ -288,7 +288,8 @@ impl World {
 
     /// Returns the clock for the next process of `slot`.
     pub(crate) fn new_clock(&mut self, slot: Slot) -> Clock {
-        let (start, wall) = (self.rng.below(1 << 40), self.rng.below(200));
+        let start = self.rng.below(1 << 40);
+        let wall = self.rng.below(200);
         let clock = self.process(slot).clock;
         clock.restarted(self.now, start, wall)
     }

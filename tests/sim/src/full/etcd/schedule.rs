@@ -27,7 +27,8 @@ pub(in crate::full) fn draw_faults(
         }
         // The backup lacks a failover. etcd stays down for longer than a lease, as the manual says.
         2 => {
-            let (age, lasts) = (millis(rng, 2_500, 3_000), millis(rng, 300, 1_500));
+            let age = millis(rng, 2_500, 3_000);
+            let lasts = millis(rng, 300, 1_500);
             let restore = Fault::RestoreDirectory {
                 node: LOG.0,
                 age,
@@ -37,7 +38,8 @@ pub(in crate::full) fn draw_faults(
             vec![(at + millis(rng, 0, 200), failure), (at + age, restore)]
         }
         3 => {
-            let (down, lasts) = (rng.chance(250), millis(rng, 1_000, 5_000));
+            let down = rng.chance(250);
+            let lasts = millis(rng, 1_000, 5_000);
             vec![(
                 at,
                 Fault::CopyDirectory {
@@ -85,7 +87,8 @@ pub(in crate::full) fn needs_recovery(faults: &FaultSchedule) -> bool {
 
 /// Draws a fault of etcd that loses nothing.
 fn outage(rng: &mut Rng, victim: u32) -> (Duration, Fault) {
-    let (node, lasts) = (LOG.0, millis(rng, 50, 2_000));
+    let node = LOG.0;
+    let lasts = millis(rng, 50, 2_000);
     let fault = match rng.below(5) {
         0 => crash(node, lasts),
         1 => Fault::FullDisk { node, lasts },

@@ -163,7 +163,8 @@ impl StreamingService<WatchRequest> for Server {
 
     /// Serves the first watch of a stream.
     fn call(&mut self, request: Request<Streaming<WatchRequest>>) -> Self::Future {
-        let (server, mut requests) = (self.clone(), request.into_inner());
+        let server = self.clone();
+        let mut requests = request.into_inner();
         Box::pin(async move {
             let watch = requests
                 .message()

@@ -111,7 +111,8 @@ pub(super) async fn listen(listener: Box<dyn Listener>, routes: watch::Receiver<
             Some(()) = connections.next() => continue,
             Ok(arrival) = listener.accept() => arrival,
         };
-        let (mut routes, client) = (routes.clone(), arrival.address.ip());
+        let mut routes = routes.clone();
+        let client = arrival.address.ip();
         connections.push(async move {
             let Ok((stream, _)) = arrival.handshake.await else {
                 return;

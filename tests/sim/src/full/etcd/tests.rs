@@ -76,7 +76,8 @@ fn request<M>(message: M) -> Request<M> {
 }
 
 fn put(key: &'static str, value: impl Into<Bytes>) -> RequestOp {
-    let (key, value) = (key.into(), value.into());
+    let key = key.into();
+    let value = value.into();
     RequestOp {
         put: Some(PutRequest { key, value }),
         ..RequestOp::default()
@@ -100,7 +101,8 @@ fn draw_range(rng: &mut Rng) -> (Bytes, Bytes) {
 fn draw_operations(rng: &mut Rng, revision: u64) -> Vec<RequestOp> {
     let mut operations = vec![RequestOp::default(); 3];
     for at in [0, 2] {
-        let ((key, range_end), is_sorted) = (draw_range(rng), rng.chance(500));
+        let (key, range_end) = draw_range(rng);
+        let is_sorted = rng.chance(500);
         operations[at].range = Some(RangeRequest {
             key,
             range_end,
@@ -113,7 +115,8 @@ fn draw_operations(rng: &mut Rng, revision: u64) -> Vec<RequestOp> {
     if rng.chance(750) {
         operations[1] = put(KEYS[rng.index(KEYS.len())], rng.below(3).to_string());
     } else {
-        let ((key, range_end), prev_kv) = (draw_range(rng), rng.chance(500));
+        let (key, range_end) = draw_range(rng);
+        let prev_kv = rng.chance(500);
         operations[1].delete_range = Some(DeleteRangeRequest {
             key,
             range_end,
@@ -241,7 +244,8 @@ async fn compare() {
     main.change(|state| state.store.compact());
     let starts = [compacted - 1, compacted, compacted + 1];
     pair.exercise(rng, &starts).await;
-    let (file, backup) = (etcd.snapshot().unwrap(), main.backup());
+    let file = etcd.snapshot().unwrap();
+    let backup = main.backup();
     pair.exercise(rng, &[0]).await;
 
     etcd.restore(&file).unwrap();

@@ -92,13 +92,12 @@ impl Callers<'_> {
                 () = delegation.lost() => {}
                 () = releasing => {}
             }
-            let (ended, successor) = (
-                self.process.true_time(),
-                node.log_view()
-                    .state
-                    .handover(partition)
-                    .map(|open| open.successor),
-            );
+            let ended = self.process.true_time();
+            let successor = node
+                .log_view()
+                .state
+                .handover(partition)
+                .map(|open| open.successor);
             let is_inherited = loan.hand_over().await;
             // A handover that has not waited for the locks is a failover.
             let heir = successor.filter(|_| is_inherited && delegation.valid_until().is_some());
@@ -128,7 +127,8 @@ impl Callers<'_> {
 
     async fn take_turns(&self, mut rng: Rng) {
         while self.rest(&mut rng).await {
-            let (lock, asked) = (rng.u64().to_string(), self.process.true_time());
+            let lock = rng.u64().to_string();
+            let asked = self.process.true_time();
             if self
                 .objects
                 .read(id(LOCKED), None, Some(lock.clone()))
@@ -159,10 +159,8 @@ impl Callers<'_> {
                     _ => Precondition::Absent,
                 };
             }
-            let (expected, value) = (
-                rng.chance(700).then_some(known[index]),
-                rng.chance(850).then(|| Value(rng.u64())),
-            );
+            let expected = rng.chance(700).then_some(known[index]);
+            let value = rng.chance(850).then(|| Value(rng.u64()));
             self.write(REGISTERS[index], expected, value).await;
         }
     }
@@ -243,7 +241,8 @@ impl Callers<'_> {
 
     /// The handler of a request. It does not know whether it is repeated.
     async fn increment(&self, number: usize, lock: Option<String>) -> Result<(), ObjectError> {
-        let (key, request_id) = (counter_key(number), Some(number.to_string()));
+        let key = counter_key(number);
+        let request_id = Some(number.to_string());
         let request =
             ObjectId::new(&key, &number.to_string()).expect("invariant: the keys are short");
         // Whatever is kept of the first attempt must be what this one computes.
@@ -307,7 +306,8 @@ impl Callers<'_> {
         let _ = self.objects.write(crashing, None, false).await;
         self.set_alarm(DISTANT, HOUR_MS).await;
         while self.rest(&mut rng).await {
-            let (key, delay_ms) = (format!("alarm{}", rng.u64()), rng.below(300));
+            let key = format!("alarm{}", rng.u64());
+            let delay_ms = rng.below(300);
             let mut set_by = self.set_alarm(&key, delay_ms).await;
             if set_by.is_some() && rng.chance(500) {
                 sleep(Duration::from_millis(delay_ms)).await;

@@ -119,7 +119,8 @@ impl Seen {
     pub(super) fn check_totals(&self, me: &SimClient) -> Verdict {
         for counter in 0..COUNTERS {
             let requests = self.requests.iter().skip(counter).step_by(COUNTERS);
-            let (count, value) = (requests.len() as u64, requests.flatten().max());
+            let count = requests.len() as u64;
+            let value = requests.flatten().max();
             let verdict = if value == Some(&count) {
                 Ok(())
             } else {

@@ -114,9 +114,12 @@ fn text_records(pages: impl Iterator<Item = Vec<u8>>) -> Option<BTreeMap<String,
 }
 
 fn pages(snapshot: &[u8]) -> Vec<Vec<u8>> {
-    let (mut rest, mut page, mut pages) = (&snapshot[HEADER_BYTES..], Vec::new(), Vec::new());
+    let mut rest = &snapshot[HEADER_BYTES..];
+    let mut page = Vec::new();
+    let mut pages = Vec::new();
     while !rest.is_empty() {
-        let (kind, length) = (rest.get_u8(), rest.get_u32());
+        let kind = rest.get_u8();
+        let length = rest.get_u32();
         page.extend(rest.copy_to_bytes(length as usize));
         if kind == PAGE_ENDS {
             pages.push(std::mem::take(&mut page));

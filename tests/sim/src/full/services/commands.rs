@@ -18,13 +18,15 @@ type Results = Vec<Result<Option<i64>, TypedCallError>>;
 impl Caller<'_> {
     /// Increments a counter in rounds. After an unknown outcome it takes a new one, whose value is exactly known again.
     pub(super) async fn send_commands(&self, mut rng: Rng) {
-        let (mut counter, mut value) = (0, 0);
+        let mut counter = 0;
+        let mut value = 0;
         loop {
             sleep(rng.duration(Duration::ZERO..=REST)).await;
             let key = format!("typed{counter}");
             let lists = (0..=rng.below(3)).map(|_| {
                 let list = Vec::from_iter((0..=rng.below(3)).map(|_| IncrementValue(key.clone())));
-                let (pause, client) = (rng.duration(Duration::ZERO..=REST / 50), &self.client);
+                let pause = rng.duration(Duration::ZERO..=REST / 50);
+                let client = &self.client;
                 async move {
                     sleep(pause).await;
                     client.write_all(&list).await

@@ -114,7 +114,8 @@ impl Program for Queues {
         let node = Replica::start(options, InMemory::default()).await?;
         process.started(node.cluster());
         node.cluster().serve(example::app(&node));
-        let (seen, observer) = (Arc::clone(&self.0), process.observer());
+        let seen = Arc::clone(&self.0);
+        let observer = process.observer();
         let work = move |queue: &str, message: &str| {
             if fastrand::u32(0..50) == 0 {
                 return Err(io::Error::other("the work fails sometimes"));
@@ -197,7 +198,8 @@ fn every_message_is_handled_in_its_order_under_faults() {
 fn a_job_that_begins_again_sees_the_writes_of_the_one_before() {
     let mut cuts = String::new();
     for round in 0..40 {
-        let (at, node) = (4.0 + 0.4 * f64::from(round), round % 3 + 1);
+        let at = 4.0 + 0.4 * f64::from(round);
+        let node = round % 3 + 1;
         for other in (1..=3).filter(|other| *other != node) {
             cuts += &format!("{at:.3}s cut from=n{node} to=n{other} both=true lasts=0.16s\n");
         }

@@ -119,7 +119,8 @@ impl Service {
 
     /// Checks that a node with another replica has run since an acknowledged write `began`.
     fn count_copies(&self, node: &Node, written: (PartitionId, Position), began: Duration) {
-        let (topology, mut seen) = (node.cluster().topology(), self.seen());
+        let topology = node.cluster().topology();
+        let mut seen = self.seen();
         let copies = topology
             .members(written.0)
             .chain(topology.joining(written.0));
@@ -250,7 +251,8 @@ impl Service {
                 seen.written.insert(partition, now);
             }
             if let Ok(Response::Written(Some(version))) = done {
-                let (epoch, seq) = (Epoch(version.epoch), version.number);
+                let epoch = Epoch(version.epoch);
+                let seq = version.number;
                 let all = seen.acknowledged.entry(partition).or_default();
                 all.push((now, Position { epoch, seq }));
             }

@@ -88,7 +88,8 @@ impl Counters {
             .get(key)
             .copied()
             .unwrap_or_default();
-        let (before, mut replies) = (bounds, Vec::new());
+        let before = bounds;
+        let mut replies = Vec::new();
         let is_transaction = key.contains("multi");
         let requests = if is_transaction {
             let lines = [&FAILING[..], &["MULTI"], &TRANSACTION, &["EXEC"]].concat();
@@ -206,7 +207,8 @@ impl Program for Counters {
     }
 
     async fn client(&self, mut client: SimClient) {
-        let (mut pace, mut host) = (pace(&mut client, 2), any_host(&mut client));
+        let mut pace = pace(&mut client, 2);
+        let mut host = any_host(&mut client);
         let mut failures = 0;
         while !client.is_closing() {
             pace.tick().await;
@@ -231,7 +233,8 @@ impl Program for Counters {
             return Ok(());
         }
         let keys = Vec::from_iter(self.bounds.lock().unwrap().keys().cloned());
-        let (mut pace, mut host) = (pace(&mut client, 1), any_host(&mut client));
+        let mut pace = pace(&mut client, 1);
+        let mut host = any_host(&mut client);
         assert!(!keys.is_empty());
         for key in keys {
             let deadline = client.true_time() + RECOVERY;

@@ -63,7 +63,8 @@ impl Service {
 #[async_trait]
 impl Program for Service {
     async fn node(&self, process: Process) -> Result<(), ProgramError> {
-        let (options, started_at) = (process.options().partitions(2), process.true_time());
+        let options = process.options().partitions(2);
+        let started_at = process.true_time();
         let mut builder = Replica::builder(options.clone(), Disk::open(&options).await?);
         let has_store = started_at < RETIRED_FROM;
         if has_store {

@@ -74,7 +74,8 @@ impl Program for Scheduler {
         let node = Replica::start(options, InMemory::default()).await?;
         process.started(node.cluster());
         node.cluster().serve(example::app(&node));
-        let (seen, observer) = (Arc::clone(&self.0), process.observer());
+        let seen = Arc::clone(&self.0);
+        let observer = process.observer();
         let work = move |job| work(Arc::clone(&seen), observer.clone(), job);
         tokio::select! {
             () = process.stopped() => {}

@@ -10,7 +10,8 @@ use crate::core_level::oracles::facts::{Step, about};
 use crate::core_level::oracles::violation::{Check, ensure};
 
 pub(super) fn check(step: &Step<'_>, told: &[PartitionChanged]) -> Check {
-    let (before, after) = (step.before, step.after);
+    let before = step.before;
+    let after = step.after;
     let is_told = |id: PartitionId, node: RaftId, stage: ChangeStage| {
         let mut told = about(told, id).iter();
         told.any(|change| (change.target, change.stage) == (node, stage))

@@ -52,7 +52,8 @@ fn check_unreachable(step: &Step<'_>) -> Check {
     else {
         return Ok(());
     };
-    let (before, after) = (step.before, step.after);
+    let before = step.before;
+    let after = step.after;
     for &(id, epoch, node) in copies {
         let Some((old, new)) = before.partition(id).zip(after.partition(id)) else {
             continue;
