@@ -63,9 +63,10 @@ impl GrpcClient {
         method: &str,
         requests: impl Stream<Item: Message + 'static> + Send + 'static,
     ) -> Result<Streaming<R>, Status> {
-        let path = match method.starts_with('/') {
-            true => method.parse(),
-            false => format!("/clusterkit.v1.Cluster/{method}").parse(),
+        let path = if method.starts_with('/') {
+            method.parse()
+        } else {
+            format!("/clusterkit.v1.Cluster/{method}").parse()
         };
         let mut request = Request::new(requests);
         for (name, value) in &self.metadata {

@@ -259,9 +259,10 @@ fn listen_address(text: &str) -> anyhow::Result<String> {
 
 fn path(text: &str) -> Result<String, &'static str> {
     let path = input::clean(text);
-    match path.starts_with('/') && path.parse::<PathAndQuery>().is_ok() {
-        true => Ok(path.to_owned()),
-        false => Err("must be a path that begins with `/`"),
+    if path.starts_with('/') && path.parse::<PathAndQuery>().is_ok() {
+        Ok(path.to_owned())
+    } else {
+        Err("must be a path that begins with `/`")
     }
 }
 
@@ -270,9 +271,10 @@ fn prefix(text: &str) -> Result<String, &'static str> {
     let prefix = path.trim_end_matches('/');
     let is_plain =
         |character: char| character.is_ascii_alphanumeric() || "/-_.".contains(character);
-    match !prefix.is_empty() && prefix.chars().all(is_plain) {
-        true => Ok(prefix.to_owned()),
-        false => Err("must be a path of letters, digits and `-_./`, other than `/`"),
+    if !prefix.is_empty() && prefix.chars().all(is_plain) {
+        Ok(prefix.to_owned())
+    } else {
+        Err("must be a path of letters, digits and `-_./`, other than `/`")
     }
 }
 

@@ -83,9 +83,10 @@ async fn check(node: &ClusterKit, application: &Application, run: &Run, storage:
                 sleep(RETRY_BACKOFF).await;
             }
         };
-        let probed = match is_alive {
-            true => Ok(StatusCode::OK),
-            false => timeout(check.timeout, probing).await,
+        let probed = if is_alive {
+            Ok(StatusCode::OK)
+        } else {
+            timeout(check.timeout, probing).await
         };
         match (probed, &check.path) {
             (Err(_), _) if !run.take_responded() => {
@@ -114,7 +115,8 @@ fn report_failure(node: &ClusterKit, storage: Storage, reason: &str) {
     let mut failure = described(Health::Down, reason);
     if storage == Storage::Agent {
         // A blocked node stays a follower, and its primaries move without waiting for the application.
-        (failure.health, failure.is_blocked) = (Health::Unhealthy, true);
+        failure.health = Health::Unhealthy;
+        failure.is_blocked = true;
     }
     report(node, failure);
 }

@@ -124,14 +124,15 @@ fn check_segments(path: &str, index: usize) -> Result<(), Problem> {
     }
     let segments = segments(path.trim_end_matches('/'));
     let has_slash = |segment: &[u8]| percent_decode(segment).any(|byte| is_slash(&byte));
-    match segments
+    if segments
         .take(index.saturating_add(1))
         .any(|segment| segment.is_empty() || has_slash(segment))
     {
-        true => Err(Problem::invalid(format!(
+        Err(Problem::invalid(format!(
             "the path is `{path}`, must have no empty segment and no escaped slash up to its key"
-        ))),
-        false => Ok(()),
+        )))
+    } else {
+        Ok(())
     }
 }
 

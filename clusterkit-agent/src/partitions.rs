@@ -160,14 +160,15 @@ impl Partitions {
         }
 
         let body = json!({ "partition": partition, "token": token, "lost": false });
-        let outcome = match is_planned {
-            true => tokio::select! {
+        let outcome = if is_planned {
+            tokio::select! {
                 biased;
                 () = run.ended() => None,
                 () = delegation.lost() => None,
                 outcome = self.hooks.retry(&run, "release", &body, GiveUp::Never) => outcome,
-            },
-            false => None,
+            }
+        } else {
+            None
         };
         // The callers in a process that has ended would only keep others waiting.
         if let Some(loan) = loan.filter(|_| !run.has_ended()) {

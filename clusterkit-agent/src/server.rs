@@ -152,9 +152,11 @@ impl Server {
             return;
         };
         // HTTP/1.0, the default of nginx, ends a response by closing. Only a reset tells the client that it was cut.
-        let socket = is_http10
-            .then(|| SockRef::from(&stream).try_clone().ok())
-            .flatten();
+        let socket = if is_http10 {
+            SockRef::from(&stream).try_clone().ok()
+        } else {
+            None
+        };
         let set_linger = |linger| socket.as_ref().map(|socket| socket.set_linger(linger));
         set_linger(Some(Duration::ZERO));
         if self.serve_requests(stream, client).await {

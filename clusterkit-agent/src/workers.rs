@@ -70,9 +70,10 @@ async fn keep_a_timer() {
 pub(crate) async fn batch_writes() {
     // `yield_now` would also poll for I/O.
     let mut has_yielded = false;
-    poll_fn(|context| match replace(&mut has_yielded, true) {
-        true => Poll::Ready(()),
-        false => {
+    poll_fn(|context| {
+        if replace(&mut has_yielded, true) {
+            Poll::Ready(())
+        } else {
             context.waker().wake_by_ref();
             Poll::Pending
         }

@@ -328,7 +328,8 @@ impl Cluster {
             let is_time = printed_at.elapsed() >= PROGRESS_INTERVAL;
             if left != printed && (is_time || words(&left) != words(&printed)) {
                 output::tell(format_args!("  {}", output::escaped_lines(&left)));
-                (printed, printed_at) = (left, Stopwatch::start());
+                printed = left;
+                printed_at = Stopwatch::start();
             }
             sleep(POLL).await;
         }

@@ -41,9 +41,10 @@ pub(crate) fn local(at: &str) -> String {
         return at.to_owned();
     };
     let away = now().duration_since(at).unsigned_abs();
-    let form = match away < Duration::from_secs(12 * 3_600) {
-        true => "%H:%M:%S",
-        false => "%Y-%m-%d %H:%M",
+    let form = if away < Duration::from_secs(12 * 3_600) {
+        "%H:%M:%S"
+    } else {
+        "%Y-%m-%d %H:%M"
     };
     at.to_zoned_datetime(TimeZone::system())
         .strftime(form)

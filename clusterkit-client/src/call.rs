@@ -441,9 +441,10 @@ impl<'a> Run<'a> {
                 Err(None) => true,
                 Err(Some(error)) => error.is_unreachable() && sent.elapsed() >= SILENCE_MIN,
             };
-            match is_unreachable {
-                true => client.breaker().record_no_response(node, sent),
-                false => client.breaker().record_response(node),
+            if is_unreachable {
+                client.breaker().record_no_response(node, sent);
+            } else {
+                client.breaker().record_response(node);
             }
             done
         }
@@ -474,10 +475,13 @@ impl<'a> Run<'a> {
                 partition: self.partition,
                 source,
             }),
-            failure => match self.prepare_retry(target, outcome).await {
-                true => Ok(failure),
-                false => Err(self.end(failure)),
-            },
+            failure => {
+                if self.prepare_retry(target, outcome).await {
+                    Ok(failure)
+                } else {
+                    Err(self.end(failure))
+                }
+            }
         }
     }
 

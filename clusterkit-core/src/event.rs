@@ -142,18 +142,20 @@ kinds! {
 
 impl<N: Serialize, T: Serialize> Serialize for EventKind<N, T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        match serializer.is_human_readable() {
-            true => Document::serialize(self, serializer),
-            false => Stored::serialize(self, serializer),
+        if serializer.is_human_readable() {
+            Document::serialize(self, serializer)
+        } else {
+            Stored::serialize(self, serializer)
         }
     }
 }
 
 impl<'de, N: Deserialize<'de>, T: Deserialize<'de>> Deserialize<'de> for EventKind<N, T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        match deserializer.is_human_readable() {
-            true => Document::deserialize(deserializer),
-            false => Stored::deserialize(deserializer),
+        if deserializer.is_human_readable() {
+            Document::deserialize(deserializer)
+        } else {
+            Stored::deserialize(deserializer)
         }
     }
 }

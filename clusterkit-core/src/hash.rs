@@ -275,9 +275,10 @@ impl FromStr for HashConfig {
         let stripped = name.strip_suffix("+groups");
         let name = stripped.unwrap_or(name);
         Ok(Self {
-            algorithm: match name.starts_with(custom::PREFIX) {
-                true => HashAlgorithm::Custom(String::from(name).try_into()?),
-                false => name.parse()?,
+            algorithm: if name.starts_with(custom::PREFIX) {
+                HashAlgorithm::Custom(String::from(name).try_into()?)
+            } else {
+                name.parse()?
             },
             key_groups: stripped.is_some(),
         })

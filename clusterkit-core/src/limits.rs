@@ -79,9 +79,10 @@ impl fmt::Display for ConfigError {
         let field = escaped(field);
         let value = escaped(value);
         let limit = escaped(limit);
-        match value.is_empty() {
-            true => write!(f, "{field} is empty, must be {limit}"),
-            false => write!(f, "{field} is `{value}`, must be {limit}"),
+        if value.is_empty() {
+            write!(f, "{field} is empty, must be {limit}")
+        } else {
+            write!(f, "{field} is `{value}`, must be {limit}")
         }
     }
 }

@@ -112,7 +112,8 @@ impl HybridClock {
         let ahead_max = u64::try_from(AHEAD_MAX.as_millis()).unwrap_or(u64::MAX);
         let is_plausible = stamp.at.0 <= wall.0.saturating_add(ahead_max);
         if is_plausible && (stamp.at, stamp.count) > (self.last.at, self.last.count) {
-            (self.last.at, self.last.count) = (stamp.at, stamp.count);
+            self.last.at = stamp.at;
+            self.last.count = stamp.count;
         }
         is_plausible
     }

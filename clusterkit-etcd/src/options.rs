@@ -166,12 +166,11 @@ impl Etcd {
         }
         let has_tls = self.ca.is_some();
         if let Some(url) = urls.iter().find(|url| url.has_tls == Some(!has_tls)) {
-            return Err(match has_tls {
-                true => ConfigError::new("etcd", url, "an `https://` URL, because etcd_ca is set"),
-                false => {
-                    let limit = format_args!("the certificate of the CA of {url}");
-                    ConfigError::new("etcd_ca", "", limit)
-                }
+            return Err(if has_tls {
+                ConfigError::new("etcd", url, "an `https://` URL, because etcd_ca is set")
+            } else {
+                let limit = format_args!("the certificate of the CA of {url}");
+                ConfigError::new("etcd_ca", "", limit)
             });
         }
         let endpoints = urls.iter().map(|url| {
@@ -227,9 +226,10 @@ impl fmt::Display for Url {
         if let Some(has_tls) = self.has_tls {
             f.write_str(if has_tls { "https://" } else { "http://" })?;
         }
-        match self.host.contains(':') {
-            true => write!(f, "[{}]:{}", self.host, self.port),
-            false => write!(f, "{}:{}", self.host, self.port),
+        if self.host.contains(':') {
+            write!(f, "[{}]:{}", self.host, self.port)
+        } else {
+            write!(f, "{}:{}", self.host, self.port)
         }
     }
 }

@@ -82,10 +82,11 @@ impl Http2Connection {
     /// # Cancel safety
     /// Dropping the future closes what was opened.
     pub async fn open(network: &dyn Network, to: &Destination<'_>) -> Result<Self, Http2Error> {
-        let authority = match to.host.contains(':') {
+        let authority = if to.host.contains(':') {
             // The zone of a link-local address means nothing to the server.
-            true => format!("[{}]:{}", to.host.split('%').next().unwrap_or(""), to.port),
-            false => format!("{}:{}", to.host, to.port),
+            format!("[{}]:{}", to.host.split('%').next().unwrap_or(""), to.port)
+        } else {
+            format!("{}:{}", to.host, to.port)
         };
         let authority = Authority::try_from(authority)
             .map_err(|error| Http2Error::Unreachable(error.into()))?;

@@ -225,9 +225,10 @@ fn take_text(payload: &mut Bytes) -> Option<Bytes> {
     let length = usize::from(payload.try_get_u16().ok()?);
     let text = (length <= payload.len()).then(|| payload.split_to(length))?;
     // A head that is kept must not hold a large body.
-    Some(match payload.len() > SHARED_REQUEST_BYTES {
-        true => Bytes::copy_from_slice(&text),
-        false => text,
+    Some(if payload.len() > SHARED_REQUEST_BYTES {
+        Bytes::copy_from_slice(&text)
+    } else {
+        text
     })
 }
 
@@ -325,9 +326,10 @@ pub(crate) fn take_frame(
     };
     // A copy, so that a value that the application keeps does not hold the whole buffer.
     let payload = Bytes::copy_from_slice(payload);
-    match length > KEPT_BYTES {
-        true => *input = later.into(),
-        false => input.advance(HEADER_BYTES + length),
+    if length > KEPT_BYTES {
+        *input = later.into();
+    } else {
+        input.advance(HEADER_BYTES + length);
     }
     Ok(Some(Frame { kind, id, payload }))
 }

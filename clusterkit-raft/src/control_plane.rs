@@ -484,9 +484,10 @@ impl ControlPlane for RaftControlPlane {
         let alone = membership.voter_ids().all(|id| id == this);
         let acked = metrics.last_quorum_acked.as_ref();
         // A single voter is a quorum by itself, at any time.
-        let begun_ago = match alone {
-            true => Some(Duration::ZERO),
-            false => acked.map(|at| at.into_inner().elapsed()),
+        let begun_ago = if alone {
+            Some(Duration::ZERO)
+        } else {
+            acked.map(|at| at.into_inner().elapsed())
         };
         begun_ago.map(|begun_ago| Confirmation {
             term: metrics.current_term,

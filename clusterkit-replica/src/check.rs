@@ -492,11 +492,12 @@ fn equal<T: PartialEq + Debug>(
     found: &T,
     expected: &T,
 ) -> Result<(), StoreDefect> {
-    match found == expected {
-        true => Ok(()),
-        false => Err(defect(
+    if found == expected {
+        Ok(())
+    } else {
+        Err(defect(
             rule,
             format!("{what}: found {found:?}, expected {expected:?}"),
-        )),
+        ))
     }
 }

@@ -241,7 +241,8 @@ mod tests {
         for violation in [None, Some(violation)] {
             let mut outcome = SeedOutcome::new(7, Level::Core, violation, at * 3, 0xabc);
             assert_eq!(outcome.to_string().parse(), Ok(outcome.clone()));
-            (outcome.open_checks.excused, outcome.open_checks.undecided) = (1, 2);
+            outcome.open_checks.excused = 1;
+            outcome.open_checks.undecided = 2;
             assert_eq!(outcome.to_string().parse(), Ok(outcome));
         }
         for bad in [

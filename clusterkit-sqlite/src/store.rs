@@ -298,9 +298,11 @@ impl<S: Schema> Store for Sqlite<S> {
                     moment,
                 )?;
                 write.version = handle.progress().applied;
-                let lack = (S::needs_version(&write.op) > write.version)
-                    .then(|| handle.progress().describe_failure())
-                    .flatten();
+                let lack = if S::needs_version(&write.op) > write.version {
+                    handle.progress().describe_failure()
+                } else {
+                    None
+                };
                 run_command(
                     handle,
                     write.position,

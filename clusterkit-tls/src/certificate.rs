@@ -57,9 +57,10 @@ impl NodeKey {
     /// [`KeyError::Damaged`].
     pub fn read(secret: &[u8]) -> Result<Self, KeyError> {
         let der = PrivatePkcs8KeyDer::from(secret);
-        let kind = match secret.starts_with(ED25519_PKCS8_PREFIX) {
-            true => &PKCS_ED25519,
-            false => &PKCS_ECDSA_P256_SHA256,
+        let kind = if secret.starts_with(ED25519_PKCS8_PREFIX) {
+            &PKCS_ED25519
+        } else {
+            &PKCS_ECDSA_P256_SHA256
         };
         let key = KeyPair::from_pkcs8_der_and_sign_algo(&der, kind);
         key.map(Self)

@@ -96,9 +96,10 @@ pub(crate) fn public_key(certificate: &[u8]) -> Option<Vec<u8>> {
     let read = EndEntityCert::try_from(&certificate).ok()?;
     let info = read.subject_public_key_info();
     // The raw key is the tail of the `SubjectPublicKeyInfo`.
-    let length = match info.len() > P256_KEY_BYTES {
-        true => P256_KEY_BYTES,
-        false => ED25519_KEY_BYTES,
+    let length = if info.len() > P256_KEY_BYTES {
+        P256_KEY_BYTES
+    } else {
+        ED25519_KEY_BYTES
     };
     let start = info.len().checked_sub(length)?;
     Some(info.get(start..)?.to_vec())

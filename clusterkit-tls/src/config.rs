@@ -57,9 +57,10 @@ struct AnyIssuer {
 
 impl AnyIssuer {
     fn check(intermediates: &[CertificateDer<'_>]) -> Result<(), Error> {
-        match intermediates.len() < CHAIN_MAX {
-            true => Ok(()),
-            false => Err(Error::General(String::from("too many certificates"))),
+        if intermediates.len() < CHAIN_MAX {
+            Ok(())
+        } else {
+            Err(Error::General(String::from("too many certificates")))
         }
     }
 }

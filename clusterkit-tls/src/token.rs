@@ -172,9 +172,10 @@ impl FromStr for Token {
         let bytes = BASE32_NOPAD_NOCASE.decode(secret.as_bytes());
         let bytes = bytes.map_err(|_| TokenError::Typo)?;
         let seed = bytes.first_chunk().ok_or(TokenError::Typo)?;
-        match bytes == Self::bytes(grant, seed) {
-            true => Ok(Self { grant, seed: *seed }),
-            false => Err(TokenError::Typo),
+        if bytes == Self::bytes(grant, seed) {
+            Ok(Self { grant, seed: *seed })
+        } else {
+            Err(TokenError::Typo)
         }
     }
 }

@@ -37,12 +37,13 @@ impl Authenticator for TokenAuthenticator {
     fn introduced(&self, _: Authority) {}
 
     fn accept(&self, proof: &KeyProof, _: Expect) -> Result<(), String> {
-        match proof.issuer == Some(Issuer::Token(self.token)) {
-            true => Ok(()),
-            false => Err(String::from(
+        if proof.issuer == Some(Issuer::Token(self.token)) {
+            Ok(())
+        } else {
+            Err(String::from(
                 "the node at this address does not know the token, or this machine's clock is wrong. The token in a \
                  node's `operator` file is valid only on that node",
-            )),
+            ))
         }
     }
 }

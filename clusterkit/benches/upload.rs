@@ -43,14 +43,15 @@ async fn count_bytes(body: Body) -> String {
 }
 
 async fn upload(address: &str, is_chunked: bool) {
-    let (header, before, after, end) = match is_chunked {
-        true => (
+    let (header, before, after, end) = if is_chunked {
+        (
             "transfer-encoding: chunked".into(),
             "10000\r\n",
             "\r\n",
             "0\r\n\r\n",
-        ),
-        false => (format!("content-length: {UPLOAD_BYTES}"), "", "", ""),
+        )
+    } else {
+        (format!("content-length: {UPLOAD_BYTES}"), "", "", "")
     };
     let head =
         format!("PUT /file HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n{header}\r\n\r\n");

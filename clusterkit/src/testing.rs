@@ -518,9 +518,10 @@ struct Links {
 
 impl Links {
     fn check(&self, port: u16) -> io::Result<()> {
-        match locked(&self.cuts).contains(&(self.node, port)) {
-            true => Err(io::ErrorKind::ConnectionReset.into()),
-            false => Ok(()),
+        if locked(&self.cuts).contains(&(self.node, port)) {
+            Err(io::ErrorKind::ConnectionReset.into())
+        } else {
+            Ok(())
         }
     }
 }

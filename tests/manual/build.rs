@@ -104,9 +104,10 @@ fn programs(page: &str, form: Form) -> Vec<(usize, String)> {
         match (line.strip_prefix("```"), &mut program) {
             (Some(_), open @ Some(_)) => found.extend(open.take().filter(|(line, _)| *line > 0)),
             (Some(kind), None) => {
-                let is_ours = match is_front_page {
-                    true => kind.contains("no_run"),
-                    false => kind.starts_with("rust"),
+                let is_ours = if is_front_page {
+                    kind.contains("no_run")
+                } else {
+                    kind.starts_with("rust")
                 };
                 // Line 0 marks a block that is not extracted.
                 program = Some((if is_ours { at + 2 } else { 0 }, String::new()));

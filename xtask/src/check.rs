@@ -499,12 +499,13 @@ fn verify_unit() -> anyhow::Result<()> {
     const UNIT: &str = "my-service.service";
     let text = std::fs::read_to_string(workspace::root()?.join("deploy").join(UNIT))?;
     // The application is not installed on this machine.
-    let lines = text
-        .lines()
-        .map(|line| match line.starts_with("ExecStart=") {
-            true => "ExecStart=/bin/true",
-            false => line,
-        });
+    let lines = text.lines().map(|line| {
+        if line.starts_with("ExecStart=") {
+            "ExecStart=/bin/true"
+        } else {
+            line
+        }
+    });
     let directory = tempfile::tempdir()?;
     let unit = directory.path().join(UNIT);
     std::fs::write(&unit, Vec::from_iter(lines).join("\n"))?;

@@ -135,9 +135,10 @@ pub fn balance(before: &View, after: &View, pretty: bool) -> String {
         let solid = (led * BAR).div_ceil(most).min(whole);
         let cell = |role: Role, count| role.cell(pretty).to_string().repeat(count);
         let bar = cell(Role::Primary, solid) + &cell(Role::Replica, whole - solid);
-        let figures = match view.nodes.contains_key(id) {
-            true => format!("{led:>3} +{other:>4}"),
-            false => format!("{:>8}", "-"),
+        let figures = if view.nodes.contains_key(id) {
+            format!("{led:>3} +{other:>4}")
+        } else {
+            format!("{:>8}", "-")
         };
         let room = " ".repeat(BAR - whole);
         format!("{}{room} {figures}", paint(&bar, index, pretty))

@@ -181,9 +181,10 @@ fn input(scenario: Scenario) -> Result<PlacementInput, String> {
         }
         frozen.insert(partition, true);
     }
-    let frozen = match frozen.is_empty() {
-        true => Vec::new(),
-        false => (0..partitions).map(|p| frozen.contains_key(&p)).collect(),
+    let frozen = if frozen.is_empty() {
+        Vec::new()
+    } else {
+        (0..partitions).map(|p| frozen.contains_key(&p)).collect()
     };
     let mut policy = PlacementPolicy::default();
     policy.max_per_zone = scenario.max_per_zone;

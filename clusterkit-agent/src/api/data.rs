@@ -25,13 +25,14 @@ pub(super) struct Read {
 
 impl Read {
     async fn barrier(&self, agent: &Partitions) -> Result<(), Problem> {
-        match self.consistent {
-            true => agent
+        if self.consistent {
+            agent
                 .node
                 .read_barrier()
                 .await
-                .map_err(Problem::unavailable),
-            false => Ok(()),
+                .map_err(Problem::unavailable)
+        } else {
+            Ok(())
         }
     }
 }

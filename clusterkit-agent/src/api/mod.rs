@@ -48,13 +48,14 @@ pub(crate) fn router(partitions: Arc<Partitions>, token: &str) -> Router {
         async move {
             let message =
                 "the header `Authorization: Bearer` must have the value of CLUSTERKIT_AGENT_TOKEN";
-            match is_valid {
-                true => Ok(next.run(request).await),
-                false => Err(Problem::new(
+            if is_valid {
+                Ok(next.run(request).await)
+            } else {
+                Err(Problem::new(
                     StatusCode::UNAUTHORIZED,
                     "unauthorized",
                     message,
-                )),
+                ))
             }
         }
     };

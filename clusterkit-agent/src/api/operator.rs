@@ -38,9 +38,11 @@ async fn repair(
     let has_alarm = objects(&agent)?
         .repair_alarm(object_id(&head)?, repair)
         .await?;
-    has_alarm
-        .then_some(StatusCode::NO_CONTENT)
-        .ok_or_else(|| missing("the object does not exist, or has no alarm"))
+    if has_alarm {
+        Ok(StatusCode::NO_CONTENT)
+    } else {
+        Err(missing("the object does not exist, or has no alarm"))
+    }
 }
 
 async fn pause(State(agent): Agent, reason: Bytes) -> Result<StatusCode, Problem> {

@@ -125,20 +125,19 @@ impl Run {
         {
             request.headers_mut().insert(HOOK_TOKEN, token.clone());
         }
-        let mut response = match is_grpc(request.headers()) {
-            true => Box::pin(self.send_grpc(request)).await?,
-            false => {
-                *request.version_mut() = Version::HTTP_11;
-                if let Entry::Vacant(host) = request.headers_mut().entry(HOST) {
-                    host.insert(address.as_str().try_into().map_err(Problem::invalid)?);
-                }
-                let connection = match self.http1.take() {
-                    Some(idle) => idle,
-                    None => Box::pin(self.connect_http1()).await?,
-                };
-                let response = connection.send(request).await;
-                response.map_err(|error| self.interrupted(&error.into()))?
+        let mut response = if is_grpc(request.headers()) {
+            Box::pin(self.send_grpc(request)).await?
+        } else {
+            *request.version_mut() = Version::HTTP_11;
+            if let Entry::Vacant(host) = request.headers_mut().entry(HOST) {
+                host.insert(address.as_str().try_into().map_err(Problem::invalid)?);
             }
+            let connection = match self.http1.take() {
+                Some(idle) => idle,
+                None => Box::pin(self.connect_http1()).await?,
+            };
+            let response = connection.send(request).await;
+            response.map_err(|error| self.interrupted(&error.into()))?
         };
         // An instance that got this header with a response could relay it as its own.
         if let Some(instance) = response.headers_mut().remove(INSTANCE)
@@ -163,8 +162,8 @@ impl Run {
 
     async fn send_grpc(&self, mut request: Request<Body>) -> Result<Response<Body>, Problem> {
         let mut target = std::mem::take(request.uri_mut()).into_parts();
-        (target.scheme, target.authority) =
-            (Some(Scheme::HTTP), Some(self.process.address.clone()));
+        target.scheme = Some(Scheme::HTTP);
+        target.authority = Some(self.process.address.clone());
         *request.uri_mut() = Uri::from_parts(target).map_err(Problem::invalid)?;
         *request.version_mut() = Version::HTTP_2;
         request.headers_mut().remove(HOST);

@@ -138,9 +138,10 @@ impl<'de> Reader<'de> {
         self.depth += 1;
         let value = visit(self);
         self.depth -= 1;
-        match std::mem::replace(&mut self.left, outer) == 0 || value.is_err() {
-            true => value,
-            false => Err(expected("fewer items")),
+        if std::mem::replace(&mut self.left, outer) == 0 || value.is_err() {
+            value
+        } else {
+            Err(expected("fewer items"))
         }
     }
 }

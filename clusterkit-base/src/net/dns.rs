@@ -102,9 +102,10 @@ impl DnsCache {
     }
 
     async fn dial(&self, to: &Destination<'_>, is_http2: bool) -> io::Result<(BoxStream, Proof)> {
-        match is_http2 {
-            true => self.network.connect_http2(to).await,
-            false => self.network.connect(to).await,
+        if is_http2 {
+            self.network.connect_http2(to).await
+        } else {
+            self.network.connect(to).await
         }
     }
 
@@ -156,7 +157,8 @@ impl DnsCache {
                     "DNS lookup failed; using the last good addresses"
                 );
             }
-            (entry.lookup, entry.started) = (self.lookup(host), now);
+            entry.lookup = self.lookup(host);
+            entry.started = now;
         }
         entry.clone()
     }

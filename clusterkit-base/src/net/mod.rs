@@ -50,9 +50,10 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin + ?Sized> Stream for T {}
 pub type BoxStream = Box<dyn Stream>;
 
 /// The ALPN names of the protocols that a server of this build speaks. The preferred one comes first.
-pub const PROTOCOLS: &[&str] = match cfg!(feature = "alpn-h2") {
-    true => &["h2", "http/1.1"],
-    false => &["http/1.1"],
+pub const PROTOCOLS: &[&str] = if cfg!(feature = "alpn-h2") {
+    &["h2", "http/1.1"]
+} else {
+    &["http/1.1"]
 };
 
 /// The target of a new connection.

@@ -47,9 +47,10 @@ fn violation(rule: &'static str, found: impl Display) -> ControlViolation {
 }
 
 fn ensure(rule: &'static str, holds: bool, found: impl std::fmt::Debug) -> Checked {
-    match holds {
-        true => Ok(()),
-        false => Err(violation(rule, format_args!("{found:?}"))),
+    if holds {
+        Ok(())
+    } else {
+        Err(violation(rule, format_args!("{found:?}")))
     }
 }
 

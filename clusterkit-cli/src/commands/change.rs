@@ -38,9 +38,10 @@ pub(crate) async fn plan(cluster: &Cluster, args: &PlanArgs) -> Result<Answer, F
             let path = "/v1/rebalance?dry_run=true";
             let preview = cluster.change(Method::Post, path, NONE).await?;
             is_held = cost(&preview.read).is_none() && is_paused(cluster, "balance").await?;
-            match is_held {
-                true => preview_resume(cluster, "balance").await?,
-                false => preview,
+            if is_held {
+                preview_resume(cluster, "balance").await?
+            } else {
+                preview
             }
         }
     };
@@ -98,9 +99,12 @@ pub(crate) fn cost(plan: &RebalanceDocument) -> Option<String> {
         1 => String::from("1 replica to copy"),
         copies => format!("{copies} replicas to copy"),
     });
-    let copies = copies.map(|text| match is_fewest {
-        true => text + " (the fewest possible)",
-        false => text,
+    let copies = copies.map(|text| {
+        if is_fewest {
+            text + " (the fewest possible)"
+        } else {
+            text
+        }
     });
     let primaries = (primaries > 0).then(|| match primaries {
         1 => String::from("1 partition changes its primary"),
@@ -115,9 +119,12 @@ pub(crate) fn describe(plan: &RebalanceDocument) -> String {
     let Some(mut shown) = cost(plan) else {
         return String::from("Nothing would move.");
     };
-    let change = |before: u32, after: u32| match before == after {
-        true => before.to_string(),
-        false => format!("{before} -> {after}"),
+    let change = |before: u32, after: u32| {
+        if before == after {
+            before.to_string()
+        } else {
+            format!("{before} -> {after}")
+        }
     };
     let rows = plan.nodes.iter().map(|node| {
         vec![
@@ -275,9 +282,10 @@ pub(crate) async fn recover(
             format!("{count} with {left} ({})", all.join(", "))
         });
         let losses: Vec<_> = losses.collect();
-        let left = match losses.is_empty() {
-            true => String::from("every partition has an in-sync replica"),
-            false => format!("there are {}", losses.join(" and ")),
+        let left = if losses.is_empty() {
+            String::from("every partition has an in-sync replica")
+        } else {
+            format!("there are {}", losses.join(" and "))
         };
         let node = &recovery.node;
         let known_at = local(&recovery.known_at);
@@ -294,9 +302,10 @@ pub(crate) async fn recover(
         cluster.show(&preview, cost);
         return Ok(Answer::Yes);
     }
-    let question = match names.is_empty() {
-        true => format!("{}.", cost(&preview.read)),
-        false => format!("{}. These nodes can never return.", cost(&preview.read)),
+    let question = if names.is_empty() {
+        format!("{}.", cost(&preview.read))
+    } else {
+        format!("{}. These nodes can never return.", cost(&preview.read))
     };
     if !confirm(&question, is_sure)? {
         return Ok(Answer::No);
@@ -333,9 +342,10 @@ pub(crate) async fn drain(cluster: &Cluster, args: &DrainArgs) -> Result<Answer,
         let text = format!("{node} accepts data again");
         return done(cluster, Method::Delete, &path, NONE, &text).await;
     }
-    let method = match args.cancel {
-        true => Method::Delete,
-        false => Method::Post,
+    let method = if args.cancel {
+        Method::Delete
+    } else {
+        Method::Post
     };
     let preview = preview_drain(cluster, node, method).await?;
     if args.dry_run {
@@ -364,12 +374,13 @@ pub(crate) async fn drain(cluster: &Cluster, args: &DrainArgs) -> Result<Answer,
             cluster.add_fallbacks_for(node).await?;
         }
         wait_until_empty(cluster, node, args.remove).await?;
-        tell(match args.remove {
-            true => format!("{node} has left the cluster"),
-            false => format!(
+        tell(if args.remove {
+            format!("{node} has left the cluster")
+        } else {
+            format!(
                 "{node} is empty. Stop its process permanently, then run:  clusterkit remove {}",
                 clusterkit_base::input::shell_word(node)
-            ),
+            )
         });
     }
     Ok(Answer::Yes)

@@ -203,9 +203,10 @@ pub(crate) async fn authority(
 ) -> Result<Answer, Failure> {
     let AuthorityCommand::Rotate { overlap, distrust } = command;
     let wanted = RotationRequest {
-        overlap_s: match distrust {
-            true => Some(0),
-            false => overlap.map(|time| time.as_secs().max(1)),
+        overlap_s: if distrust {
+            Some(0)
+        } else {
+            overlap.map(|time| time.as_secs().max(1))
         },
     };
     let path = "/v1/authority/rotate";

@@ -193,13 +193,12 @@ pub(crate) async fn ready(cluster: &Cluster, wait: bool, synced: bool) -> Result
         "/v1/ready"
     };
     let fetch = async || cluster.ready(path).await;
-    let found = match wait {
-        true => {
-            cluster
-                .wait_until(fetch, |readiness| readiness.message.as_deref().map(escaped))
-                .await?
-        }
-        false => fetch().await?,
+    let found = if wait {
+        cluster
+            .wait_until(fetch, |readiness| readiness.message.as_deref().map(escaped))
+            .await?
+    } else {
+        fetch().await?
     };
     cluster.show(&found, |readiness| match &readiness.message {
         Some(reason) => format!("not ready: {}", escaped(reason)),
@@ -272,9 +271,10 @@ async fn nodes_now(cluster: &Cluster) -> Result<String, Failure> {
 
 async fn operations_now(cluster: &Cluster) -> Result<String, Failure> {
     let found: Document<OperationsDocument> = cluster.get("/v1/operations?limit=10").await?;
-    Ok(match found.read.operations.is_empty() {
-        true => String::from("No operation is running."),
-        false => operations_table(found.read.operations.iter(), false),
+    Ok(if found.read.operations.is_empty() {
+        String::from("No operation is running.")
+    } else {
+        operations_table(found.read.operations.iter(), false)
     })
 }
 
@@ -290,7 +290,8 @@ pub(crate) async fn nodes(cluster: &Cluster, args: &NodesArgs) -> Result<Answer,
         let details = join_all(requests).await;
         for (node, detail) in found.read.nodes.iter_mut().zip(details) {
             if let Some(detail) = detail {
-                (node.version, node.applied) = (detail.version, detail.applied);
+                node.version = detail.version;
+                node.applied = detail.applied;
             }
         }
     }
@@ -449,9 +450,12 @@ pub(crate) async fn partitions(
     }
     let is_clean = !args.short || rows.is_empty();
     let heads = ["PARTITION#", "PRIMARY", "REPLICAS", "IN SYNC", "NOTES"];
-    cluster.show(&document, |_| match rows.is_empty() {
-        true => String::from("No matching partitions."),
-        false => table(&heads, rows),
+    cluster.show(&document, |_| {
+        if rows.is_empty() {
+            String::from("No matching partitions.")
+        } else {
+            table(&heads, rows)
+        }
     });
     Ok(Answer::is(is_clean))
 }
@@ -460,15 +464,18 @@ pub(crate) async fn partitions(
 const KEYS_MAX_BYTES: usize = 256 << 20;
 
 pub(crate) async fn locate(cluster: &Cluster, args: &LocateArgs) -> Result<Answer, Failure> {
-    let read = |text: &str| match args.hex {
-        true => HEXLOWER_PERMISSIVE
-            .decode(clean(text).as_bytes())
-            .map_err(|_| {
-                Failure::Usage(format!(
-                    "the key is `{text}`, must be pairs of hexadecimal digits"
-                ))
-            }),
-        false => Ok(text.as_bytes().to_vec()),
+    let read = |text: &str| {
+        if args.hex {
+            HEXLOWER_PERMISSIVE
+                .decode(clean(text).as_bytes())
+                .map_err(|_| {
+                    Failure::Usage(format!(
+                        "the key is `{text}`, must be pairs of hexadecimal digits"
+                    ))
+                })
+        } else {
+            Ok(text.as_bytes().to_vec())
+        }
     };
     let path = |key: &[u8]| format!("/v1/locate?key={}", escape_bytes(key));
     let Some(key) = &args.key else {
@@ -480,9 +487,10 @@ pub(crate) async fn locate(cluster: &Cluster, args: &LocateArgs) -> Result<Answe
         for line in keys.lines().take_while(|_| !is_closed()) {
             let key = read(line)?;
             // Only the nodes have the function of a custom hash.
-            let found = match topology.can_locate() {
-                true => LocateDocument::new(&topology, topology.partition(&key)),
-                false => cluster.get(&path(&key)).await?.read,
+            let found = if topology.can_locate() {
+                LocateDocument::new(&topology, topology.partition(&key))
+            } else {
+                cluster.get(&path(&key)).await?.read
             };
             let partition = found.partition;
             if cluster.format == Format::Json {
@@ -587,9 +595,10 @@ pub(crate) async fn events(cluster: &Cluster, args: &EventsArgs) -> Result<Answe
     };
     let is_filtered = !args.kinds.is_empty() || args.since.is_some() || args.node.is_some();
     // Without a filter, the newest ones are enough.
-    let mut path = String::from(match is_filtered {
-        true => "/v1/events?limit=1000",
-        false => "/v1/events?last=100",
+    let mut path = String::from(if is_filtered {
+        "/v1/events?limit=1000"
+    } else {
+        "/v1/events?last=100"
     });
     let mut after;
     loop {
@@ -714,9 +723,10 @@ fn operations_table<'a>(
             blocker.unwrap_or_default(),
         ]
     });
-    let mut shown = match listed.is_empty() {
-        true => String::new(),
-        false => table(&["ID", "STATE", "SINCE", "DONE", "WAITS FOR"], rows) + "\n",
+    let mut shown = if listed.is_empty() {
+        String::new()
+    } else {
+        table(&["ID", "STATE", "SINCE", "DONE", "WAITS FOR"], rows) + "\n"
     };
     if !counted_only.is_empty() {
         let count = counted(counted_only.len(), "partition");
@@ -782,13 +792,17 @@ pub(crate) async fn may_stop(
     };
     let fetch = async || cluster.get::<MayStopDocument>(&path).await;
     let left = |verdict: &MayStopDocument| (!verdict.may_stop).then(|| risks(verdict));
-    let found = match wait {
-        true => cluster.wait_until(fetch, left).await?,
-        false => fetch().await?,
+    let found = if wait {
+        cluster.wait_until(fetch, left).await?
+    } else {
+        fetch().await?
     };
-    cluster.show(&found, |verdict| match verdict.may_stop {
-        true => String::from("yes"),
-        false => format!("no: {}", risks(verdict)),
+    cluster.show(&found, |verdict| {
+        if verdict.may_stop {
+            String::from("yes")
+        } else {
+            format!("no: {}", risks(verdict))
+        }
     });
     Ok(Answer::is(found.read.may_stop))
 }

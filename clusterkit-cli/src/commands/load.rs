@@ -53,7 +53,8 @@ pub(crate) async fn load(cluster: &Cluster, args: &LoadArgs) -> Result<Answer, F
                 if *before != failure.to_string() {
                     warn(&failure);
                 }
-                (shown, lines) = (Some(failure.to_string()), 0);
+                shown = Some(failure.to_string());
+                lines = 0;
                 sleep(WATCH_INTERVAL).await;
                 continue;
             }
@@ -254,7 +255,9 @@ fn plan(plan: &LoadPlanDocument) -> String {
 
 pub(crate) async fn balance(cluster: &Cluster, args: BalanceArgs) -> Result<Answer, Failure> {
     let mut change = BalancingRequest::default();
-    (change.mode, change.measure, change.threshold_percent) = (args.mode, args.by, args.threshold);
+    change.mode = args.mode;
+    change.measure = args.by;
+    change.threshold_percent = args.threshold;
     if change != BalancingRequest::default() {
         let changing = cluster.change::<ChangedDocument>(Method::Post, BALANCING, Some(&change));
         changing.await?;

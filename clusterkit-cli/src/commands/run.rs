@@ -192,9 +192,10 @@ impl Supervisor {
     /// Reports a node that has died under its script, and looks for one that has started.
     async fn poll(&mut self) {
         for lock in std::mem::take(&mut self.locks) {
-            match lock.is_open() {
-                true => self.locks.push(lock),
-                false => death::report(&lock.directory).await,
+            if lock.is_open() {
+                self.locks.push(lock)
+            } else {
+                death::report(&lock.directory).await
             }
         }
         if self.locks.is_empty() {

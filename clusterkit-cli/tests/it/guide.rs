@@ -124,10 +124,11 @@ fn run(dev: &Dev, command: &str) -> String {
     let words = String::from_utf8(output.stderr).unwrap();
     assert!(output.status.success(), "{command}: {results}{words}");
     let words = words.lines().filter(|line| !line.starts_with(' '));
-    let actual: Vec<&str> = match results.ends_with('\n') {
-        true => results.lines().chain(words).collect(),
+    let actual: Vec<&str> = if results.ends_with('\n') {
+        results.lines().chain(words).collect()
+    } else {
         // A value as it is comes last, because it may end without a new line.
-        false => words.chain(results.lines()).collect(),
+        words.chain(results.lines()).collect()
     };
     actual.join("\n")
 }

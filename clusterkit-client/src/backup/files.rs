@@ -58,9 +58,10 @@ fn private() -> OpenOptions {
 
 /// Other systems than Unix cannot open a directory, and keep a journal of its names.
 fn sync_directory(path: &Path) -> io::Result<()> {
-    match cfg!(unix) {
-        true => File::open(path)?.sync_all(),
-        false => Ok(()),
+    if cfg!(unix) {
+        File::open(path)?.sync_all()
+    } else {
+        Ok(())
     }
 }
 
@@ -94,9 +95,10 @@ pub(super) async fn claim(directory: &Path) -> Result<(), BackupError> {
         }
     });
     let path = directory.to_owned();
-    match is_claimed.await? {
-        true => Ok(()),
-        false => Err(BackupError::DirectoryInUse { path }),
+    if is_claimed.await? {
+        Ok(())
+    } else {
+        Err(BackupError::DirectoryInUse { path })
     }
 }
 
@@ -260,9 +262,10 @@ impl Reader {
             return Ok(Some((chunk.into(), rest)));
         }
         let defect = "does not match its checksum";
-        match hex(rest.hasher) == rest.expected {
-            true => Ok(None),
-            false => Err(BackupError::Damaged { path, defect }),
+        if hex(rest.hasher) == rest.expected {
+            Ok(None)
+        } else {
+            Err(BackupError::Damaged { path, defect })
         }
     }
 }

@@ -146,9 +146,10 @@ fn check_compatible(
     {
         let algorithm = name.trim_suffix("+groups");
         let has_groups = algorithm != name;
-        let hash = match algorithm.starts_with("custom:") {
-            true => format!("the key hasher {algorithm}"),
-            false => format!("CLUSTERKIT_HASH={algorithm}"),
+        let hash = if algorithm.starts_with("custom:") {
+            format!("the key hasher {algorithm}")
+        } else {
+            format!("CLUSTERKIT_HASH={algorithm}")
         };
         format!(
             "the backup has {expected}, the cluster has {found}: start a new cluster with \
@@ -275,7 +276,8 @@ impl Restore<'_> {
         while let Some((chunk, rest)) = reader.next().await? {
             let chunk = self.with_prefix(offset == 0, chunk);
             let path = format!("/v1/backup/checks/{partition}?transfer={transfer}&offset={offset}");
-            (offset, reader) = (offset + chunk.len(), rest);
+            offset = offset + chunk.len();
+            reader = rest;
             self.tracker.add_bytes(chunk.len());
             let request = HttpRequest::post(path).body(chunk);
             let checked = self
@@ -303,11 +305,12 @@ impl Restore<'_> {
     /// Returns `chunk` as it is sent. The first one tells the primary if it is to split the snapshot.
     fn with_prefix(&self, is_first: bool, chunk: Bytes) -> Bytes {
         let before = self.backup.summary.partitions;
-        match is_first && before != self.partitions {
-            true => [&[SPLIT_PREFIX][..], &before.to_be_bytes(), &chunk]
+        if is_first && before != self.partitions {
+            [&[SPLIT_PREFIX][..], &before.to_be_bytes(), &chunk]
                 .concat()
-                .into(),
-            false => chunk,
+                .into()
+        } else {
+            chunk
         }
     }
 
@@ -446,7 +449,8 @@ impl Restore<'_> {
             let length = chunk.len();
             send(offset, chunk).await?;
             self.tracker.add_bytes(length);
-            (offset, reader) = (offset + length as u64, rest);
+            offset = offset + length as u64;
+            reader = rest;
         }
         // The file has matched its checksum again. An empty chunk installs the snapshot, and is a long poll.
         while !send(offset, Bytes::new()).await?.done {}

@@ -205,10 +205,13 @@ impl<'a, K, E: CallFailure> Batch<'a, K, E> {
         request: Option<(Target, impl Future<Output = Result<T, Option<E>>>)>,
     ) -> ControlFlow<Gathered<K, T, E>, Self> {
         let result = match request {
-            None => match self.run.pause(None).await {
-                true => return ControlFlow::Continue(self),
-                false => Err(self.run.end(self.last_error)),
-            },
+            None => {
+                if self.run.pause(None).await {
+                    return ControlFlow::Continue(self);
+                } else {
+                    Err(self.run.end(self.last_error))
+                }
+            }
             Some((target, sent)) => match sent.await {
                 Ok(response) => {
                     self.run.refund();

@@ -221,7 +221,8 @@ impl State {
                 let mut requests = self.requests();
                 self.fail_overdue(&mut requests, shared, now);
                 if std::mem::take(&mut requests.has_heard) {
-                    (heard_at, silent_checks) = (now, 0);
+                    heard_at = now;
+                    silent_checks = 0;
                 }
                 let oldest = requests
                     .waiting

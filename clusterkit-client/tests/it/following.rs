@@ -120,7 +120,8 @@ async fn a_client_leaves_a_removed_node_that_serves_an_old_topology() {
 async fn an_older_topology_and_a_foreign_cluster_are_ignored() {
     let (nodes, cluster, client) = three(Manner::Streams).await;
     let mut foreign = cluster.clone();
-    (foreign.id, foreign.epoch) = (9, 50);
+    foreign.id = 9;
+    foreign.epoch = 50;
     nodes[0].publish(&foreign.topology());
     let mut newer = cluster.clone();
     newer.epoch = 5;

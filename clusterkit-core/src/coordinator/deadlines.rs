@@ -162,9 +162,10 @@ impl Deadlines {
         let known = self.links.filter(|(until, _)| oldest <= *until);
         let (until, due) = known.unwrap_or_else(|| (state.applied(), now + LINK_EXPIRY));
         self.links = Some((until, due));
-        match due <= now {
-            true => decision.commands.push(Command::ExpireLinks { until, at }),
-            false => decision.next = decision.next.min(due),
+        if due <= now {
+            decision.commands.push(Command::ExpireLinks { until, at })
+        } else {
+            decision.next = decision.next.min(due);
         }
     }
 
@@ -184,9 +185,10 @@ impl Deadlines {
         let known = self.large_event.filter(|(event, _)| *event == newest);
         let due = known.map_or(now + LARGE_EVENT_EXPIRY, |(_, due)| due);
         self.large_event = Some((newest, due));
-        match due <= now {
-            true => decision.commands.push(command),
-            false => decision.next = decision.next.min(due),
+        if due <= now {
+            decision.commands.push(command)
+        } else {
+            decision.next = decision.next.min(due);
         }
     }
 

@@ -88,9 +88,10 @@ impl Coordinator {
             {
                 continue;
             }
-            let promotions = match healthy {
-                true => Vec::new(),
-                false => failover::promotions_without(&*self.strategy, state, node.raft_id, wall),
+            let promotions = if healthy {
+                Vec::new()
+            } else {
+                failover::promotions_without(&*self.strategy, state, node.raft_id, wall)
             };
             decision.commands.push(Command::SetHealth {
                 node: node.raft_id,

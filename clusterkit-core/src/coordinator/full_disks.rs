@@ -36,7 +36,8 @@ pub(super) fn spare_full_nodes(input: &PlacementInput, placement: Placement) -> 
                     false => None,
                 };
                 if let Some(at) = substitute {
-                    (row[place], has_changed) = (at, true);
+                    row[place] = at;
+                    has_changed = true;
                     held[target] -= 1;
                     held[usize::from(at)] += 1;
                 }

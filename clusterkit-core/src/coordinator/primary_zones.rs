@@ -44,7 +44,8 @@ pub(super) fn fall_back_by_zone(input: &PlacementInput, mut placement: Placement
     placement.flags.without_primary = u32::try_from(headless.count()).unwrap_or(u32::MAX);
     placement.primary_changes = changes(input, &rows).1;
     if rows != placement.rows {
-        (placement.rows, placement.certificate) = (rows, None);
+        placement.rows = rows;
+        placement.certificate = None;
     }
     placement
 }

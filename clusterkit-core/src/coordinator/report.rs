@@ -23,9 +23,10 @@ impl Coordinator {
     ) -> (HeartbeatReply, bool) {
         let Some(record) = state.node(heartbeat.node) else {
             let is_removed = state.applied().0 >= heartbeat.node.0;
-            return match is_removed {
-                true => (HeartbeatReply::Removed, false),
-                false => (HeartbeatReply::Unknown, false),
+            return if is_removed {
+                (HeartbeatReply::Removed, false)
+            } else {
+                (HeartbeatReply::Unknown, false)
             };
         };
         let node = heartbeat.node;
@@ -33,9 +34,10 @@ impl Coordinator {
         let now = time.now;
         let counts = self.handle_health(heartbeat.lease, &heartbeat.health, heartbeat.late, now);
         let is_own = self.detector.leading() == Some(node);
-        let heard = match counts && !is_own {
-            true => self.handle_heartbeat(node, process, heartbeat.applied, now),
-            false => Heard::Counted,
+        let heard = if counts && !is_own {
+            self.handle_heartbeat(node, process, heartbeat.applied, now)
+        } else {
+            Heard::Counted
         };
         let waits = matches!(record.status, NodeStatus::Joining | NodeStatus::Down);
         let is_news = waits || differs(state.unhealthy_report(node), &heartbeat.health);
@@ -53,9 +55,11 @@ impl Coordinator {
         }
         // A node whose program reports it as down gets no lease, nor does one that would hold it for too long.
         let may_hold = counts && heartbeat.applied >= state.lease_shortened_at();
-        let grant = may_hold
-            .then(|| self.renew(&heartbeat.lease, state, now))
-            .flatten();
+        let grant = if may_hold {
+            self.renew(&heartbeat.lease, state, now)
+        } else {
+            None
+        };
         let copies = self.copy_news(heartbeat.copies_seen);
         (HeartbeatReply::Counted { grant, copies }, is_news)
     }

@@ -192,7 +192,8 @@ impl PlanRequest {
         stand_ins.retain(|_, stand_in| {
             let least = given.iter_mut().min_by_key(|(_, given)| **given);
             least.is_some_and(|(&node, given)| {
-                (*stand_in, *given) = (node, *given + 1);
+                *stand_in = node;
+                *given = *given + 1;
                 true
             })
         });
@@ -239,17 +240,19 @@ pub(crate) fn compute(
     strategy: &dyn PlacementStrategy,
 ) -> Result<(Placement, Option<VerifyError>), PlacementError> {
     let (placement, refuted) = checked(input, strategy)?;
-    let mut placement = match input.policy.keep_members {
-        true => keep_members(input, placement),
-        false => placement,
+    let mut placement = if input.policy.keep_members {
+        keep_members(input, placement)
+    } else {
+        placement
     };
     if input.nodes.iter().any(|node| node.is_nearly_full) {
         placement = spare_full_nodes(input, placement);
     }
     if !input.policy.keep_members {
-        placement = match input.preferred.is_empty() {
-            true => restore_primaries(input, placement),
-            false => keep_primaries(input, placement),
+        placement = if input.preferred.is_empty() {
+            restore_primaries(input, placement)
+        } else {
+            keep_primaries(input, placement)
         };
     }
     if input.nodes.iter().any(|node| node.fallback_rank.is_some()) {

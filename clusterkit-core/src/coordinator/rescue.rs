@@ -65,7 +65,8 @@ impl Rescue {
         let all = state.partitions_by_id();
         request.input.frozen = all.map(|(id, _)| !self.covers(id)).collect();
         request.input.policy.keep_members = true;
-        (request.trigger, request.trigger_node) = (PlanTrigger::Repair, None);
+        request.trigger = PlanTrigger::Repair;
+        request.trigger_node = None;
         Some(request)
     }
 }

@@ -50,7 +50,8 @@ impl Coordinator {
         let may_lead = !state.hands_over_leadership(me);
         // A stop that an earlier process announced does not concern this one.
         if may_lead || self.unannounced(state).is_some() {
-            (self.role_handover_at, self.tokens_due) = (None, None);
+            self.role_handover_at = None;
+            self.tokens_due = None;
             return stays;
         }
         let again = self.role_handover_at.map(|at| at + ASKS_AGAIN);

@@ -241,7 +241,8 @@ fn the_status_names_only_the_nodes_that_are_going_away() {
     let state = flags.set(formed(2));
     assert_eq!(status(&state, AT).departures["n2"], ["stop_requested"]);
     assert!(status(&state, REQUEST_EXPIRES).departures.is_empty());
-    (flags.stop, flags.drain) = (Some(true), Drain::Leave);
+    flags.stop = Some(true);
+    flags.drain = Drain::Leave;
     let shown = status(&flags.set(formed(2)), REQUEST_EXPIRES).departures;
     assert_eq!(shown["n2"], ["ephemeral", "stopped", "leaving"]);
 }

@@ -219,15 +219,16 @@ impl PlanRecord {
             // The balancer decides how many primaries the node has.
             return;
         }
-        reasons.push(match known.may_be_primary {
-            false => Reason::MayNotBePrimary { node: node() },
-            true => Reason::Primaries {
+        reasons.push(if known.may_be_primary {
+            Reason::Primaries {
                 node: node(),
                 before: loads.led_before[at],
                 after: loads.led_after[at],
                 floor: share.primaries_floor,
                 ceil: share.primaries_ceil,
-            },
+            }
+        } else {
+            Reason::MayNotBePrimary { node: node() }
         });
     }
 }

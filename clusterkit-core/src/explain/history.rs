@@ -118,7 +118,8 @@ impl PlanRecord {
             return None;
         }
         let mut request = plan_request(state, *basis, *at)?;
-        (request.trigger, request.trigger_node) = (*trigger, *trigger_node);
+        request.trigger = *trigger;
+        request.trigger_node = *trigger_node;
         let placement = Placement::new(&request.input, rows(&request, targets));
         let mut record = Self::new(state, &request, placement, "");
         record.plan = Some(PlanId(index.0));
@@ -143,7 +144,8 @@ impl PlanRecord {
             proven.strategy = String::from(strategy.name());
         } else if again.certificate.is_some() {
             let mut claimed = self.placement.clone();
-            (claimed.certificate, claimed.flags) = (again.certificate, again.flags);
+            claimed.certificate = again.certificate;
+            claimed.flags = again.flags;
             if verify(&self.input, &claimed).is_ok() {
                 proven.placement = claimed;
             }

@@ -31,16 +31,18 @@ impl<'a> Loads<'a> {
         let (before, led_before) = count(&record.input.current, nodes);
         let (after, led_after) = count(&record.placement.rows, nodes);
         let awaits = record.awaits();
-        let shares = match awaits {
-            true => placement::shares(&record.input.awaiting()),
-            false => placement::shares(&record.input),
+        let shares = if awaits {
+            placement::shares(&record.input.awaiting())
+        } else {
+            placement::shares(&record.input)
         };
         let shares = shares.map_err(ExplainError::Input)?;
         let held = record.paused.iter().map(|(partition, _)| partition.index());
         let undisturbed = record.input.undisturbed(held);
-        let fair = match undisturbed == record.input {
-            true => shares.clone(),
-            false => placement::shares(&undisturbed).map_err(ExplainError::Input)?,
+        let fair = if undisturbed == record.input {
+            shares.clone()
+        } else {
+            placement::shares(&undisturbed).map_err(ExplainError::Input)?
         };
         Ok(Self {
             record,

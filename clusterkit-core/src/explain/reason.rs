@@ -268,11 +268,10 @@ impl fmt::Display for Reason {
                     "The shares are not whole numbers, so {holders} nodes hold one replica more \
                      than their floor; {node} is one of them with {ceil}"
                 )?;
-                f.write_str(match kept {
-                    true => {
-                        ", because it held that many before and keeping a replica costs nothing."
-                    }
-                    false => ".",
+                f.write_str(if kept {
+                    ", because it held that many before and keeping a replica costs nothing."
+                } else {
+                    "."
                 })
             }
             Self::FloorUnit {
@@ -529,9 +528,10 @@ impl fmt::Display for Reason {
                     None => write!(f, "Partition {partition} had no primary")?,
                 }
                 write!(f, ", so {new} becomes primary")?;
-                f.write_str(match in_sync {
-                    true => "; it already held a replica.",
-                    false => " once its replica is in sync.",
+                f.write_str(if in_sync {
+                    "; it already held a replica."
+                } else {
+                    " once its replica is in sync."
                 })
             }
             Self::PrimaryBalance {
@@ -580,8 +580,9 @@ impl fmt::Display for Reason {
 }
 
 fn range(f: &mut fmt::Formatter<'_>, floor: u32, ceil: u32) -> fmt::Result {
-    match floor == ceil {
-        true => write!(f, "{floor}"),
-        false => write!(f, "{floor} to {ceil}"),
+    if floor == ceil {
+        write!(f, "{floor}")
+    } else {
+        write!(f, "{floor} to {ceil}")
     }
 }

@@ -190,12 +190,13 @@ impl PlanRecord {
     pub(super) fn cause(&self, at: usize) -> Option<super::Cause> {
         let node = self.input.nodes.get(at)?;
         let told = self.nodes.get(at)?.condition.cause(node.weight);
-        match node.is_eligible() {
-            true => None,
-            false => Some(told.unwrap_or(match node.weight {
+        if node.is_eligible() {
+            None
+        } else {
+            Some(told.unwrap_or(match node.weight {
                 0 => super::Cause::WeightZero,
                 _ => super::Cause::Draining,
-            })),
+            }))
         }
     }
 }

@@ -70,9 +70,10 @@ fn check_results(
             return Err(ConfigError::new(&field("partition"), partition, limit));
         }
         let again = result(key);
-        let (what, found, expected) = match again.0 == hash {
-            true => ("partition", again.1.into(), partition.into()),
-            false => ("hash", again.0, hash),
+        let (what, found, expected) = if again.0 == hash {
+            ("partition", again.1.into(), partition.into())
+        } else {
+            ("hash", again.0, hash)
         };
         if found != expected {
             let limit = format_args!("{expected}, as in an earlier call");

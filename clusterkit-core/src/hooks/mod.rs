@@ -690,7 +690,8 @@ impl HookOrder {
             }
             self.calls += 1;
             self.figures.running += 1;
-            (queue.progress, queue.is_cancelled) = (Progress::Running(self.calls), false);
+            queue.progress = Progress::Running(self.calls);
+            queue.is_cancelled = false;
             return Some(HookOutput::Call {
                 id: CallId(lane, self.calls),
                 seq: item.seq,

@@ -156,7 +156,8 @@ impl Era {
         let mut holders = 0;
         for holder in live {
             if holder.released < released {
-                (released, holders) = (holder.released, 0);
+                released = holder.released;
+                holders = 0;
             }
             holders += usize::from(holder.released == released);
         }
@@ -619,9 +620,10 @@ impl LeaseTable {
     fn predecessors_wait(&self) -> Duration {
         planted!(SkipLeaseWait => return Duration::ZERO);
         let inherits_none = self.era.as_ref().is_some_and(|era| era.inherits_none);
-        match inherits_none {
-            true => Duration::ZERO,
-            false => self.wait(),
+        if inherits_none {
+            Duration::ZERO
+        } else {
+            self.wait()
         }
     }
 }

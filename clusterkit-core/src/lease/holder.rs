@@ -453,7 +453,11 @@ impl LeaseView {
     ) -> Result<OwnershipToken, NoToken> {
         let newer = self.same_ownership(state, token, now)?;
         let is_same_lease = newer.lease == token.lease;
-        is_same_lease.then_some(newer).ok_or(NoToken::LeaseExpired)
+        if is_same_lease {
+            Ok(newer)
+        } else {
+            Err(NoToken::LeaseExpired)
+        }
     }
 
     /// Checks that `token` is still valid in `state`.

@@ -90,9 +90,10 @@ impl Round {
             .nodes()
             .all(|node| node.status != NodeStatus::Down || state.departure(node).is_evicted());
         let round = balancer.run(state.balancing().mode == BalanceMode::All && is_whole);
-        match balancer.is_undone_by(strategy, at) {
-            true => Balancer::new(state, book, at).run(false),
-            false => round,
+        if balancer.is_undone_by(strategy, at) {
+            Balancer::new(state, book, at).run(false)
+        } else {
+            round
         }
     }
 
@@ -371,9 +372,10 @@ impl<'a> Balancer<'a> {
             .state
             .partition(partition)
             .and_then(|record| record.primary);
-        match primary == Some(self.table.nodes[node].id) {
-            true => self.table.partitions[partition.index()],
-            false => Series::default(),
+        if primary == Some(self.table.nodes[node].id) {
+            self.table.partitions[partition.index()]
+        } else {
+            Series::default()
         }
     }
 

@@ -151,9 +151,10 @@ impl Summary {
             let key = key.map_or(0, |key_load| {
                 scaled(holder.load.mean, key_load.key.share.into(), 1_000)
             });
-            Some(match table.of_share(node, key) > limit {
-                true => Obstacle::HotKey(hottest),
-                false => Obstacle::HotPartition(hottest),
+            Some(if table.of_share(node, key) > limit {
+                Obstacle::HotKey(hottest)
+            } else {
+                Obstacle::HotPartition(hottest)
             })
         };
         let mut total = Counts::default();

@@ -204,7 +204,11 @@ impl Balancer<'_> {
     pub(super) fn is_undone_by(&self, strategy: &dyn PlacementStrategy, at: UnixMillis) -> bool {
         planted!(SwapIsOneWay => return false);
         let has_swaps = self.steps.iter().any(|step| step.is_copy);
-        let request = has_swaps.then(|| plan_request(self.state, 0, at)).flatten();
+        let request = if has_swaps {
+            plan_request(self.state, 0, at)
+        } else {
+            None
+        };
         let Some(mut request) = request else {
             return has_swaps;
         };

@@ -150,7 +150,8 @@ impl Table {
             if strongest == weight || hottest <= scaled(load, strongest, weight) {
                 break;
             }
-            (load, weight) = (load.saturating_sub(hottest), weight - strongest);
+            load = load.saturating_sub(hottest);
+            weight = weight - strongest;
         }
         (load, weight)
     }

@@ -357,9 +357,10 @@ impl Member {
 
     /// Returns the answer to `node`, which is not a member any more.
     fn dismiss(&self, node: RaftId, unknown: &Rejected) -> JoinReply {
-        match self.state.may_join_again(node) {
-            true => refused(Refusal::Dismissed, unknown),
-            false => refused(Refusal::Removed, unknown),
+        if self.state.may_join_again(node) {
+            refused(Refusal::Dismissed, unknown)
+        } else {
+            refused(Refusal::Removed, unknown)
         }
     }
 

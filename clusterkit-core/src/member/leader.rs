@@ -30,7 +30,8 @@ impl Member {
         let lead = self.coordinator.unnamed(&self.state, time.wall);
         if let Some(first) = lead.or_else(|| self.change_terms(time)) {
             if self.leading.rests_until <= time.now {
-                (self.leading.proposes, self.leading.is_content) = (true, true);
+                self.leading.proposes = true;
+                self.leading.is_content = true;
                 let correlation_id = self.correlation_id(Purpose::Decision { down: Vec::new() });
                 self.put_to_log(correlation_id, first);
             }
@@ -50,9 +51,10 @@ impl Member {
             let leading = &mut self.leading;
             let is_due = time.now >= leading.next || leading.is_news;
             if !is_due || time.now < leading.rests_until {
-                return match leading.is_news {
-                    true => leading.rests_until,
-                    false => leading.next.max(leading.rests_until),
+                return if leading.is_news {
+                    leading.rests_until
+                } else {
+                    leading.next.max(leading.rests_until)
                 };
             }
             self.decide(time);
@@ -90,8 +92,10 @@ impl Member {
             .set_grace(self.local_health.grace(time.now));
         let decision = self.coordinator.decide(&self.state, time.now, time.wall);
         let leading = &mut self.leading;
-        (leading.decided_on, leading.decided_at) = (Arc::clone(&self.state), time.now);
-        (leading.is_news, leading.is_content) = (false, true);
+        leading.decided_on = Arc::clone(&self.state);
+        leading.decided_at = time.now;
+        leading.is_news = false;
+        leading.is_content = true;
         leading.next = decision.next;
         leading.successors = decision.next_leaders;
         leading.queue = decision.commands.into();

@@ -249,9 +249,10 @@ impl Member {
     /// Returns what other threads may see.
     #[must_use]
     pub fn view(&self) -> MemberView {
-        let copies = match self.leadership.is_leader {
-            true => self.coordinator.copies(),
-            false => self.reporting.others_copies(),
+        let copies = if self.leadership.is_leader {
+            self.coordinator.copies()
+        } else {
+            self.reporting.others_copies()
         };
         MemberView {
             status: self.status.clone(),
@@ -347,7 +348,8 @@ impl Member {
 
     fn take_state(&mut self, state: Arc<ClusterState>, leadership: Leadership, time: Time) {
         let led = self.leadership.is_leader.then_some(self.leadership.term);
-        (self.state, self.leadership) = (state, leadership);
+        self.state = state;
+        self.leadership = leadership;
         let lost = self.lease.observe(&self.state);
         if !lost.is_empty() {
             self.outputs.push_back(Output::EndWork(lost));
@@ -426,12 +428,14 @@ impl Member {
                 .leading
                 .stragglers
                 .is_cut_off(report.node, indexes, timeout);
-        let down = is_cut_off.then(|| {
+        let down = if is_cut_off {
             let mut down = report.clone();
             down.health.health = Health::Down;
             down.health.reason = Arc::from("it does not receive the log of the control plane");
-            down
-        });
+            Some(down)
+        } else {
+            None
+        };
         let report = down.as_ref().unwrap_or(report);
         // The leader acts on a death once it has heard from all other nodes.
         let is_awaited = self.coordinator.has_pending_death(&self.state, time.now);

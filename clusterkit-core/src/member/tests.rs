@@ -525,7 +525,8 @@ fn marked_down_without_heartbeats(sign: Sign, rounds: u64) -> Vec<RaftId> {
         let catches_up = sign == Sign::CatchesUp;
         if catches_up || (sign, round) == (Sign::RestartsLate, 8) {
             let mut request = JoinRequest::new(process.clone());
-            (request.member, request.catches_up) = (Some(silent), catches_up);
+            request.member = Some(silent);
+            request.catches_up = catches_up;
             let id = RequestId(round);
             let body = PeerRequest::Join(Box::new(request));
             outputs.extend(node.tell(Input::Request { id, body }));

@@ -20,9 +20,10 @@ impl Budget {
     /// Takes `steps` from the budget.
     pub(super) fn spend(&mut self, steps: usize) -> Result<(), Stuck> {
         self.spent += steps as u64;
-        match self.spent > self.limit {
-            true => Err(Stuck::Budget),
-            false => Ok(()),
+        if self.spent > self.limit {
+            Err(Stuck::Budget)
+        } else {
+            Ok(())
         }
     }
 }

@@ -91,14 +91,13 @@ impl Lists {
         let Run { base, head, end } = self.runs[list];
         let items = self.slots[head as usize..end as usize].iter();
         let live = items.filter(|&&item| item != GONE).count() as u32;
-        let (base, new_end) = match live < (end - base) / 2 {
-            true => (base, end),
-            false => {
-                let base = self.slots.len() as u32;
-                let new_end = base + 2 * live + 8;
-                self.slots.resize(new_end as usize, GONE);
-                (base, new_end)
-            }
+        let (base, new_end) = if live < (end - base) / 2 {
+            (base, end)
+        } else {
+            let base = self.slots.len() as u32;
+            let new_end = base + 2 * live + 8;
+            self.slots.resize(new_end as usize, GONE);
+            (base, new_end)
         };
         // Copies from the back, so that no slot of a run is overwritten before it was read.
         let mut to = new_end;

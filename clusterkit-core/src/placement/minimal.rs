@@ -135,7 +135,8 @@ fn solve_repeatedly(problem: &mut Problem<'_>, targets: &Targets) -> Result<Solu
             let other_cost = other.lead_cost(problem);
             let work = best.work + other.work;
             if other_cost < cost {
-                (best, cost) = (other, other_cost);
+                best = other;
+                cost = other_cost;
             }
             best.attempts = attempt;
             best.work = work;

@@ -72,9 +72,10 @@ impl<'a> Problem<'a> {
         let (zone, zones) = number_zones(input, &position);
         let partitions = input.partition_count as usize;
         let held = in_ranks(&input.current, &rank, partitions);
-        let home = match input.home.is_empty() {
-            true => Rows::new(),
-            false => in_ranks(&input.home, &rank, partitions),
+        let home = if input.home.is_empty() {
+            Rows::new()
+        } else {
+            in_ranks(&input.home, &rank, partitions)
         };
         let absent: Vec<bool> = nodes().map(|node| node.is_absent() && !awaits).collect();
         let mut fixed = vec![0; position.len()];
@@ -82,9 +83,10 @@ impl<'a> Problem<'a> {
         let mut free = Vec::with_capacity(partitions);
         for partition in 0..input.partition_count {
             let index = partition as usize;
-            let count = match input.is_frozen(index) {
-                true => &mut fixed,
-                false => &mut kept,
+            let count = if input.is_frozen(index) {
+                &mut fixed
+            } else {
+                &mut kept
             };
             for node in held.members(index) {
                 count[usize::from(node)] += 1;

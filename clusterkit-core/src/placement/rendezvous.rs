@@ -70,9 +70,10 @@ impl Lots {
     /// Returns the lot of a node; the smallest wins.
     fn lot(&self, partition: u32, node: usize) -> u128 {
         let drawn = u128::from(minus_log2(mix(u64::from(partition), self.key[node])));
-        match self.equal {
-            true => drawn,
-            false => (drawn << 64) / u128::from(self.weight[node]),
+        if self.equal {
+            drawn
+        } else {
+            (drawn << 64) / u128::from(self.weight[node])
         }
     }
 }

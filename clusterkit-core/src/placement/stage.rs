@@ -38,9 +38,10 @@ pub(super) fn towards(input: &PlacementInput, target: &Rows, limit: u32) -> Rows
     let mut rows = Rows::with_capacity(partitions, input.replication_factor as usize);
     for (partition, &allowed) in allowed.iter().enumerate() {
         let wanted = additions(input, target, partition).count();
-        match allowed == wanted {
-            true => rows.push(target.row(partition)),
-            false => rows.push(&partial(input, target, partition, allowed)),
+        if allowed == wanted {
+            rows.push(target.row(partition))
+        } else {
+            rows.push(&partial(input, target, partition, allowed))
         }
     }
     rows

@@ -346,9 +346,12 @@ fn within_limit(overload: Ratio, limit_permille: u32) -> bool {
 /// Computes how many partitions every node should be primary of: its share by weight among the
 /// nodes that may be primary, reduced by its reluctance.
 fn lead_shares(problem: &Problem<'_>, targets: &mut Targets) {
-    let weight = |rank: usize| match problem.may_be_primary[rank] {
-        true => u128::from(problem.node(rank).lead_weight()),
-        false => 0,
+    let weight = |rank: usize| {
+        if problem.may_be_primary[rank] {
+            u128::from(problem.node(rank).lead_weight())
+        } else {
+            0
+        }
     };
     let weights: u128 = (0..problem.nodes()).map(weight).sum();
     for rank in 0..problem.nodes() {

@@ -258,13 +258,12 @@ impl Others<'_> {
         let is_short =
             partition.members().count() < self.state.config().replication_factor as usize;
         !partition.joining().is_empty()
-            || self
-                .all()
-                .any(|node| match partition.is_member(node.raft_id) {
-                    true => may_join_isr(node),
-                    false => {
-                        is_short && !self.state.departure(node).is_drained() && node.weight > 0
-                    }
-                })
+            || self.all().any(|node| {
+                if partition.is_member(node.raft_id) {
+                    may_join_isr(node)
+                } else {
+                    is_short && !self.state.departure(node).is_drained() && node.weight > 0
+                }
+            })
     }
 }

@@ -136,9 +136,10 @@ impl Trust<'_> {
         let Some(record) = self.state.security().token(&token) else {
             // Until the cluster is secured, the token is the only secret that its nodes share.
             let is_own = self.token == Some(token) && !self.state.is_secured();
-            return match is_own {
-                true => Ok(Principal::Joining(token)),
-                false => Err(AuthError::Token(InvalidToken::Unknown)),
+            return if is_own {
+                Ok(Principal::Joining(token))
+            } else {
+                Err(AuthError::Token(InvalidToken::Unknown))
             };
         };
         match (record.flaw(now), record.grant) {

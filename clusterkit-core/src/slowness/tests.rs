@@ -129,6 +129,7 @@ fn a_long_pause_is_not_slowness() {
     silent.remove(&RaftId(3));
     let edge = on_third(fast(), |sample| sample.stalls[0] = ms(900));
     let mut rounds = vec![silent; 6];
-    (rounds[0], rounds[5]) = (edge.clone(), edge);
+    rounds[0] = edge.clone();
+    rounds[5] = edge;
     assert_eq!(verdicts(&rounds), [None; 3]);
 }

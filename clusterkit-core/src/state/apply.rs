@@ -229,9 +229,10 @@ impl ClusterState {
             } => {
                 self.check_process(*reporter, *incarnation)?;
                 change.node = Some(*reporter);
-                match lost {
-                    true => self.report_lost(*reporter, copies, &mut change)?,
-                    false => self.report_unreached(*reporter, copies, &mut change),
+                if lost {
+                    self.report_lost(*reporter, copies, &mut change)?
+                } else {
+                    self.report_unreached(*reporter, copies, &mut change)
                 }
             }
             Command::ReportApplication {

@@ -174,9 +174,10 @@ impl ClusterState {
         for behind in &partition.behind {
             let is_asked = behind.stage.is_some();
             if is_asked != (partition.primary.is_some() && self.is_live(behind.node)) {
-                let problem = match is_asked {
-                    true => "is asked to catch up and cannot",
-                    false => "can catch up and is not asked to",
+                let problem = if is_asked {
+                    "is asked to catch up and cannot"
+                } else {
+                    "can catch up and is not asked to"
                 };
                 return Err(format!("partition {id}: {} {problem}", behind.node));
             }
@@ -187,9 +188,10 @@ impl ClusterState {
     fn check_targets(&self) -> Result<(), String> {
         let rows = self.plan.iter().flat_map(|plan| plan.targets().iter());
         let mut named = rows.flat_map(|(_, row)| row.iter());
-        match named.all(|node| self.nodes.contains_key(node)) {
-            true => Ok(()),
-            false => Err(String::from("the plan names a node that is not a member")),
+        if named.all(|node| self.nodes.contains_key(node)) {
+            Ok(())
+        } else {
+            Err(String::from("the plan names a node that is not a member"))
         }
     }
 

@@ -511,9 +511,10 @@ impl ClusterState {
     #[must_use]
     pub fn topology(&self, this: RaftId) -> Topology {
         let unformed = Partitions::from(vec![Partition::UNPLACED]);
-        let partitions = match self.partitions.is_empty() {
-            true => &unformed,
-            false => &self.partitions,
+        let partitions = if self.partitions.is_empty() {
+            &unformed
+        } else {
+            &self.partitions
         };
         let rows = partitions.iter().map(row);
         let parts = TopologyParts {
@@ -539,14 +540,14 @@ impl ClusterState {
     #[must_use]
     pub fn topology_after(&self, before: &Self, topology: &Topology, this: RaftId) -> Topology {
         let identity = |state: &Self| (state.cluster, state.generation, state.partitions.len());
-        let next = (identity(self) == identity(before) && self.config == before.config)
-            .then(|| {
-                let unshared = self.partitions.unshared(&before.partitions);
-                let changed = unshared.filter(|(_, partition, known)| partition != known);
-                let rows = changed.map(|(id, partition, _)| (id, row(partition)));
-                topology.with_rows(self.epoch, self.nodes.values().cloned().collect(), rows)
-            })
-            .flatten();
+        let next = if identity(self) == identity(before) && self.config == before.config {
+            let unshared = self.partitions.unshared(&before.partitions);
+            let changed = unshared.filter(|(_, partition, known)| partition != known);
+            let rows = changed.map(|(id, partition, _)| (id, row(partition)));
+            topology.with_rows(self.epoch, self.nodes.values().cloned().collect(), rows)
+        } else {
+            None
+        };
         next.map_or_else(|| self.topology(this), |next| next.seen_by(this))
     }
 

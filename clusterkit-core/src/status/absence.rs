@@ -98,9 +98,10 @@ impl Facts<'_> {
                 self.start_again("them", down)
             );
         }
-        let replaced = match is_protected {
-            true => "other nodes get replicas of the partitions below min_in_sync",
-            false => "other nodes rebuild the missing replicas",
+        let replaced = if is_protected {
+            "other nodes get replicas of the partitions below min_in_sync"
+        } else {
+            "other nodes rebuild the missing replicas"
         };
         let left = waited_for.map(|node| {
             let waited = now.saturating_since(node.status_since);

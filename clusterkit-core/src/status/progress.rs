@@ -115,12 +115,14 @@ pub(super) fn late_final_copy(facts: &Facts<'_>) -> Vec<Finding> {
             let primary = state.node(state.partition(id)?.primary?)?;
             let is_leaving = state.application_report(primary.raft_id)?.moves_data
                 && !state.target(id)?.contains(&primary.raft_id);
-            is_leaving.then(|| {
+            if is_leaving {
                 let name = &primary.id;
                 let cause = format!("{name} keeps partition {id}, because its move was cancelled");
                 let finding = Finding::new("hook", Severity::Warning, cause);
-                finding.about(&[primary]).since(cancelled.at)
-            })
+                Some(finding.about(&[primary]).since(cancelled.at))
+            } else {
+                None
+            }
         })
     };
     let advice = "a move is cancelled and retried if `Releasing` takes three times `handover_deadline_ms`, which `clusterkit config` can raise";

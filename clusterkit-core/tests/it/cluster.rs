@@ -254,9 +254,10 @@ impl Cluster {
         let node = task.node;
         let at = self.wall();
         let stages = vec![(task.partition, task.stage)];
-        let command = match task.copies {
-            true => Command::Synced { node, stages, at },
-            false => Command::Released { node, stages, at },
+        let command = if task.copies {
+            Command::Synced { node, stages, at }
+        } else {
+            Command::Released { node, stages, at }
         };
         let _ = self.apply(&command);
     }
@@ -543,9 +544,10 @@ impl Cluster {
                 term,
             } => {
                 let leads = (node, term) == (self.leader, self.term);
-                let result = match leads {
-                    true => self.apply(&command).map_err(ProposeError::Rejected),
-                    false => Err(ProposeError::NotLeading { term }),
+                let result = if leads {
+                    self.apply(&command).map_err(ProposeError::Rejected)
+                } else {
+                    Err(ProposeError::NotLeading { term })
                 };
                 if let (Command::Plan { .. }, Ok(_)) = (&command, &result) {
                     self.allowed = self.needed;

@@ -20,9 +20,10 @@ type Spec = (u32, u8, bool);
 
 fn nodes(specs: &[Spec]) -> Vec<PlacementNode> {
     let node = |(at, &(weight, zone, takes)): (usize, &Spec)| {
-        let availability = match takes {
-            true => Availability::Eligible,
-            false => Availability::Draining,
+        let availability = if takes {
+            Availability::Eligible
+        } else {
+            Availability::Draining
         };
         PlacementNode::new(NodeId::new(format!("n{at}")).unwrap())
             .with_weight(weight)

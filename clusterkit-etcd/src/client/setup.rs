@@ -147,7 +147,8 @@ impl<T: Send + Sync + 'static> Setup<T> {
                 count = before;
             }
         }
-        (state.attempt, state.discarded) = (None, Some((count.saturating_add(1), now)));
+        state.attempt = None;
+        state.discarded = Some((count.saturating_add(1), now));
         true
     }
 

@@ -261,8 +261,9 @@ pub(super) fn unavailable(error: &EtcdError) -> ProposeError {
 /// Returns the error for a transaction that would have changed the state.
 pub(super) fn failed(sent: &Sent, error: &EtcdError) -> ProposeError {
     let reason = error.to_string();
-    match sent.is_uncertain {
-        true => ProposeError::Unknown { reason },
-        false => ProposeError::NoLeader { reason },
+    if sent.is_uncertain {
+        ProposeError::Unknown { reason }
+    } else {
+        ProposeError::NoLeader { reason }
     }
 }

@@ -98,14 +98,16 @@ impl Election {
         {
             // A slow write shows that etcd delays the leader too. An observer writes too rarely to notice that.
             let longest = self.timeout * RECOVERY_TIMEOUTS;
-            let grace = match is_standby {
-                true => longest.min(self.timeout / 2 + took * 2),
-                false => longest,
+            let grace = if is_standby {
+                longest.min(self.timeout / 2 + took * 2)
+            } else {
+                longest
             };
             let suspicion = Some(revision);
-            return match now < at + grace {
-                true => Step::Wait(at + grace),
-                false => Step::Claim { suspicion },
+            return if now < at + grace {
+                Step::Wait(at + grace)
+            } else {
+                Step::Claim { suspicion }
             };
         }
         let timeout = match (incumbent, is_standby) {
@@ -129,7 +131,8 @@ impl Election {
 
     /// Records a response of the leader.
     pub(super) fn responded(&mut self, renewed: bool, now: Instant) {
-        (self.responded_at, self.has_yielded) = (now, false);
+        self.responded_at = now;
+        self.has_yielded = false;
         if renewed {
             self.restart(now);
         }
@@ -137,8 +140,10 @@ impl Election {
 
     /// Restarts the timer, for a new leader.
     pub(super) fn restart(&mut self, now: Instant) {
-        (self.since, self.responded_at) = (now, now);
-        (self.phase, self.backoff) = (Phase::Following, Duration::ZERO);
+        self.since = now;
+        self.responded_at = now;
+        self.phase = Phase::Following;
+        self.backoff = Duration::ZERO;
     }
 
     /// Records that this member gives up the leadership, because most standbys call it silent.
@@ -161,7 +166,8 @@ impl Election {
         if !matches!(self.phase, Phase::Suspected { .. }) {
             self.back_off();
         }
-        (self.since, self.phase) = (now, Phase::Following);
+        self.since = now;
+        self.phase = Phase::Following;
     }
 
     /// Records that this process did not run for `pause`. It could receive no response then, so that time is not

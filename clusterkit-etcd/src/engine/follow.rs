@@ -449,9 +449,10 @@ async fn poll(shared: &Shared) -> Result<u64, ReadError> {
     let response = shared.link.send(&txn).await.result?;
     let root = known.log.root.as_ref();
     let head = response.kvs(0).first();
-    match response.succeeded {
-        true => Ok(root.map_or(0, |root| root.value.index(head))),
-        false => Err(ReadError::Outdated),
+    if response.succeeded {
+        Ok(root.map_or(0, |root| root.value.index(head)))
+    } else {
+        Err(ReadError::Outdated)
     }
 }
 

@@ -232,10 +232,12 @@ impl Link {
 
     fn failure_of_all(&self, health: &Health) -> Option<String> {
         let has_lasted = clock::now() >= health.failing_since? + self.timeout * 2;
-        has_lasted.then(|| {
+        if has_lasted {
             let errors: Vec<_> = health.errors.values().map(ToString::to_string).collect();
-            errors.join("; ")
-        })
+            Some(errors.join("; "))
+        } else {
+            None
+        }
     }
 
     fn health(&self) -> MutexGuard<'_, Health> {

@@ -42,10 +42,12 @@ pub(super) async fn run(shared: &Shared) {
         {
             // A late request must not replace a later topology.
             txn.compare.push(written_at(&keys.addresses, revision));
-            (txn.success, txn.failure) = (operations, vec![RequestOp::get(&keys.addresses)]);
+            txn.success = operations;
+            txn.failure = vec![RequestOp::get(&keys.addresses)];
             match shared.link.send_large(known.log.etcd, &txn).await {
                 Ok(response) if response.succeeded => {
-                    (published, revision) = (version(&known), response.revision());
+                    published = version(&known);
+                    revision = response.revision();
                     pause = pause.max(Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND));
                 }
                 Ok(response) => {

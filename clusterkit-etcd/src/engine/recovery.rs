@@ -91,7 +91,8 @@ pub(super) async fn save_checkpoints(shared: &Shared) {
         if is_due(&known) {
             match save_checkpoint(shared, &known).await {
                 Ok(bytes) => {
-                    (saved, has_failed) = (known.log.position.index, false);
+                    saved = known.log.position.index;
+                    has_failed = false;
                     pause *= u32::try_from(bytes.div_ceil(1 << 20)).unwrap_or(1);
                 }
                 Err(error) if !has_failed => {

@@ -51,9 +51,10 @@ impl ManifestDocument {
     /// Returns the number of partitions that have a snapshot in the backup.
     #[must_use]
     pub const fn snapshot_count(&self) -> u32 {
-        match self.replicated {
-            true => self.settings.partition_count,
-            false => 0,
+        if self.replicated {
+            self.settings.partition_count
+        } else {
+            0
         }
     }
 }

@@ -115,7 +115,8 @@ impl TopologyDelta {
             return Ok(next);
         }
         let mut parts = base.parts();
-        (parts.epoch, parts.nodes) = (self.epoch, nodes);
+        parts.epoch = self.epoch;
+        parts.nodes = nodes;
         for (partition, row) in rows {
             parts.rows[partition.index()] = row;
         }

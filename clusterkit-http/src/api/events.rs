@@ -124,9 +124,10 @@ pub fn event_kinds(list: &str) -> Result<Vec<&'static str>, ConfigError> {
         found.copied().ok_or_else(|| refuse(typed))
     });
     let kinds: Vec<_> = kinds.collect::<Result<_, _>>()?;
-    match kinds.is_empty() {
-        true => Err(refuse(list)),
-        false => Ok(kinds),
+    if kinds.is_empty() {
+        Err(refuse(list))
+    } else {
+        Ok(kinds)
     }
 }
 

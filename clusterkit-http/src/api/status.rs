@@ -219,9 +219,10 @@ impl StatusDocument {
     /// Creates the document for `status`, which was made from `view` and `votes`.
     #[must_use]
     pub fn new(status: Status, votes: &Votes, view: &View) -> Self {
-        let limited_by = match status.is_limited_by_voters {
-            true => "voters",
-            false => "copies",
+        let limited_by = if status.is_limited_by_voters {
+            "voters"
+        } else {
+            "copies"
         };
         // Without a quorum, the last known leader may be stale.
         let leader = view.leadership.leader.filter(|_| votes.has_quorum);

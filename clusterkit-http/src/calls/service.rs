@@ -100,7 +100,9 @@ impl CallRequest {
             CallMode::Command(_) => CALLS_MAX,
             CallMode::Query(_) => 1,
         };
-        (1..=count_max).contains(&count).then_some(())?;
+        if !(1..=count_max).contains(&count) {
+            return None;
+        }
         requests.extend((0..).zip(partitions).map(|(index, partition)| Self {
             id: id.wrapping_add(index),
             partition: PartitionId(u32::from_be_bytes(*partition)),

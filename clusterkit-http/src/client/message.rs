@@ -69,13 +69,14 @@ impl HttpRequest {
 
     /// Adds a header, unless the request has one of this name.
     pub fn header_unless_set(self, name: &'static str, value: String) -> Self {
-        match self
+        if self
             .headers
             .iter()
             .any(|header| header.0.eq_ignore_ascii_case(name))
         {
-            true => self,
-            false => self.header(name, value),
+            self
+        } else {
+            self.header(name, value)
         }
     }
 

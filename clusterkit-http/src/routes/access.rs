@@ -173,9 +173,10 @@ impl ClusterApi {
     /// `POST /v1/authority/rotate`.
     pub(super) async fn rotate_authority(&self, request: &Request) -> RouteResult {
         self.formed()?;
-        let body = match request.body().is_empty() {
-            true => RotationRequest::default(),
-            false => params::json(request)?,
+        let body = if request.body().is_empty() {
+            RotationRequest::default()
+        } else {
+            params::json(request)?
         };
         let former_until = self.backend.rotate_authority(body).await?;
         Ok(Response::json(200, &RotationDocument::new(former_until)))

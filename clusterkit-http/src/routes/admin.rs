@@ -162,9 +162,10 @@ impl ClusterApi {
         let info = self.backend.info();
         // A process that has never reached a quorum knows only what its Raft log says.
         let since_sync = info.now.saturating_since(info.last_sync);
-        let known_at = match since_sync + Duration::from_millis(1) < info.uptime {
-            true => info.last_sync,
-            false => (state.events().next_back()).map_or(info.last_sync, |event| event.at),
+        let known_at = if since_sync + Duration::from_millis(1) < info.uptime {
+            info.last_sync
+        } else {
+            (state.events().next_back()).map_or(info.last_sync, |event| event.at)
         };
         let document = RecoveryDocument::new(info.id, partitions, without_copy, known_at);
         Ok(Response::json(200, &document))

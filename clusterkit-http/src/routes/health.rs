@@ -20,7 +20,13 @@ impl ClusterApi {
     pub(super) fn ready(&self, request: &Request) -> RouteResult {
         let synced = params::flag(request, "synced")?;
         let view = self.backend.control().map(|control| control.view());
-        let unsynced = || synced.then(|| self.backend.unsynced_because()).flatten();
+        let unsynced = || {
+            if synced {
+                self.backend.unsynced_because()
+            } else {
+                None
+            }
+        };
         let message = self.backend.unready_because().or_else(unsynced);
         let state = view.as_ref().map(|view| &view.state);
         let document = ReadyDocument {

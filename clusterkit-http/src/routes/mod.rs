@@ -402,13 +402,14 @@ impl ClusterApi {
     /// Returns the leader in `view`, as `/v1/status` reports it: no leader while this node has no quorum.
     fn leadership(&self, view: &View) -> Leadership {
         let known = view.leadership;
-        match self.backend.has_quorum() {
-            true => known,
-            false => Leadership {
+        if self.backend.has_quorum() {
+            known
+        } else {
+            Leadership {
                 leader: None,
                 is_leader: false,
                 ..known
-            },
+            }
         }
     }
 
@@ -539,12 +540,13 @@ async fn abort_on_shutdown(request: &Request, only_reads: bool) -> Problem {
     }
     request.closing().closed().await;
     tokio::time::sleep(CLOSING_GRACE).await;
-    match only_reads {
-        true => Problem::new(ProblemCode::ShuttingDown, "this node is shutting down"),
-        false => Problem::new(
+    if only_reads {
+        Problem::new(ProblemCode::ShuttingDown, "this node is shutting down")
+    } else {
+        Problem::new(
             ProblemCode::OutcomeUnknown,
             "this node is shutting down: the change may or may not have been applied",
-        ),
+        )
     }
 }
 
@@ -617,9 +619,10 @@ impl Handler for ClusterApi {
             _ => "none",
         };
         // Peer messages are too frequent to trace, and no client waits for them.
-        let span = match is_peer_path(request.path()) {
-            true => Span::none(),
-            false => tracing::info_span!("request", endpoint),
+        let span = if is_peer_path(request.path()) {
+            Span::none()
+        } else {
+            tracing::info_span!("request", endpoint)
         };
         trace::adopt(&span, &request.headers);
         let result = async {

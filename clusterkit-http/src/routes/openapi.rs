@@ -453,8 +453,9 @@ fn describe(endpoint: &Endpoint, method: Method, schemas: &mut SchemaGenerator) 
 /// The response to a change, or with `dry_run` what it would move.
 fn changed(schemas: &mut SchemaGenerator, has_preview: bool) -> Value {
     let done = schema::<ChangedDocument>(schemas);
-    match has_preview {
-        true => json!({ "anyOf": [done, schema::<RebalanceDocument>(schemas)] }),
-        false => done,
+    if has_preview {
+        json!({ "anyOf": [done, schema::<RebalanceDocument>(schemas)] })
+    } else {
+        done
     }
 }

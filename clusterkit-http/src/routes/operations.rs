@@ -50,9 +50,10 @@ impl ClusterApi {
         }
         let operator = self.operator(request)?;
         let applied = self.backend.cancel(operation, operator.as_deref()).await?;
-        match applied.refused.is_empty() {
-            true => self.changed(&applied).await,
-            false => Err(not_running(id)),
+        if applied.refused.is_empty() {
+            self.changed(&applied).await
+        } else {
+            Err(not_running(id))
         }
     }
 
@@ -136,9 +137,10 @@ impl ClusterApi {
         if request.method() == Method::Delete {
             return self.adjust(request, &Adjustment::Resume { work }).await;
         }
-        let PauseRequest { reason } = match request.body().is_empty() {
-            true => PauseRequest::default(),
-            false => params::json(request)?,
+        let PauseRequest { reason } = if request.body().is_empty() {
+            PauseRequest::default()
+        } else {
+            params::json(request)?
         };
         let reason = Arc::from(reason);
         self.adjust(request, &Adjustment::Pause { work, reason })

@@ -84,9 +84,10 @@ pub(super) fn within(
     number: usize,
     range: &RangeInclusive<usize>,
 ) -> Result<usize, Problem> {
-    match range.contains(&number) {
-        true => Ok(number),
-        false => Err(out_of_range(name, number, range)),
+    if range.contains(&number) {
+        Ok(number)
+    } else {
+        Err(out_of_range(name, number, range))
     }
 }
 

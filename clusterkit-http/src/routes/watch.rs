@@ -302,9 +302,10 @@ impl TopologyWatch {
         }
         let Some(view) = view else {
             let message = "this node is no longer a member of the cluster";
-            return match self.reader.is_served() {
-                true => Ok(Update::KeepAlive),
-                false => Err(Problem::new(ProblemCode::NotReady, message)),
+            return if self.reader.is_served() {
+                Ok(Update::KeepAlive)
+            } else {
+                Err(Problem::new(ProblemCode::NotReady, message))
             };
         };
         let next = &view.topology;

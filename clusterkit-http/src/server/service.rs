@@ -325,9 +325,10 @@ impl Shared {
             return None;
         }
         let is_shared = request.path() == link::PATH && in_flight.may_serve(RequestClass::Client);
-        let runtime = match is_shared {
-            true => self.handler.multiplexes_on()?,
-            false => self.handler.links_on(request)?,
+        let runtime = if is_shared {
+            self.handler.multiplexes_on()?
+        } else {
+            self.handler.links_on(request)?
         };
         let pending = PendingLink {
             upgrade: request.upgrade.take()?,
@@ -352,7 +353,11 @@ impl Shared {
         let mut share = self.budget.share(address);
         let accepted = self.handler.accept(&request).and_then(|limit| {
             let is_admitted = in_flight.admit(self.handler.classify(&request));
-            is_admitted.then_some(limit).ok_or_else(overloaded)
+            if is_admitted {
+                Ok(limit)
+            } else {
+                Err(overloaded())
+            }
         });
         let is_streamed = self.handler.streams_body(&request);
         let limit = match accepted {
@@ -377,9 +382,10 @@ impl Shared {
             request.streamed = Some(Arc::new(Mutex::new(Some(streamed))));
             return self.handler.handle(request).await;
         }
-        let read = match incoming.is_end_stream() {
-            true => Ok(Ok(Bytes::new())),
-            false => timeout(BODY_TIMEOUT, body::read(incoming, limit, &mut share)).await,
+        let read = if incoming.is_end_stream() {
+            Ok(Ok(Bytes::new()))
+        } else {
+            timeout(BODY_TIMEOUT, body::read(incoming, limit, &mut share)).await
         };
         let (status, message) = match read {
             Ok(Ok(body)) => {

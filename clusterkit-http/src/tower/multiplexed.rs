@@ -216,7 +216,8 @@ impl State {
     }
 
     fn receive(&mut self, frame: Frame) {
-        (self.silent_since, self.has_pinged) = (None, false);
+        self.silent_since = None;
+        self.has_pinged = false;
         if frame.kind == Kind::Refused {
             self.close(CLOSED_BACKOFF);
         }

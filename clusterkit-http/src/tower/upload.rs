@@ -177,9 +177,10 @@ impl Recorder {
             self.has_ended = true;
         }
         if let Some((data, kept)) = data.as_ref().zip(self.data.as_mut()) {
-            match (kept.len() + data.len()) as u64 <= self.limit {
-                true => kept.extend_from_slice(data),
-                false => self.data = None,
+            if (kept.len() + data.len()) as u64 <= self.limit {
+                kept.extend_from_slice(data)
+            } else {
+                self.data = None;
             }
         }
         Poll::Ready(data.map(Ok))
@@ -224,9 +225,10 @@ fn problem(error: &io::Error) -> Problem {
         let kind = cause.downcast_ref().map(io::Error::kind);
         cause.is::<LengthLimitError>() || kind == Some(io::ErrorKind::FileTooLarge)
     };
-    match causes.any(is_limit) {
-        true => Problem::new(ProblemCode::BodyTooLarge, error),
-        false => Problem::new(ProblemCode::BadRequest, "the body ended early"),
+    if causes.any(is_limit) {
+        Problem::new(ProblemCode::BodyTooLarge, error)
+    } else {
+        Problem::new(ProblemCode::BadRequest, "the body ended early")
     }
 }
 

@@ -191,9 +191,10 @@ impl GrpcTransport {
             response.header(GRPC_STATUS) == Some("0")
                 || status::problem(&response.headers).is_some()
         });
-        Ok(match is_served {
-            true => Protocol::Grpc(connection),
-            false => Protocol::Http1,
+        Ok(if is_served {
+            Protocol::Grpc(connection)
+        } else {
+            Protocol::Http1
         })
     }
 
@@ -224,16 +225,16 @@ impl GrpcTransport {
             _ => self.limits.response_bytes,
         };
         let body = Limited::new(body, limit_bytes.saturating_add(codec::OVERHEAD_BYTES));
-        let body = body
-            .collect()
-            .await
-            .map_err(|error| match error.is::<LengthLimitError>() {
-                true => HttpError::BodyTooLarge {
+        let body = body.collect().await.map_err(|error| {
+            if error.is::<LengthLimitError>() {
+                HttpError::BodyTooLarge {
                     address: address.clone(),
                     limit_bytes,
-                },
-                false => HttpError::interrupted(address, error),
-            })?;
+                }
+            } else {
+                HttpError::interrupted(address, error)
+            }
+        })?;
         head.headers
             .extend(body.trailers().cloned().unwrap_or_default());
         Ok(HttpResponse::new(

@@ -72,9 +72,10 @@ impl HttpTransport {
     fn request(&self, to: &PeerAddress, kind: RpcKind, body: Bytes) -> HttpRequest {
         let request = rpc::request(kind, self.identity.headers(to), body);
         let request = request.expecting(rpc::expect(to));
-        match rpc::needs_new_connection(to, kind) {
-            true => request.header("connection", "close"),
-            false => request,
+        if rpc::needs_new_connection(to, kind) {
+            request.header("connection", "close")
+        } else {
+            request
         }
     }
 
@@ -95,9 +96,10 @@ impl HttpTransport {
         let client = self.client(kind);
         let is_linked = uses_link(kind) && body.len() <= RPC_BODY_BYTES;
         let request = self.request(to, kind, body);
-        match is_linked {
-            true => client.send_linked(&to.address, request).await,
-            false => Box::pin(client.send(&to.address, request)).await,
+        if is_linked {
+            client.send_linked(&to.address, request).await
+        } else {
+            Box::pin(client.send(&to.address, request)).await
         }
     }
 }

@@ -407,7 +407,8 @@ async fn a_new_connection_evicts_only_an_idle_one() {
 #[tokio::test]
 async fn slow_requests_leave_slots_for_short_ones_and_one_address_gets_half_of_all() {
     let mut limits = ServerLimits::default();
-    (limits.connections, limits.brief_timeout) = (32, Duration::from_millis(200));
+    limits.connections = 32;
+    limits.brief_timeout = Duration::from_millis(200);
     let (_server, echo, address) = start(limits).await;
     let address: SocketAddr = address.parse().unwrap();
     let mut answers = JoinSet::new();

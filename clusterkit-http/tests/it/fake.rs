@@ -373,12 +373,13 @@ impl Backend for FakeNode {
         operator: Option<&str>,
     ) -> Result<RebalanceDocument, Problem> {
         let document = self.rebalance(false, operator).await?;
-        match document.id == Some(id) {
-            true => Ok(document),
-            false => Err(Problem::new(
+        if document.id == Some(id) {
+            Ok(document)
+        } else {
+            Err(Problem::new(
                 ProblemCode::StaleEpoch,
                 "the placement has another id",
-            )),
+            ))
         }
     }
 

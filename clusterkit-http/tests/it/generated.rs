@@ -11,9 +11,12 @@ const HEADER: &str = "\
 
 /// Makes every item private to the crate: protobuf is the public interface, not these types.
 fn private(code: &str) -> String {
-    let line = |line: &str| match line.trim_start().starts_with("pub ") {
-        true => line.replacen("pub ", "pub(crate) ", 1) + "\n",
-        false => format!("{line}\n"),
+    let line = |line: &str| {
+        if line.trim_start().starts_with("pub ") {
+            line.replacen("pub ", "pub(crate) ", 1) + "\n"
+        } else {
+            format!("{line}\n")
+        }
     };
     code.lines().map(line).collect()
 }

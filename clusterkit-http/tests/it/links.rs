@@ -41,9 +41,10 @@ impl Handler for Member {
     fn accept(&self, head: &Request) -> Result<usize, Box<Response>> {
         let is_rejected =
             head.header("upgrade").is_some() && self.rejects_offers.load(Ordering::SeqCst);
-        match is_rejected || self.refuses.load(Ordering::SeqCst) {
-            true => Err(Box::new(Response::empty(403))),
-            false => Ok(8 << 20),
+        if is_rejected || self.refuses.load(Ordering::SeqCst) {
+            Err(Box::new(Response::empty(403)))
+        } else {
+            Ok(8 << 20)
         }
     }
 

@@ -40,9 +40,10 @@ struct Owner {
 #[async_trait]
 impl Handler for Owner {
     fn accept(&self, _head: &Request) -> Result<usize, Box<Response>> {
-        match self.refuses.load(Ordering::SeqCst) {
-            true => Err(Box::new(Response::empty(403))),
-            false => Ok(100_000),
+        if self.refuses.load(Ordering::SeqCst) {
+            Err(Box::new(Response::empty(403)))
+        } else {
+            Ok(100_000)
         }
     }
 
@@ -219,7 +220,8 @@ async fn a_large_response_and_a_stream_are_fetched_without_a_second_call_of_the_
 #[tokio::test]
 async fn an_owner_without_a_free_slot_sends_a_large_response_at_once_and_a_stream_later() {
     let mut limits = ServerLimits::default();
-    (limits.connections, limits.reserved_connections) = (16, 4);
+    limits.connections = 16;
+    limits.reserved_connections = 4;
     let (pair, _server) = Pair::start_with(false, limits).await;
     // These requests keep the multiplexed connection from being evicted.
     let (mut mux, _) = pair.upgrade("").await;

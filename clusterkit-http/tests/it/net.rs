@@ -69,12 +69,13 @@ impl Listener for TestListener {
 
     async fn accept(&self) -> io::Result<Arrival> {
         let Arrival { address, handshake } = self.tcp.accept().await?;
-        let handshake = match self.is_first.swap(false, Ordering::SeqCst) {
-            true => Box::pin(async move {
+        let handshake = if self.is_first.swap(false, Ordering::SeqCst) {
+            Box::pin(async move {
                 let _connection = handshake.await?;
                 pending().await
-            }),
-            false => handshake,
+            })
+        } else {
+            handshake
         };
         Ok(Arrival { address, handshake })
     }

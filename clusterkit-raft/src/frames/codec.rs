@@ -39,11 +39,10 @@ pub(crate) fn decode_frame<T: DeserializeOwned>(
 ) -> Result<T, CodecError> {
     let rest = body(what, bytes, FRAME)?;
     let config = bincode::config::standard();
-    let decoded = match rest.len() < DECODE_MAX_BYTES / 2 {
-        true => bincode::serde::decode_from_slice(rest, config.with_limit::<DECODE_MAX_BYTES>()),
-        false => {
-            bincode::serde::decode_from_slice(rest, config.with_limit::<DECODE_LARGE_MAX_BYTES>())
-        }
+    let decoded = if rest.len() < DECODE_MAX_BYTES / 2 {
+        bincode::serde::decode_from_slice(rest, config.with_limit::<DECODE_MAX_BYTES>())
+    } else {
+        bincode::serde::decode_from_slice(rest, config.with_limit::<DECODE_LARGE_MAX_BYTES>())
     };
     let (value, used) = decoded.map_err(|error| CodecError::Malformed {
         what,

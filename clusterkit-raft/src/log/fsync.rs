@@ -59,9 +59,10 @@ impl FsyncMonitor {
         }
         let mut slow = self.slow.lock().unwrap_or_else(PoisonError::into_inner);
         let (streak, warned_at) = &mut *slow;
-        *streak = match took >= SLOW {
-            true => streak.saturating_add(1),
-            false => 0,
+        *streak = if took >= SLOW {
+            streak.saturating_add(1)
+        } else {
+            0
         };
         let is_due = warned_at.is_none_or(|at| now >= at + WARN_EVERY);
         if is_due && (*streak >= SLOW_STREAK || took >= VERY_SLOW) {
@@ -107,13 +108,14 @@ impl FsyncMonitor {
             }
             self.stalled.send_replace(is_stalled);
             let path = storage.location();
-            match is_stalled {
-                true => tracing::error!(
+            if is_stalled {
+                tracing::error!(
                     path = %path.display(),
                     after = ?TICK * STALL_TICKS,
                     "the disk is stalled: an fsync of the Raft log hangs"
-                ),
-                false => tracing::info!(path = %path.display(), "the disk has recovered"),
+                )
+            } else {
+                tracing::info!(path = %path.display(), "the disk has recovered")
             }
         }
     }

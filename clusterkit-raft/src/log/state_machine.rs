@@ -78,9 +78,10 @@ pub(crate) fn replay(storage: &dyn Storage) -> Result<(ClusterState, Option<LogI
     let last = storage.log_bounds()?.map_or(0, |(_, last)| last);
     loop {
         let next = applied.last.as_ref().map_or(0, |id| id.index() + 1);
-        let records = match next <= last {
-            true => storage.read_log(next, last + 1, REPLAY_BYTES)?,
-            false => Vec::new(),
+        let records = if next <= last {
+            storage.read_log(next, last + 1, REPLAY_BYTES)?
+        } else {
+            Vec::new()
         };
         if records.is_empty() {
             return Ok((Arc::unwrap_or_clone(applied.state), applied.last));
@@ -157,9 +158,10 @@ impl StateMachine {
 
     /// Returns where work on `state` runs.
     fn execution_for(&self, state: &ClusterState) -> Execution {
-        match state.partitions().len() >= MANY_PARTITIONS {
-            true => self.shared.execution,
-            false => Execution::Inline,
+        if state.partitions().len() >= MANY_PARTITIONS {
+            self.shared.execution
+        } else {
+            Execution::Inline
         }
     }
 

@@ -252,9 +252,10 @@ impl Local {
         let metrics = self.raft.metrics();
         let viewed = self.view.read(|view| view.leadership);
         let metrics = metrics.borrow_watched();
-        match viewed.term > metrics.current_term {
-            true => viewed.leader,
-            false => metrics.current_leader.map(RaftId),
+        if viewed.term > metrics.current_term {
+            viewed.leader
+        } else {
+            metrics.current_leader.map(RaftId)
         }
     }
 

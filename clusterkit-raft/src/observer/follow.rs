@@ -376,9 +376,10 @@ impl Follower {
     /// become leader again only because another node still remembers its vote.
     fn check(&self, theirs: Vote, ours: Vote) -> Result<(), FollowError> {
         let own = theirs.leader_id.voted_for == self.local.options.raft_id.0;
-        match theirs.committed && !own && theirs >= ours {
-            true => Ok(()),
-            false => Err(FollowError::LaterVote { theirs, ours }),
+        if theirs.committed && !own && theirs >= ours {
+            Ok(())
+        } else {
+            Err(FollowError::LaterVote { theirs, ours })
         }
     }
 

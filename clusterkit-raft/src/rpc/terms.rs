@@ -39,9 +39,10 @@ pub(crate) struct TermLeap {
 pub(crate) fn check(message: &impl Terms, known: u64) -> Result<(), TermLeap> {
     let term = message.highest();
     let limit = known.saturating_add(TERM_LEAP_MAX);
-    match term <= limit {
-        true => Ok(()),
-        false => Err(TermLeap { term, limit }),
+    if term <= limit {
+        Ok(())
+    } else {
+        Err(TermLeap { term, limit })
     }
 }
 

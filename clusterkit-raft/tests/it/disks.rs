@@ -181,9 +181,10 @@ impl DiskFile for Full<Box<dyn DiskFile>> {
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        match self.has_space.load(Ordering::SeqCst) {
-            true => self.inner.write(offset, data),
-            false => Err(io::ErrorKind::StorageFull.into()),
+        if self.has_space.load(Ordering::SeqCst) {
+            self.inner.write(offset, data)
+        } else {
+            Err(io::ErrorKind::StorageFull.into())
         }
     }
 

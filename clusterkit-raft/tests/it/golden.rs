@@ -349,7 +349,8 @@ fn safety_commands() -> Vec<Command> {
     let mut report = clusterkit_core::health::ApplicationReport::default();
     report.versions.insert("default".into(), 2);
     report.halted.insert(PartitionId(0));
-    (report.is_ephemeral, report.stop_request) = (true, Some(AT));
+    report.is_ephemeral = true;
+    report.stop_request = Some(AT);
     vec![
         Command::Acknowledge { at, by: by.clone() },
         Command::ReportApplication {
@@ -394,7 +395,8 @@ fn liveness_commands() -> Vec<Command> {
     report.machine = Some("machine-1".into());
     report.moves_data = true;
     let mut policy = WritePolicy::default();
-    (policy.ack, policy.primary_zones) = (Some(AckMode::Quorum), Some(vec!["east".into()]));
+    policy.ack = Some(AckMode::Quorum);
+    policy.primary_zones = Some(vec!["east".into()]);
     policy.bypass_slow_nodes = Some(false);
     policy.move_bytes_per_second = Some(20_000_000);
     vec![

@@ -25,9 +25,10 @@ impl Backups {
 
     pub(super) fn refuse_during_restore(&self) -> Result<(), Problem> {
         let message = "the cluster is in the middle of a restore";
-        match self.host.awaits_restore() {
-            true => Err(Problem::new(ProblemCode::Rejected, message)),
-            false => Ok(()),
+        if self.host.awaits_restore() {
+            Err(Problem::new(ProblemCode::Rejected, message))
+        } else {
+            Ok(())
         }
     }
 

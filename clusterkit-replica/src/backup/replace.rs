@@ -101,7 +101,8 @@ impl Backups {
         if may_revert {
             let copied = partitions.copy_replica(partition, fallback).await;
             let (copy, at) = copied.map_err(|error| self.store_problem(partition, &error))?;
-            (previous, copied_at) = (copy, Some(at));
+            previous = copy;
+            copied_at = Some(at);
         }
         // The restore may have been given up or taken over during the upload, or a move may have begun.
         partitions.update(partition, |_| ());

@@ -54,14 +54,15 @@ impl Backups {
             };
             let has_expired = |time| wall.is_some_and(|wall| wall.saturating_since(time) > window);
             let page = machine.retain_keys(&page, &belongs, has_expired)?;
-            match has_stray.get() {
+            if has_stray.get() {
                 // No partition that gets this snapshot would keep the key.
-                true => Err(format!(
+                Err(format!(
                     "partition {} of the backup has a key that hashes to another one",
                     parent(partition)
                 )
-                .into()),
-                false => Ok(page),
+                .into())
+            } else {
+                Ok(page)
             }
         });
         splitting.await.map_err(|error| {

@@ -123,9 +123,10 @@ impl Subscriber for ReplicationHooks {
         if change.local {
             self.handle_change(&change).await?;
         }
-        match self.application.handles(HookKind::PartitionChange) {
-            true => self.application.on_partition_change(change).await,
-            false => Ok(()),
+        if self.application.handles(HookKind::PartitionChange) {
+            self.application.on_partition_change(change).await
+        } else {
+            Ok(())
         }
     }
 

@@ -98,7 +98,9 @@ impl Engine {
         }
         let in_flight = || {
             planted!(IgnoreIdsInFlight => return None);
-            may_be_in_flight.then_some(())?;
+            if !may_be_in_flight {
+                return None;
+            }
             let mut entries = local.replica.unapplied();
             let (position, bytes) =
                 entries.find(|entry| Operation::decode(entry.1).id == Some(id))?;

@@ -456,9 +456,10 @@ impl Engine {
     }
 
     const fn budget(&self, is_stalled: bool) -> &WriteBudget {
-        match is_stalled {
-            true => &self.stalled,
-            false => &self.responsive,
+        if is_stalled {
+            &self.stalled
+        } else {
+            &self.responsive
         }
     }
 

@@ -71,7 +71,8 @@ impl Feeds {
         let view = self.host.view();
         let me = view.me();
         let mut round = Round::default();
-        (round.seen.view, round.seen.local) = (view.version(), self.own_history(state).version());
+        round.seen.view = view.version();
+        round.seen.local = self.own_history(state).version();
         // The partitions that are left, each with the number of replicas that have evicted its position.
         let mut left: Vec<(Wanted, usize)> =
             wanted.into_iter().map(|request| (request, 0)).collect();
@@ -175,12 +176,13 @@ impl Feeds {
             // Only the owner knows where the log ends.
             let mut ends = None;
             self.partitions.try_peek(partition, |local| {
-                ends = local
-                    .read_index()
-                    .map(|_| match local.replica.is_below_minimum() {
-                        true => (history.last_operation(partition), local.replica.last()),
-                        false => local.replica.applied_and_last(),
-                    });
+                ends = local.read_index().map(|_| {
+                    if local.replica.is_below_minimum() {
+                        (history.last_operation(partition), local.replica.last())
+                    } else {
+                        local.replica.applied_and_last()
+                    }
+                });
             });
             let ends = ends.filter(|_| self.host.node().ownership(partition).is_ok());
             // An owner keeps its token until it learns of its successor, whose log may already have the position.

@@ -254,12 +254,13 @@ impl Subscriber {
         let intervals = (Arc::strong_count(&self.all) - 1).div_ceil(ROUNDS_MAX);
         let intervals =
             u32::try_from(intervals).map_or(INTERVALS_MAX, |count| count.min(INTERVALS_MAX));
-        self.next_round = match has_more {
-            true => (self.feeds.host.now(), None),
-            false => (
+        self.next_round = if has_more {
+            (self.feeds.host.now(), None)
+        } else {
+            (
                 next_tick(self.feeds.host.now(), ROUND_INTERVAL * intervals),
                 unserved.is_none().then_some(seen),
-            ),
+            )
         };
     }
 }

@@ -343,7 +343,8 @@ impl<'a> PartitionView<'a> {
         // An acknowledged write is never on fewer disks than `min_in_sync`.
         assignment.acks_quorum = self.cluster.acks_quorum()
             && self.cluster.min_in_sync() as usize <= assignment.members / 2 + 1;
-        (assignment.slow, assignment.bypassed) = (self.cluster.slow_node(), self.bypassed());
+        assignment.slow = self.cluster.slow_node();
+        assignment.bypassed = self.bypassed();
         assignment.is_slow = assignment.slow == self.cluster.me();
         Some(assignment)
     }

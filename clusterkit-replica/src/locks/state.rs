@@ -179,7 +179,8 @@ impl State for Locks {
             }
             (Action::Renew { .. }, _) => return None,
         };
-        (grant.ttl_ms, grant.epoch) = (ttl_ms, epoch);
+        grant.ttl_ms = ttl_ms;
+        grant.epoch = epoch;
         self.deadlines.cancel(&name);
         self.expiries.set(name, grant.expiry(write.time));
         Some(grant.token)

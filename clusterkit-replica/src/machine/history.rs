@@ -268,7 +268,8 @@ impl History {
     pub(crate) fn reset(&self, partition: PartitionId, position: Position) {
         self.change(partition, |slice| {
             let old = std::mem::take(slice);
-            (slice.base, slice.head) = (position, position);
+            slice.base = position;
+            slice.head = position;
             (0, old.records.iter().map(|record| record.size()).sum())
         });
     }
@@ -310,7 +311,8 @@ impl History {
             if older.peek().is_none() || !has_all {
                 return slices;
             }
-            (head, room) = (base, PAGE_BYTES);
+            head = base;
+            room = PAGE_BYTES;
         }
     }
 

@@ -89,9 +89,10 @@ fn tag(kind: u8, name: &str, body: &[u8]) -> Bytes {
 /// Returns a page of the store of the state `name`, as a snapshot has it.
 fn store_page(name: &str, page: Bytes) -> Bytes {
     // A page of the default state may begin with bytes that a user has chosen.
-    match name == DEFAULT && !is_tagged(&page) {
-        true => page,
-        false => tag(STORE, name, &page),
+    if name == DEFAULT && !is_tagged(&page) {
+        page
+    } else {
+        tag(STORE, name, &page)
     }
 }
 

@@ -68,9 +68,12 @@ impl Monitor {
         for partition in &damaged {
             let _ = writeln!(text, "{}", partition.value());
         }
-        let writing = self.machine.call_store(move |_| match text.is_empty() {
-            true => Ok(directory.remove(FILE).map(drop)?),
-            false => Ok(directory.publish(FILE, text.as_bytes())?),
+        let writing = self.machine.call_store(move |_| {
+            if text.is_empty() {
+                Ok(directory.remove(FILE).map(drop)?)
+            } else {
+                Ok(directory.publish(FILE, text.as_bytes())?)
+            }
         });
         match writing.await {
             Ok(()) => *listed = damaged,

@@ -69,9 +69,10 @@ impl Monitor {
                 let is_full = disk.tick();
                 if is_full != was_full {
                     was_full = is_full;
-                    match is_full {
-                        true => tracing::error!("{}", HealthReport::disk_full().reason),
-                        false => tracing::info!("the disk has space again: writes are accepted"),
+                    if is_full {
+                        tracing::error!("{}", HealthReport::disk_full().reason);
+                    } else {
+                        tracing::info!("the disk has space again: writes are accepted");
                     }
                     monitor.host.metrics.set_full(is_full);
                     let finding = is_full.then_some(LocalFinding::StorageFull);

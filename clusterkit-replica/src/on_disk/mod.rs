@@ -410,9 +410,11 @@ impl<T: DiskState> Store for OnDisk<T> {
         let is_own = decode_page(page)?
             .iter()
             .all(|(key, value)| T::is_own_record(key, value));
-        is_own
-            .then_some(true)
-            .ok_or_else(|| "it has records of another application".into())
+        if is_own {
+            Ok(true)
+        } else {
+            Err("it has records of another application".into())
+        }
     }
 
     fn retain_keys(
@@ -517,8 +519,9 @@ fn decode_page(mut page: Bytes) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
 
 fn take_field(page: &mut Bytes) -> Result<Bytes, StoreError> {
     let length = usize::try_from(page.try_get_u32()?)?;
-    match length <= page.len() {
-        true => Ok(page.split_to(length)),
-        false => Err("the page of the snapshot is truncated".into()),
+    if length <= page.len() {
+        Ok(page.split_to(length))
+    } else {
+        Err("the page of the snapshot is truncated".into())
     }
 }

@@ -82,7 +82,8 @@ impl DiskView {
         let mut bytes = 0;
         for record in records.scan_from(&[]).take(SAMPLED_RECORDS) {
             let (key, value) = record.ok()?;
-            (count, bytes) = (count + 1, bytes + key.len() + value.len());
+            count = count + 1;
+            bytes = bytes + key.len() + value.len();
             if bytes > SAMPLED_BYTES {
                 break;
             }

@@ -154,9 +154,10 @@ impl Partitions {
             self.unapplied.add([partition]);
         }
         // The write budget limits the log of a primary.
-        let backlog = match local.awaits_apply && !local.replica.is_primary() {
-            true => local.replica.log_bytes(),
-            false => 0,
+        let backlog = if local.awaits_apply && !local.replica.is_primary() {
+            local.replica.log_bytes()
+        } else {
+            0
         };
         let before = std::mem::replace(&mut local.backlog, backlog);
         if before != backlog {

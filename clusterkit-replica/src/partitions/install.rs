@@ -42,9 +42,10 @@ impl Partitions {
         });
         let keeper = state?.filter(|index| self.machine.states[*index].store.keeps_snapshots());
         let Some((disk, keeper)) = self.disk.as_ref().zip(keeper) else {
-            match is_unlogged(&page) {
-                true => data.unlogged.push(page),
-                false => data.pages.push(page),
+            if is_unlogged(&page) {
+                data.unlogged.push(page);
+            } else {
+                data.pages.push(page);
             }
             return Ok(());
         };

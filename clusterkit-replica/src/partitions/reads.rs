@@ -69,9 +69,10 @@ impl Partitions {
         prepare: impl FnOnce(&mut LocalPartition) -> P,
         call: impl FnOnce(P) -> T,
     ) -> Option<T> {
-        match self.machine.is_blocking() {
-            true => self.update(partition, prepare).map(call),
-            false => self.update(partition, |local| call(prepare(local))),
+        if self.machine.is_blocking() {
+            self.update(partition, prepare).map(call)
+        } else {
+            self.update(partition, |local| call(prepare(local)))
         }
     }
 

@@ -56,10 +56,12 @@ impl Partitions {
             planted!(TimerFiresEarly => let due = UnixMillis(due.0.saturating_sub(200)));
             let now = self.host.node().wall();
             // With writes in flight, the state is asked again before anything fires.
-            let batch = (due <= now && after == last).then(|| {
+            let batch = if due <= now && after == last {
                 let ops = state.store.due_timers(partition, version, now);
-                (now, ops.into_iter().map_while(encode).collect())
-            });
+                Some((now, ops.into_iter().map_while(encode).collect()))
+            } else {
+                None
+            };
             Some(Timer {
                 due,
                 state: index,
@@ -156,7 +158,8 @@ impl Partitions {
             let Some(mut timing) = local.timing.take() else {
                 return;
             };
-            (timing.holds_writes, timing.rang_at) = (false, now);
+            timing.holds_writes = false;
+            timing.rang_at = now;
             let timers = std::mem::take(&mut timing.next);
             let last = local.replica.last();
             for timer in &timers {

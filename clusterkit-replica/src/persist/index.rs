@@ -179,7 +179,8 @@ impl Indexed {
     /// again, and the store would apply them twice.
     fn skip_missing_entries(&mut self) {
         if self.last().seq < self.layout.pages_at.seq {
-            (self.position, self.count) = (self.layout.pages_at, 0);
+            self.position = self.layout.pages_at;
+            self.count = 0;
             self.epochs.clear();
             self.truncations.clear();
             self.unreadable = None;

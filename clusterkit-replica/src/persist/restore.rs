@@ -55,9 +55,10 @@ pub(crate) fn restore(
     disk: &Disk,
     indexed: BTreeMap<PartitionId, Indexed>,
 ) -> Result<BTreeMap<PartitionId, ReplicaState>, StoreError> {
-    let mut spools = match machine.stores().any(AnyStore::keeps_snapshots) {
-        true => disk.spools().recover()?,
-        false => Vec::new(),
+    let mut spools = if machine.stores().any(AnyStore::keeps_snapshots) {
+        disk.spools().recover()?
+    } else {
+        Vec::new()
     };
     let mut replicas = BTreeMap::new();
     for (partition, index) in indexed {

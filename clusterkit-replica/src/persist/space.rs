@@ -260,17 +260,20 @@ impl Space {
 
     /// Records the `available` space and the size of the `wal`, after `written` of the submitted bytes were written.
     pub(crate) fn measured(&mut self, available: Option<u64>, wal: u64, written: usize) {
-        (self.available, self.wal) = (available.map_or(UNLIMITED, signed), signed(wal));
+        self.available = available.map_or(UNLIMITED, signed);
+        self.wal = signed(wal);
         self.pending -= signed(written);
         debug_assert!(self.pending >= 0, "more was written than submitted");
         self.is_blocked = false;
         let has_grown = |before| self.available > before + self.reserve() / 4;
         if self.failed_with.is_some_and(has_grown) {
-            (self.failed_with, self.is_dirty) = (None, true);
+            self.failed_with = None;
+            self.is_dirty = true;
         }
-        self.is_full = match self.is_low() {
-            true => self.is_full || !self.may_reclaim(),
-            false => self.hold > 0,
+        self.is_full = if self.is_low() {
+            self.is_full || !self.may_reclaim()
+        } else {
+            self.hold > 0
         };
     }
 
@@ -282,7 +285,8 @@ impl Space {
 
     /// Records that a write was refused: the disk counts as full for a while, also if smaller writes would fit.
     pub(crate) const fn refused(&mut self) {
-        (self.is_full, self.hold) = (true, HOLD_TICKS);
+        self.is_full = true;
+        self.hold = HOLD_TICKS;
     }
 
     /// Counts a tick of the watchdog.
@@ -350,9 +354,10 @@ impl Space {
     ) -> bool {
         let old = self.size(partition);
         let new = signed(bytes);
-        let limit = match is_needed || new <= old - old / 8 {
-            true => (self.headroom() + self.reserve() / 4 * 3).max(0),
-            false => self.headroom(),
+        let limit = if is_needed || new <= old - old / 8 {
+            (self.headroom() + self.reserve() / 4 * 3).max(0)
+        } else {
+            self.headroom()
         };
         let others = self
             .incoming
@@ -375,7 +380,8 @@ impl Space {
 
     /// Requests a compaction even if it frees nothing.
     pub(super) const fn request_rewrite(&mut self) {
-        (self.is_dirty, self.is_requested) = (true, true);
+        self.is_dirty = true;
+        self.is_requested = true;
     }
 
     /// Requests the compaction before a shutdown.
@@ -423,7 +429,9 @@ impl Space {
         let is_wanted = self.wants_compaction();
         let is_due = self.compaction.is_none() && (is_large || (is_wanted && self.may_reclaim()));
         if is_due {
-            (self.is_dirty, self.is_requested, self.failed_with) = (false, false, None);
+            self.is_dirty = false;
+            self.is_requested = false;
+            self.failed_with = None;
             self.compaction = Some(Compaction {
                 copied: 0,
                 new_entries: 0,
@@ -458,7 +466,8 @@ impl Space {
         };
         self.is_full |= self.is_low();
         if !is_complete {
-            (self.failed_with, self.backoff) = (Some(self.available), ticks.max(HOLD_TICKS));
+            self.failed_with = Some(self.available);
+            self.backoff = ticks.max(HOLD_TICKS);
         } else if self.is_full {
             self.backoff = ticks.max(PAUSE_TICKS);
         }

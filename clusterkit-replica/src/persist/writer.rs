@@ -476,7 +476,8 @@ impl Disk {
             {
                 self.space().blocked();
                 self.changed.notified().await;
-                (begun, has_waited) = (host.now(), true);
+                begun = host.now();
+                has_waited = true;
             }
             if has_waited {
                 // The wait may have taken the wake-up for the next batch.

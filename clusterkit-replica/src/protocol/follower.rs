@@ -52,9 +52,10 @@ impl ReplicaState {
         self.is_unclean &= match_seq < append.commit || self.log.last().epoch != append.epoch;
         self.may_be_stale = self.may_lack() > 0 || self.is_unclean;
         self.assert_positions();
-        match has_stored_quorum {
-            true => Reply::Keeps(match_seq),
-            false => Reply::Held(match_seq),
+        if has_stored_quorum {
+            Reply::Keeps(match_seq)
+        } else {
+            Reply::Held(match_seq)
         }
     }
 
@@ -110,7 +111,8 @@ impl ReplicaState {
 
     /// Records that this replica has everything that the other members have, so that it can act as primary.
     pub(crate) fn finish_reconciliation(&mut self) {
-        (self.may_be_stale, self.is_unclean) = (false, false);
+        self.may_be_stale = false;
+        self.is_unclean = false;
         self.set_assignment(self.assignment.clone());
     }
 }

@@ -347,9 +347,10 @@ impl World {
         match body {
             Body::Append(append) => {
                 let sent = append.sent();
-                let reply = match member.snapshot.is_some() {
-                    true => Reply::Later,
-                    false => member.replica.handle_append(append),
+                let reply = if member.snapshot.is_some() {
+                    Reply::Later
+                } else {
+                    member.replica.handle_append(append)
                 };
                 let message = Message {
                     from: to,
@@ -357,9 +358,10 @@ impl World {
                     request,
                     body: Body::Appended(sent, reply),
                 };
-                match is_on(Bug::HeldBeforeFsync) {
-                    true => self.messages.push(message),
-                    false => member.replies.push(message),
+                if is_on(Bug::HeldBeforeFsync) {
+                    self.messages.push(message);
+                } else {
+                    member.replies.push(message);
                 }
                 self.trace(|| format!("node {} answers node {}: {sent:?} {reply:?}", to.0, from.0));
                 self.settle(to.0)
@@ -478,9 +480,10 @@ impl World {
             if !other_node.runs || is_lost {
                 continue;
             }
-            let last = match other_node.snapshot.is_some() {
-                true => Some(Position::default()),
-                false => other_node.replica.handle_compare(epoch),
+            let last = if other_node.snapshot.is_some() {
+                Some(Position::default())
+            } else {
+                other_node.replica.handle_compare(epoch)
             };
             let Some(last) = last else { return Ok(()) };
             newest = newest.max((last, other));
@@ -548,7 +551,8 @@ impl World {
     /// Starts a new process of a node that has crashed.
     fn start(&mut self, node: usize) {
         if self.loses_disk && self.record().is_behind(id(node)) && self.down[node] {
-            (self.loses_disk, self.nodes[node].disk) = (false, Disk::default());
+            self.loses_disk = false;
+            self.nodes[node].disk = Disk::default();
             self.distrust(node);
         }
         let disk = &self.nodes[node].disk;

@@ -138,9 +138,10 @@ impl ReplicaState {
         let Some(primary) = &self.primary else {
             return false;
         };
-        let needed = match self.is_below_minimum() {
-            true => primary.inherited_seq,
-            false => primary.noop_seq,
+        let needed = if self.is_below_minimum() {
+            primary.inherited_seq
+        } else {
+            primary.noop_seq
         };
         self.applied.seq >= needed
     }

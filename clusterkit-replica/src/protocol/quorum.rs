@@ -132,9 +132,10 @@ impl ReplicaState {
                 .iter()
                 .any(|primary| primary.quorum_writes.is_some());
         let quorum_size = assignment.members / 2 + 1;
-        match is_used && !assignment.is_shrinking && assignment.promotable.len() >= quorum_size {
-            true => assignment.members.saturating_sub(quorum_size),
-            false => 0,
+        if is_used && !assignment.is_shrinking && assignment.promotable.len() >= quorum_size {
+            assignment.members.saturating_sub(quorum_size)
+        } else {
+            0
         }
     }
 

@@ -656,9 +656,10 @@ fn after_a_failover_no_replica_with_the_other_data_stays_in_the_isr() {
     for promoted_has_it in [false, true] {
         let [primary, mut second, mut third] = three_with_data();
         let position = primary.replacement_position(0).unwrap();
-        match promoted_has_it {
-            true => second.reset_to(position),
-            false => third.reset_to(position),
+        if promoted_has_it {
+            second.reset_to(position);
+        } else {
+            third.reset_to(position);
         }
         second.set_assignment(assignment(2, true, &[3], &[]));
         assert!(!send(&mut second, &mut third, 3), "{promoted_has_it}");

@@ -273,9 +273,10 @@ impl<S: Store> OwnedPartition<S> {
             .partitions()
             .read_barrier(partition, self.epoch())
             .await?;
-        let shared = match engine.machine().is_blocking() {
-            true => Some(engine.partitions().share_data(partition, seen).await?),
-            false => None,
+        let shared = if engine.machine().is_blocking() {
+            Some(engine.partitions().share_data(partition, seen).await?)
+        } else {
+            None
         };
         *self.seen.lock().unwrap_or_else(PoisonError::into_inner) = seen;
         Ok(shared)

@@ -229,7 +229,8 @@ impl Replication {
             });
             let current = current.flatten().ok_or(REPLACED)?;
             if current != positions {
-                (positions, advanced_at) = (current, self.host.now());
+                positions = current;
+                advanced_at = self.host.now();
             }
         }
         Err("the primary has not admitted the replica".into())
@@ -344,7 +345,8 @@ impl Replication {
                     is_last,
                 } => {
                     if part == 0 {
-                        (data.position, data.time) = (position, time);
+                        data.position = position;
+                        data.time = time;
                     } else if position != data.position {
                         return Err("the chunk belongs to another snapshot".into());
                     }

@@ -56,9 +56,10 @@ impl Replication {
                         // A replica without space rejects entries, so the primary has it removed from the ISR.
                         let is_full = self.machine.halts.is_full.load(Ordering::Relaxed)
                             && local.condition().is_halted();
-                        match has_space && local.condition().is_complete() && !is_full {
-                            true => local.replica.handle_append(append),
-                            false => Reply::Later,
+                        if has_space && local.condition().is_complete() && !is_full {
+                            local.replica.handle_append(append)
+                        } else {
+                            Reply::Later
                         }
                     });
                     reply.unwrap_or(Reply::Later)

@@ -224,9 +224,10 @@ struct FaultyFile {
 
 impl FaultyFile {
     fn check_writable(&self) -> io::Result<()> {
-        match self.is_store && self.machine.is_store_broken.load(Ordering::SeqCst) {
-            true => Err(io::Error::other("the test has broken the disk")),
-            false => Ok(()),
+        if self.is_store && self.machine.is_store_broken.load(Ordering::SeqCst) {
+            Err(io::Error::other("the test has broken the disk"))
+        } else {
+            Ok(())
         }
     }
 }

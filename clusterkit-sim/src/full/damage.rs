@@ -111,14 +111,16 @@ impl World {
         let mut names = disk.names_with_content();
         names.retain(|name| name != CURSOR_FILE);
         let (name, places) =
-            match names.iter().any(|name| name == DATABASE) && rng.chance(DATABASE_PERMILLE) {
-                true => (DATABASE, rng.within(1..=DATABASE_PLACES_MAX)),
-                false => (rng.pick(&names).map_or("", String::as_str), 1),
+            if names.iter().any(|name| name == DATABASE) && rng.chance(DATABASE_PERMILLE) {
+                (DATABASE, rng.within(1..=DATABASE_PLACES_MAX))
+            } else {
+                (rng.pick(&names).map_or("", String::as_str), 1)
             };
         let number = self.nodes[index].number;
-        let target: fn(&[u8]) -> bool = match rng.chance(RECORDS_PERMILLE) {
-            true => |bytes| bytes.iter().all(u8::is_ascii_digit),
-            false => |bytes| bytes[0] != 0,
+        let target: fn(&[u8]) -> bool = if rng.chance(RECORDS_PERMILLE) {
+            |bytes| bytes.iter().all(u8::is_ascii_digit)
+        } else {
+            |bytes| bytes[0] != 0
         };
         for _ in 0..places {
             let at = disk.spoil(name, target, pages, &mut rng);

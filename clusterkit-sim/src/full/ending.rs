@@ -84,7 +84,8 @@ impl World {
         }
         let mut verdicts = self.shared.verdicts();
         verdicts.open_checks.excused = excuses.partitions();
-        (verdicts.excuses, verdicts.is_cluster_lost) = (excuses, self.is_lost);
+        verdicts.excuses = excuses;
+        verdicts.is_cluster_lost = self.is_lost;
         drop(verdicts);
         let program = Arc::clone(&self.shared.program);
         self.run_client(|client| async move { program.verify(client).await })??;

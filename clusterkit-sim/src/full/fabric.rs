@@ -286,7 +286,8 @@ impl Fabric {
     pub(crate) fn set_link(&self, host: IpAddr, extra: Duration, loss: u32) {
         let mut state = self.lock();
         let machine = state.machine(host);
-        (machine.extra, machine.loss) = (extra, loss);
+        machine.extra = extra;
+        machine.loss = loss;
     }
 
     /// Adds a cut from one machine to another. Cuts are counted.

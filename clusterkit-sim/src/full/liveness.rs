@@ -102,7 +102,8 @@ impl World {
         }
         let numbers = Vec::from_iter(outside.keys().map(|index| self.nodes[*index].number));
         self.note(format_args!("the faults of the nodes {numbers:?} stay"));
-        (self.lasting.outside, self.lasting.prolonged) = (Some(outside), numbers);
+        self.lasting.outside = Some(outside);
+        self.lasting.prolonged = numbers;
     }
 
     /// Returns whether the other machines have a quorum, every acknowledged write, and room for `min_in_sync` replicas.

@@ -139,7 +139,8 @@ impl Machine {
 
     /// Pauses the machine.
     pub fn pause(&mut self) {
-        (self.paused, self.is_late) = (true, true);
+        self.paused = true;
+        self.is_late = true;
     }
 
     /// Continues the machine. Its clock jumps, and its timers are late.

@@ -204,7 +204,9 @@ impl World {
         self.take_down(index, Unsynced::Lost, true);
         let node = &mut self.nodes[index];
         node.disk.wipe();
-        (node.member, node.retired, node.dismissed) = (None, true, true);
+        node.member = None;
+        node.retired = true;
+        node.dismissed = true;
     }
 
     fn create_pod(&mut self, platform: Platform) {
@@ -221,7 +223,8 @@ impl World {
 
     fn recreate_pod(&mut self, index: usize) {
         let node = &mut self.nodes[index];
-        (node.retired, node.dismissed) = (false, false);
+        node.retired = false;
+        node.dismissed = false;
         self.start(index);
     }
 
@@ -239,7 +242,8 @@ impl World {
         let number = self.nodes[index].number;
         self.note(format_args!("platform: deletes node-{number}"));
         let node = &mut self.nodes[index];
-        (node.retired, node.dismissed) = (true, true);
+        node.retired = true;
+        node.dismissed = true;
         let probe: Arc<Probe> = Arc::clone(&node.probe);
         node.machine.also(async move {
             while let Some(cluster) = probe

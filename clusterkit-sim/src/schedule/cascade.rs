@@ -25,13 +25,14 @@ impl FaultSchedule {
         let gap = leases(2, 6) * u32::from(is_staggered);
         let lost_at = gap + leases(3, 10);
         let lasts = leases(1, 5);
-        let loss = match is_wiped {
-            true => Fault::Wipe { node, lasts },
-            false => Fault::LoseStore {
+        let loss = if is_wiped {
+            Fault::Wipe { node, lasts }
+        } else {
+            Fault::LoseStore {
                 node,
                 all: false,
                 lasts,
-            },
+            }
         };
         let faults = [
             (Duration::ZERO, crash(first, lost_at + leases(0, 3))),

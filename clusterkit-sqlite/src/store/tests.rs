@@ -275,14 +275,16 @@ fn run_seed(seed: u64) -> [usize; 3] {
     for step in 0..90 {
         version += u32::from(step % 30 == 0);
         plain.migrate(&migrations[..version as usize]);
-        let command = (step % 30 != 0).then(|| {
+        let command = if step % 30 != 0 {
             let statements = Vec::from_iter((0..rng.u8(1..3)).map(|_| statement(&mut rng)));
             let run = Run::new("", &statements.join("; "));
             let expected = plain.run(&run.sql);
             counts[usize::from(expected.is_err())] += 1;
             counts[2] += usize::from(plain.applied < version as usize);
-            (run, expected)
-        });
+            Some((run, expected))
+        } else {
+            None
+        };
         log.push(Entry { version, command });
         steady.catch_up(&log);
         troubled.catch_up(&log);

@@ -80,7 +80,8 @@ impl Profile {
 
 impl Timing {
     pub(crate) fn with_lease(mut self, lease: Duration) -> Self {
-        (self.leases.lease, self.leases.drift_margin) = (lease, lease / 20);
+        self.leases.lease = lease;
+        self.leases.drift_margin = lease / 20;
         self.detector = DetectorConfig {
             window: self.detector.window,
             ..DetectorConfig::for_leases(self.leases)

@@ -218,12 +218,11 @@ impl Discovery {
         let mut may_be_more = false;
         for seed in &self.settings.seeds {
             let is_address = seed.host.parse::<IpAddr>().is_ok();
-            let found = match is_address {
-                true => Vec::new(),
-                false => {
-                    let found = tokio::time::timeout(limit, network.resolve(&seed.host)).await;
-                    found.ok().and_then(Result::ok).unwrap_or_default()
-                }
+            let found = if is_address {
+                Vec::new()
+            } else {
+                let found = tokio::time::timeout(limit, network.resolve(&seed.host)).await;
+                found.ok().and_then(Result::ok).unwrap_or_default()
             };
             // `localhost` is one node. So is a host name with one address of each family.
             let is_local = !found.is_empty() && found.iter().all(IpAddr::is_loopback);

@@ -143,9 +143,11 @@ impl CursorFile {
         };
         let text = String::from_utf8(content).ok()?;
         let (owner, seq) = text.trim().rsplit_once(' ')?;
-        (owner == self.owner)
-            .then(|| seq.parse().ok().map(EventSeq))
-            .flatten()
+        if owner == self.owner {
+            seq.parse().ok().map(EventSeq)
+        } else {
+            None
+        }
     }
 
     /// Saves the cursor of `runner` at intervals until `end`. Returns the value that was saved

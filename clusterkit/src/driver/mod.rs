@@ -255,7 +255,8 @@ impl<'a> Driver<'a> {
             log.leader_responded(grant > self.last_grant);
         }
         if grant > self.last_grant {
-            (self.last_grant, self.renewed_at) = (grant, Some(now));
+            self.last_grant = grant;
+            self.renewed_at = Some(now);
         }
     }
 
@@ -487,7 +488,7 @@ fn is_connection_refused(error: &TransportError) -> bool {
 
 /// Shows the `nodes` that get no lease from this leader, although they run.
 fn show_unheard(nodes: &[RaftId], view: &View, inner: &Inner) {
-    let notice = (!nodes.is_empty()).then(|| {
+    let notice = if !nodes.is_empty() {
         let text = format!(
             "{} leads, but gets no heartbeats from {}, which other nodes reach",
             inner.local.spec.id,
@@ -499,13 +500,15 @@ fn show_unheard(nodes: &[RaftId], view: &View, inner: &Inner) {
             .detector
             .seen_by_others_limit
             .as_secs();
-        Notice::new("link", text)
+        Some(Notice::new("link", text)
             .with_impact(Impact::Degraded)
             .since(inner.clock.wall())
             .with_next(format!(
                 "repair the link; meanwhile another node takes the leadership, or the primaries fail over after {limit} s"
-            ))
-    });
+            )))
+    } else {
+        None
+    };
     inner.notices.set("heartbeats", notice);
 }
 

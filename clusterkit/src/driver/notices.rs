@@ -117,7 +117,8 @@ impl Inner {
                     || (now >= refresh_at
                         && released.iter().map(wording).ne(notices.iter().map(wording)));
                 if is_due {
-                    (*released, refresh_at) = (notices, now + refresh);
+                    *released = notices;
+                    refresh_at = now + refresh;
                 }
                 is_due
             });

@@ -81,9 +81,10 @@ pub(super) struct HookCall {
 
 impl HookCall {
     pub(super) fn new(seq: EventSeq, event: ClusterEvent, now: Instant) -> Self {
-        let span = match event.asks_for_copy() {
-            true => tracing::info_span!("move", about = %event.about()),
-            false => tracing::info_span!("hook", hook = event.hook(), about = %event.about()),
+        let span = if event.asks_for_copy() {
+            tracing::info_span!("move", about = %event.about())
+        } else {
+            tracing::info_span!("hook", hook = event.hook(), about = %event.about())
         };
         Self {
             seq,

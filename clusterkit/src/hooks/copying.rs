@@ -331,9 +331,10 @@ impl CopyCall {
     }
 
     fn give(&self, answer: oneshot::Sender<Said>, said: Said) -> Result<(), CopyError> {
-        match self.over.is_cancelled() || answer.send(said).is_err() {
-            true => Err(self.ended()),
-            false => Ok(()),
+        if self.over.is_cancelled() || answer.send(said).is_err() {
+            Err(self.ended())
+        } else {
+            Ok(())
         }
     }
 

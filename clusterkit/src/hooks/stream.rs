@@ -86,7 +86,8 @@ impl EventStream {
                     }
                     _ => DueCall::resolve(event, &view.state).map(ClusterEvent::of),
                 };
-                (self.cursor, self.returned) = (seq, 0);
+                self.cursor = seq;
+                self.returned = 0;
                 self.taken.pop_front();
                 if resolved.is_some() {
                     return resolved;

@@ -103,7 +103,13 @@ impl Inner {
         let unfit = self
             .unfit()
             .or_else(|| self.alarms.unreadable.borrow().clone());
-        unfit.or_else(|| needs_lease().then(|| self.without_lease()).flatten())
+        unfit.or_else(|| {
+            if needs_lease() {
+                self.without_lease()
+            } else {
+                None
+            }
+        })
     }
 
     /// Returns which replicas this ready node still waits for since its start. Later moves do not count: a load balancer

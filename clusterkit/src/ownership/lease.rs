@@ -219,7 +219,11 @@ impl OwnershipManager {
             let now = self.lease_clock(&member.lease);
             let proven = proof(&member.lease, &view.state, now)?;
             let has_ended = self.has_ended.load(Ordering::SeqCst);
-            return (!has_ended).then_some(proven).ok_or(NoToken::LeaseExpired);
+            return if !has_ended {
+                Ok(proven)
+            } else {
+                Err(NoToken::LeaseExpired)
+            };
         }
     }
 

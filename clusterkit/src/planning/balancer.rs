@@ -80,9 +80,10 @@ impl LoadBalancer {
     pub(crate) async fn balance_load(&self) {
         loop {
             let leadership = self.raft.view().leadership;
-            match leadership.is_leader {
-                true => self.lead_load(leadership.term).await,
-                false => self.leads.notified().await,
+            if leadership.is_leader {
+                self.lead_load(leadership.term).await;
+            } else {
+                self.leads.notified().await;
             }
             self.book.store(None);
             self.measured.load.set_imbalance(None);

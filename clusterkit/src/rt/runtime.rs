@@ -70,9 +70,10 @@ impl Runtimes {
         let node = start("clusterkit", THREADS)?;
         // A second thread is woken for most work of the first, which pays only with cores to spare.
         let threads = (program.metrics().num_workers() / 2).clamp(1, MESSAGE_THREADS_MAX);
-        let messages = match has_answerers {
-            true => start("clusterkit-msg", threads)?,
-            false => node.clone(),
+        let messages = if has_answerers {
+            start("clusterkit-msg", threads)?
+        } else {
+            node.clone()
         };
         Ok((
             Self {

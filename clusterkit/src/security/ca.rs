@@ -117,9 +117,10 @@ impl SecurityManager {
         overlap.check()?;
         let credentials = self.credentials.as_ref().ok_or(NodeError::NotSecured)?;
         let control = self.raft.control();
-        let replaced = match self.should_hold_ca_key(control.raft_id()) {
-            true => self.rotate_locally(credentials, overlap).await?,
-            false => self.rotate_on_leader(overlap).await?,
+        let replaced = if self.should_hold_ca_key(control.raft_id()) {
+            self.rotate_locally(credentials, overlap).await?
+        } else {
+            self.rotate_on_leader(overlap).await?
         };
         // A token that this node creates next must name the new CA.
         let mut view = control.view();

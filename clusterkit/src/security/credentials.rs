@@ -242,7 +242,8 @@ impl Credentials {
             None => None,
         };
         if token.is_some() && token != kept.token {
-            (kept.token, kept.is_recorded) = (token, false);
+            kept.token = token;
+            kept.is_recorded = false;
         }
         let key = NodeKey::read(&kept.secret)?;
         let operator = new_token(&**entropy, Grant::Use(Permission::Operate))?;
@@ -552,9 +553,10 @@ fn authorities<'a>(known: &'a Known, state: &'a ClusterState) -> &'a [Authority]
             .any(|known| known.key == authority.key)
             && !security.is_former(&authority.key)
     };
-    match learned.last().is_some_and(is_newer) {
-        true => learned,
-        false => &security.authorities,
+    if learned.last().is_some_and(is_newer) {
+        learned
+    } else {
+        &security.authorities
     }
 }
 

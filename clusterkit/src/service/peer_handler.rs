@@ -40,9 +40,10 @@ impl PeerHandler for Peers {
     async fn handle(&self, proof: &Proof, kind: RpcKind, body: Bytes) -> Result<Bytes, PeerError> {
         match kind {
             RpcKind::Identify => {
-                let request = match body.is_empty() {
-                    true => None,
-                    false => Some(decode(kind, &body)?),
+                let request = if body.is_empty() {
+                    None
+                } else {
+                    Some(decode(kind, &body)?)
                 };
                 // Only a node on Raft searches for its cluster. Unless it is refused, it joins, and waits for the Raft log.
                 let searches =
@@ -288,11 +289,12 @@ impl Peers {
     fn check_sender(&self, proof: &Proof, from: RaftId) -> Result<(), PeerError> {
         let state = self.0.raft.try_control().map(|control| control.view());
         let state = state.map_or_else(Arc::default, |view| Arc::clone(&view.state));
-        match proof.speaks_for(from, &state) {
-            true => Ok(()),
-            false => Err(PeerError::Refused {
+        if proof.speaks_for(from, &state) {
+            Ok(())
+        } else {
+            Err(PeerError::Refused {
                 reason: format!("the sender is not member {from}"),
-            }),
+            })
         }
     }
 }

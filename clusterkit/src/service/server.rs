@@ -100,9 +100,10 @@ impl Handler for NodeHandler {
 
     fn links_on(&self, head: &Request) -> Option<Handle> {
         // A sender keeps the links of messages apart from the others.
-        let runtime = match head.path().ends_with(RpcKind::Program.as_str()) {
-            true => &self.inner.runtimes.messages,
-            false => &self.inner.runtimes.node,
+        let runtime = if head.path().ends_with(RpcKind::Program.as_str()) {
+            &self.inner.runtimes.messages
+        } else {
+            &self.inner.runtimes.node
         };
         self.api.takes_link(head).then(|| runtime.clone())
     }

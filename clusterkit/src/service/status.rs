@@ -93,7 +93,8 @@ pub(crate) async fn log_findings(inner: Arc<Inner>) {
             let is_idle =
                 view.version == version && inner.ownership.has_lease() && log.is_settled();
             if !is_idle || now >= due {
-                (version, due) = (view.version, now + IDLE_INTERVAL);
+                version = view.version;
+                due = now + IDLE_INTERVAL;
                 let votes = inner.votes();
                 let findings = inner.status(&view, &votes).findings;
                 log.update(&findings, votes.has_quorum, now);

@@ -175,7 +175,8 @@ impl OwnerLayer {
     /// `UNAVAILABLE` and names the owner. A secured cluster does not encrypt these requests.
     #[must_use]
     pub fn service(mut self, name: &str) -> Self {
-        (self.service, self.keeps_prefix) = (Some(Arc::from(name)), true);
+        self.service = Some(Arc::from(name));
+        self.keeps_prefix = true;
         if self.node.inner.security.credentials.is_some() {
             self.node.inner.notices.warn(PORT_IS_OPEN);
         }

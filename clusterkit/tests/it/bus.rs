@@ -70,12 +70,13 @@ impl Bus {
     ) -> Result<oneshot::Receiver<Bytes>, TransportError> {
         let (response, responded) = oneshot::channel();
         let topic = self.topics.lock().unwrap().get(&to.address).cloned();
-        match topic.is_some_and(|topic| topic.send((request, response)).is_ok()) {
-            true => Ok(responded),
-            false => Err(TransportError::Unreachable {
+        if topic.is_some_and(|topic| topic.send((request, response)).is_ok()) {
+            Ok(responded)
+        } else {
+            Err(TransportError::Unreachable {
                 peer: to.clone(),
                 source: "no subscriber".into(),
-            }),
+            })
         }
     }
 }

@@ -139,9 +139,10 @@ async fn mixed_cluster(token: Option<Token>) {
     let switched = Arc::clone(&grpc_nodes);
     let (mut cluster, taps) = form(move |number, options| {
         let options = token.iter().fold(options, Options::token);
-        options.peer_transport(match number <= switched.load(Ordering::SeqCst) {
-            true => PeerTransport::Grpc,
-            false => PeerTransport::Http,
+        options.peer_transport(if number <= switched.load(Ordering::SeqCst) {
+            PeerTransport::Grpc
+        } else {
+            PeerTransport::Http
         })
     })
     .await;

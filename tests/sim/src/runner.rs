@@ -64,9 +64,10 @@ pub(crate) fn run(cli: &Cli) -> Result<bool, String> {
         if !is_narrowed && !cli.objects && !cli.on_disk {
             run_regressions(cli, level, &mut tally)?;
         }
-        let on_etcd = match level == Level::Full && !cli.external_log {
-            true => seeds / 3,
-            false => 0,
+        let on_etcd = if level == Level::Full && !cli.external_log {
+            seeds / 3
+        } else {
+            0
         };
         let mut cli = Cli {
             level: Some(level),
@@ -76,7 +77,8 @@ pub(crate) fn run(cli: &Cli) -> Result<bool, String> {
         run_level(&cli, level, &mut tally)?;
         if on_etcd > 0 {
             cli.from = cli.from.saturating_add(cli.seeds);
-            (cli.seeds, cli.external_log) = (on_etcd, true);
+            cli.seeds = on_etcd;
+            cli.external_log = true;
             println!("on etcd, from seed {}:", cli.from);
             run_level(&cli, level, &mut tally)?;
         }

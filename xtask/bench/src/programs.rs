@@ -64,9 +64,10 @@ impl Program {
 
     fn find(self, directory: &Path) -> Outcome<PathBuf> {
         let path = directory.join(self.name());
-        match path.is_file() {
-            true => Ok(path),
-            false => Err(Missing::Skipped(format!("{} is missing", path.display()))),
+        if path.is_file() {
+            Ok(path)
+        } else {
+            Err(Missing::Skipped(format!("{} is missing", path.display())))
         }
     }
 }

@@ -114,9 +114,12 @@ impl Row {
     }
 
     pub(crate) fn against(mut self, name: &'static str, figure: Outcome<f64>) -> Self {
-        let figure = figure.and_then(|figure| match figure > 0.0 {
-            true => Ok(vec![figure]),
-            false => Err(Missing::Failed(format!("{name} measured {figure}"))),
+        let figure = figure.and_then(|figure| {
+            if figure > 0.0 {
+                Ok(vec![figure])
+            } else {
+                Err(Missing::Failed(format!("{name} measured {figure}")))
+            }
         });
         self.baseline = Some((name, figure));
         self

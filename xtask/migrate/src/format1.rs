@@ -229,7 +229,8 @@ impl RaftLog {
                     let _ = state.apply(LogIndex(index), &command);
                 }
                 PayloadV1::Membership(membership) => {
-                    (head.membership_at, head.membership) = (Some(*id), membership.clone());
+                    head.membership_at = Some(*id);
+head.membership = membership.clone();
                 }
             }
             head.last = Some(*id);

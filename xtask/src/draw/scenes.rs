@@ -147,9 +147,12 @@ fn table(scene: &Scene, input: &PlacementInput, placement: &Placement) -> anyhow
         let share = bounds.nodes[usize::from(at)];
         let range = share.map_or_else(
             || "takes no data".to_owned(),
-            |share| match share.floor == share.ceil {
-                true => format!("share {}", share.floor),
-                false => format!("share {} to {}", share.floor, share.ceil),
+            |share| {
+                if share.floor == share.ceil {
+                    format!("share {}", share.floor)
+                } else {
+                    format!("share {} to {}", share.floor, share.ceil)
+                }
             },
         );
         let before = load(&input.current, at);
@@ -253,9 +256,10 @@ fn flow(input: &PlacementInput, placement: &Placement) -> anyhow::Result<String>
     let node_y = |node: u16| 95 + u32::from(node) * 78;
     for (at, &row) in shown.iter().enumerate() {
         for node in placement.rows.members(row) {
-            let (stroke, width) = match input.current.contains(row, node) {
-                true => (PRIMARY, 2),
-                false => (NEW, 3),
+            let (stroke, width) = if input.current.contains(row, node) {
+                (PRIMARY, 2)
+            } else {
+                (NEW, 3)
             };
             svg.arrow((170, row_y(at)), (420, node_y(node)), stroke, width);
         }

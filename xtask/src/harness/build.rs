@@ -131,9 +131,11 @@ fn executable(program: &str, line: &str) -> Option<PathBuf> {
             .as_array()?
             .iter()
             .any(|kind| kind == "bin" || kind == "example");
-    is_ours
-        .then(|| message["executable"].as_str().map(PathBuf::from))
-        .flatten()
+    if is_ours {
+        message["executable"].as_str().map(PathBuf::from)
+    } else {
+        None
+    }
 }
 
 #[cfg(test)]

@@ -178,9 +178,10 @@ impl Names {
         let found = docker.args(["inspect", "--format", ADDRESS, &container]);
         let found = found.output().await?;
         let address = String::from_utf8_lossy(&found.stdout).trim().to_owned();
-        match address.is_empty() {
-            true => Err(io::ErrorKind::ConnectionRefused.into()),
-            false => Ok(address),
+        if address.is_empty() {
+            Err(io::ErrorKind::ConnectionRefused.into())
+        } else {
+            Ok(address)
         }
     }
 }

@@ -495,7 +495,8 @@ impl Cluster {
         let http_port = self.ports.reserve()?;
         let kv_port = self.ports.reserve()?;
         let member = self.member_mut(id)?;
-        (member.http_port, member.kv_port) = (http_port, kv_port);
+        member.http_port = http_port;
+        member.kv_port = kv_port;
         Ok(())
     }
 

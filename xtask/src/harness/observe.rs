@@ -344,9 +344,10 @@ impl Cluster {
     /// Returns where `id` serves records. In a secured cluster, it is the port of the cluster.
     fn service(&self, id: &str) -> anyhow::Result<String> {
         let member = self.member(id)?;
-        Ok(match self.is_secured {
-            true => member.address(),
-            false => member.kv_address(),
+        Ok(if self.is_secured {
+            member.address()
+        } else {
+            member.kv_address()
         })
     }
 

@@ -204,7 +204,8 @@ async fn write_records(api: &Api, manifest: &mut Value) -> anyhow::Result<()> {
         api.send(Method::Post, &path, "").await?;
         records.remove(key);
     }
-    (manifest["records"], manifest["deleted_records"]) = (json!(records), json!(deleted));
+    manifest["records"] = json!(records);
+    manifest["deleted_records"] = json!(deleted);
     Ok(())
 }
 
@@ -225,7 +226,8 @@ async fn write_custom_data(api: &Api, manifest: &mut Value) -> anyhow::Result<()
     data.extend([put("counter", "last").await?]);
     data.extend([put("after-snapshot", "yes").await?]);
     let deleted = api.send(Method::Delete, "/v1/data/gone", "").await?;
-    (manifest["data"], manifest["deleted_data"]) = (json!(data), json!(["gone"]));
+    manifest["data"] = json!(data);
+    manifest["deleted_data"] = json!(["gone"]);
     manifest["last_log_index"] = deleted["index"].clone();
     Ok(())
 }

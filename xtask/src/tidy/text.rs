@@ -168,7 +168,8 @@ fn check_xtask(words: &[&str], cli: &clap::Command) -> Option<String> {
                 return Some(format!("`{path}` has no option --{flag}"));
             }
         } else if let Some(task) = command.find_subcommand(word) {
-            (command, path) = (task, format!("{path} {word}"));
+            command = task;
+            path = format!("{path} {word}");
         } else if at == 0 {
             return Some(format!("`{path} {word}` does not exist"));
         }

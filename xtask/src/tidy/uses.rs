@@ -165,9 +165,10 @@ impl Tree<'_> {
             child
         } else {
             let short = format!("{directory}.rs");
-            let file = match self.sources.contains_key(&short) {
-                true => short,
-                false => format!("{directory}/mod.rs"),
+            let file = if self.sources.contains_key(&short) {
+                short
+            } else {
+                format!("{directory}/mod.rs")
             };
             self.load(&file, &directory, module)
         };

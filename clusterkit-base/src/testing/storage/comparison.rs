@@ -59,7 +59,9 @@ impl<'a> Comparison<'a> {
 
     /// Starts a phase, and returns the source of its operations.
     pub(super) fn begin(&mut self, phase: &'static str, seed: u64) -> Workload {
-        (self.phase, self.seed, self.step) = (phase, seed, 0);
+        self.phase = phase;
+        self.seed = seed;
+        self.step = 0;
         Workload::new(seed)
     }
 

@@ -256,9 +256,10 @@ impl World {
         if from != to && (cut || self.now < TROUBLE && self.dice.chance(5)) {
             return None;
         }
-        let most = match self.now < TROUBLE && self.dice.chance(5) {
-            true => 1_500,
-            false => 8,
+        let most = if self.now < TROUBLE && self.dice.chance(5) {
+            1_500
+        } else {
+            8
         };
         Some(self.dice.below(most * MS))
     }
@@ -521,9 +522,10 @@ impl World {
         }
         let index = self.log.states.len() - 1;
         for at in 0..self.processes.len() {
-            let most = match self.now < TROUBLE && self.dice.chance(10) {
-                true => 3_000,
-                false => 10,
+            let most = if self.now < TROUBLE && self.dice.chance(10) {
+                3_000
+            } else {
+                10
             };
             // A process that is cut off receives no log entries either.
             let cut = self.processes[at].cut_until.saturating_sub(self.now);

@@ -43,8 +43,10 @@ impl ClusterSearch {
         may_be_more: bool,
         now: Instant,
     ) -> Vec<Arc<str>> {
-        (self.may_be_more, self.asked_at) = (may_be_more, now);
-        (self.refusal, self.other_name) = (None, None);
+        self.may_be_more = may_be_more;
+        self.asked_at = now;
+        self.refusal = None;
+        self.other_name = None;
         let known = |seed: &Arc<str>| (Arc::clone(seed), self.own.contains(seed));
         self.seeds = seeds.iter().map(known).collect_tree();
         let mut targets: BTreeSet<Arc<str>> = self.seeds.keys().cloned().collect_tree();
@@ -58,7 +60,11 @@ impl ClusterSearch {
             targets.extend(peers.map(|peer| Arc::clone(&peer.address)));
         }
         let may_be_partial = self.is_new && !self.is_first() && targets.len() > FANOUT;
-        let partial = may_be_partial.then(|| self.partial_round(now)).flatten();
+        let partial = if may_be_partial {
+            self.partial_round(now)
+        } else {
+            None
+        };
         self.is_partial = partial.is_some();
         self.rounds += 1;
         let mut targets = partial.unwrap_or(targets);

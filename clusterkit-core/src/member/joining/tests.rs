@@ -660,9 +660,10 @@ fn a_new_node_that_starts_together_with_returning_members_forms_no_second_cluste
     let mut returns = ClusterSearch::new(member, none, cluster, true, rules, now);
     let seeds = [address(0), address(1)];
     for target in new.begin_round(&seeds, false, now) {
-        let answer = match target == seeds[0] {
-            true => new.greet(None, now),
-            false => returns.greet(None, now),
+        let answer = if target == seeds[0] {
+            new.greet(None, now)
+        } else {
+            returns.greet(None, now)
         };
         new.handle_answer(&target, &answer, now, now);
     }

@@ -287,7 +287,8 @@ impl ReplicaFlow<'_> {
                     return Some((node, Step::OpenJoin { node, row }));
                 }
             }
-            (frame.stage, frame.cursor) = (1, 0);
+            frame.stage = 1;
+            frame.cursor = 0;
         }
         if frame.stage == 1 {
             while frame.cursor < places.len() {
@@ -301,7 +302,8 @@ impl ReplicaFlow<'_> {
                     return Some((self.cell_vertex(at), Step::Widen { row, cell: at }));
                 }
             }
-            (frame.stage, frame.cursor) = (2, 0);
+            frame.stage = 2;
+            frame.cursor = 0;
         }
         while !self.every_zone && frame.cursor < self.problem.zones {
             let zone = frame.cursor;
@@ -338,7 +340,8 @@ impl ReplicaFlow<'_> {
                     return Some((node, Step::Join { node, row }));
                 }
             }
-            (frame.stage, frame.cursor) = (1, 0);
+            frame.stage = 1;
+            frame.cursor = 0;
         }
         if frame.stage == 1 {
             if let Some(node) = self.tight_newcomer(row, zone, next, round) {

@@ -35,9 +35,10 @@ impl ReplicaFlow<'_> {
                 self.fill_cells(row, &mut tokens);
             }
             while self.row_excess(row) > 0 && !zones.is_empty() {
-                let dealt = match zones.len() <= FEW_ZONES {
-                    true => self.deal_from_longest(row, &zones, &mut tokens),
-                    false => self.deal_in_rotation(row, &zones, &mut tokens),
+                let dealt = if zones.len() <= FEW_ZONES {
+                    self.deal_from_longest(row, &zones, &mut tokens)
+                } else {
+                    self.deal_in_rotation(row, &zones, &mut tokens)
                 };
                 let Some(at) = dealt else {
                     break;

@@ -182,9 +182,10 @@ impl<'a> ReplicaFlow<'a> {
         self.shift();
         self.search_until(i32::MAX)?;
         self.polish(before);
-        match self.broken || self.has_source() {
-            true => Err(Stuck::Broken),
-            false => Ok(()),
+        if self.broken || self.has_source() {
+            Err(Stuck::Broken)
+        } else {
+            Ok(())
         }
     }
 
@@ -316,9 +317,10 @@ impl<'a> ReplicaFlow<'a> {
         self.member[place] = NO_NODE;
         self.pairs.unlink(place, node);
         self.load[node] -= 1;
-        match self.is_held(row, node) {
-            true => self.deepest = self.deepest.max(1),
-            false => self.fresh[node] -= 1,
+        if self.is_held(row, node) {
+            self.deepest = self.deepest.max(1);
+        } else {
+            self.fresh[node] -= 1;
         }
         self.cells[cell].used -= 1;
     }

@@ -381,9 +381,10 @@ impl Search {
                 self.take_back(usize::from(node), label);
             }
         }
-        match flow.every_zone {
-            true => flow.places(row).len(),
-            false => flow.places(row).len() + self.offer_new_zones(flow, row, label),
+        if flow.every_zone {
+            flow.places(row).len()
+        } else {
+            flow.places(row).len() + self.offer_new_zones(flow, row, label)
         }
     }
 
@@ -433,9 +434,10 @@ impl Search {
                 if self.label[index].distance <= distance {
                     continue;
                 }
-                match flow.is_member(row, index) {
-                    true => missing.push(node),
-                    false => self.reach(index, label),
+                if flow.is_member(row, index) {
+                    missing.push(node)
+                } else {
+                    self.reach(index, label)
                 }
             }
             self.zone_missing[zone] = missing;

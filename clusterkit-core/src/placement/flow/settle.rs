@@ -13,9 +13,10 @@ impl ReplicaFlow<'_> {
     /// Raises quotas while the hub lacks replicas: nodes with small shares first, then nodes with
     /// larger remainders, so that the loads are as close together as the weights allow.
     pub(super) fn settle_up(&mut self) -> Result<(), Stuck> {
-        match self.hub < 0 {
-            true => self.settle(true),
-            false => Ok(()),
+        if self.hub < 0 {
+            self.settle(true)
+        } else {
+            Ok(())
         }
     }
 
@@ -36,9 +37,10 @@ impl ReplicaFlow<'_> {
                 let tie = self
                     .problem
                     .toss(self.problem.key[node], 77 + u64::from(up));
-                match up {
-                    true => (share, !rest, tie, node),
-                    false => (!share, rest, tie, node),
+                if up {
+                    (share, !rest, tie, node)
+                } else {
+                    (!share, rest, tie, node)
                 }
             })
             .collect();
@@ -57,29 +59,27 @@ impl ReplicaFlow<'_> {
                     let sum = sums[zone];
                     let low = least[zone];
                     let high = most[zone];
-                    let (bound, closed) = match up {
-                        true => (
+                    let (bound, closed) = if up {
+                        (
                             self.quota[node] >= self.targets.ceil[node],
                             [sum >= low, sum >= high, false][pass],
-                        ),
-                        false => (
+                        )
+                    } else {
+                        (
                             self.quota[node] <= self.targets.floor[node],
                             [sum <= high, sum <= low, false][pass],
-                        ),
+                        )
                     };
                     if bound || closed {
                         continue;
                     }
                     moved = true;
-                    match up {
-                        true => {
-                            self.raise(node);
-                            sums[zone] += 1;
-                        }
-                        false => {
-                            self.lower(node);
-                            sums[zone] -= 1;
-                        }
+                    if up {
+                        self.raise(node);
+                        sums[zone] += 1;
+                    } else {
+                        self.lower(node);
+                        sums[zone] -= 1;
                     }
                 }
             }

@@ -177,9 +177,10 @@ impl ReplicaFlow<'_> {
             }
             let toss = self.problem.toss(row as u64, from as u64 + 9);
             let offset = (toss % queue.len() as u64) as usize;
-            let asked = match leads {
-                true => queue.len().min(NODES_ASKED),
-                false => queue.len(),
+            let asked = if leads {
+                queue.len().min(NODES_ASKED)
+            } else {
+                queue.len()
             };
             let found = (0..asked)
                 .map(|step| (offset + step) % queue.len())
@@ -258,15 +259,14 @@ impl ReplicaFlow<'_> {
         let other = self.zone(to);
         let cell = self.cell_of_member(row, from);
         self.remove_member(row, cell, from);
-        let receiving = match zone == other {
-            true => cell,
-            false => {
-                self.narrow(row, cell);
-                self.close_cell(cell);
-                let opened = self.open_cell(row, other);
-                self.widen(row, opened);
-                opened
-            }
+        let receiving = if zone == other {
+            cell
+        } else {
+            self.narrow(row, cell);
+            self.close_cell(cell);
+            let opened = self.open_cell(row, other);
+            self.widen(row, opened);
+            opened
         };
         self.add_member(row, receiving, to);
         self.stats.direct += 1;

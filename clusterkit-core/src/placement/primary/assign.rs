@@ -302,9 +302,10 @@ impl Assignment {
             .min_by_key(|&at| {
                 let node = usize::from(self.node[at]);
                 let room = u64::from(self.quota[node] - self.count[node]);
-                let need = match relative {
-                    true => (room << 16) / u64::from(self.quota[node]),
-                    false => room,
+                let need = if relative {
+                    (room << 16) / u64::from(self.quota[node])
+                } else {
+                    room
                 };
                 (u64::MAX - need, mix(row as u64, keys[node]), at)
             })
@@ -441,9 +442,10 @@ impl Assignment {
     }
 
     fn is_sink(&self, vertex: usize) -> bool {
-        match vertex == self.hub_vertex() {
-            true => self.hub < 0,
-            false => self.count[vertex] < self.quota[vertex],
+        if vertex == self.hub_vertex() {
+            self.hub < 0
+        } else {
+            self.count[vertex] < self.quota[vertex]
         }
     }
 
@@ -481,9 +483,10 @@ impl Assignment {
         }
         for &vertex in sources {
             loop {
-                let excess = match vertex == hub {
-                    true => self.hub > 0,
-                    false => self.count[vertex] > self.quota[vertex],
+                let excess = if vertex == hub {
+                    self.hub > 0
+                } else {
+                    self.count[vertex] > self.quota[vertex]
                 };
                 if !excess || round.visited[vertex] || self.label[vertex] != 0 {
                     break;
@@ -569,9 +572,10 @@ impl Assignment {
         round.stack.push(Frame {
             vertex,
             stage: 0,
-            row: match vertex == self.hub_vertex() {
-                true => None,
-                false => self.led.start(vertex).item(),
+            row: if vertex == self.hub_vertex() {
+                None
+            } else {
+                self.led.start(vertex).item()
             },
             candidate: 0,
         });

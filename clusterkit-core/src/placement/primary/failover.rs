@@ -134,7 +134,8 @@ impl<'a> Orphans<'a> {
         let mut high = 2 * LEVEL_STEP;
         let mut best = self.at_level(high, budget)?;
         while best.excess() > 0 && high < LEVEL_MAX {
-            (low, high) = (high, 2 * high);
+            low = high;
+            high = 2 * high;
             best = self.at_level(high, budget)?;
         }
         while high - low > 1 && best.excess() == 0 {

@@ -80,9 +80,10 @@ fn add_candidates(
         .any(|node| may_be_primary(node) && held.contains(node));
     candidates.extend(row.iter().copied().filter(may_be_primary).map(|node| {
         let fresh = any_held && !held.contains(&node) && home != Some(node);
-        let cost = match primary == Some(node) {
-            true => 0,
-            false => PRIMARY_CHANGE_COST + i64::from(fresh),
+        let cost = if primary == Some(node) {
+            0
+        } else {
+            PRIMARY_CHANGE_COST + i64::from(fresh)
         };
         (node, cost)
     }));

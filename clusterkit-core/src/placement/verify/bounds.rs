@@ -39,13 +39,14 @@ pub(super) fn check_moves(
             bound += price * i128::from(if price >= 0 { floor } else { ceil });
         }
     }
-    match bound == moves {
-        true => Ok(u32::try_from(moves).unwrap_or(u32::MAX)),
-        false => Err(VerifyError::NotMinimal {
+    if bound == moves {
+        Ok(u32::try_from(moves).unwrap_or(u32::MAX))
+    } else {
+        Err(VerifyError::NotMinimal {
             what: "moves",
             cost: moves,
             bound,
-        }),
+        })
     }
 }
 
@@ -223,13 +224,14 @@ pub(super) fn check_primaries(
         && (0..rows.len()).all(|partition| {
             input.is_frozen(partition) || rows.primary(partition) == input.home.primary(partition)
         });
-    match bound == cost || (is_home && imbalance <= bound) {
-        true => Ok((changes, violation)),
-        false => Err(VerifyError::NotMinimal {
+    if bound == cost || (is_home && imbalance <= bound) {
+        Ok((changes, violation))
+    } else {
+        Err(VerifyError::NotMinimal {
             what: "primaries",
             cost,
             bound,
-        }),
+        })
     }
 }
 
@@ -250,9 +252,10 @@ fn candidates(rules: &Rules<'_>, rows: &Rows, partition: usize, found: &mut Vec<
     let home = input.home.primary(partition);
     found.extend(rules.possible_primaries(row).map(|node| {
         let late = data_at_hand && !holds(node) && home != Some(node);
-        let cost = match present == Some(node) {
-            true => 0,
-            false => PRIMARY_CHANGE_COST + i64::from(late),
+        let cost = if present == Some(node) {
+            0
+        } else {
+            PRIMARY_CHANGE_COST + i64::from(late)
         };
         (node, cost)
     }));

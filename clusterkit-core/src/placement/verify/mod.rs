@@ -71,11 +71,10 @@ pub fn verify(input: &PlacementInput, placement: &Placement) -> Result<Verified,
         &certificate.replica_prices,
     )?;
     let leads = shares::lead_shares(&rules);
-    let (primary_changes, primary_violation) = match input.preferred.is_empty() {
-        true => {
-            bounds::check_primaries(&rules, &placement.rows, &leads, &certificate.primary_prices)?
-        }
-        false => (super::changes(input, &placement.rows).1, 0),
+    let (primary_changes, primary_violation) = if input.preferred.is_empty() {
+        bounds::check_primaries(&rules, &placement.rows, &leads, &certificate.primary_prices)?
+    } else {
+        (super::changes(input, &placement.rows).1, 0)
     };
     same("moves", placement.moves, moves)?;
     same(
@@ -91,12 +90,13 @@ pub fn verify(input: &PlacementInput, placement: &Placement) -> Result<Verified,
 }
 
 fn same(what: &'static str, claimed: u32, counted: u32) -> Result<(), VerifyError> {
-    match claimed == counted {
-        true => Ok(()),
-        false => Err(VerifyError::Count {
+    if claimed == counted {
+        Ok(())
+    } else {
+        Err(VerifyError::Count {
             what,
             claimed,
             counted,
-        }),
+        })
     }
 }

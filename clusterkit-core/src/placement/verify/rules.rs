@@ -31,9 +31,12 @@ impl<'a> Rules<'a> {
     pub(super) fn new(input: &'a PlacementInput, per_zone: u32) -> Result<Self, VerifyError> {
         let eligible = |at: &usize| input.nodes[*at].is_eligible();
         let positions: Vec<usize> = (0..input.nodes.len()).filter(eligible).collect();
-        let text = |at: usize| match input.policy.ignore_zones {
-            true => "",
-            false => &*input.nodes[at].zone,
+        let text = |at: usize| {
+            if input.policy.ignore_zones {
+                ""
+            } else {
+                &*input.nodes[at].zone
+            }
         };
         // For every zone, the number of its nodes and how many of them are present.
         let mut members: BTreeMap<&str, (u32, u32)> = BTreeMap::new();
@@ -64,9 +67,10 @@ impl<'a> Rules<'a> {
             let frozen = input.is_frozen(partition);
             rules.free += u32::from(!frozen);
             for at in rules.eligible_members(partition) {
-                match frozen {
-                    true => rules.fixed[at] += 1,
-                    false => rules.kept[at] += 1,
+                if frozen {
+                    rules.fixed[at] += 1;
+                } else {
+                    rules.kept[at] += 1;
                 }
             }
         }
@@ -75,9 +79,10 @@ impl<'a> Rules<'a> {
 
     /// Returns the most replicas in free rows that the node at `at` may hold.
     pub(super) fn most(&self, at: usize) -> u32 {
-        match self.input.nodes[at].is_absent() {
-            true => self.kept[at],
-            false => self.free,
+        if self.input.nodes[at].is_absent() {
+            self.kept[at]
+        } else {
+            self.free
         }
     }
 

@@ -88,9 +88,10 @@ fn check_levels(
         whole += sum / own.1;
     }
     let wanted = free * u128::from(rules.width);
-    match parts + whole * common.1 == wanted * common.1 {
-        true => Ok(()),
-        false => unfair("the shares do not add up to all replicas"),
+    if parts + whole * common.1 == wanted * common.1 {
+        Ok(())
+    } else {
+        unfair("the shares do not add up to all replicas")
     }
 }
 
@@ -105,10 +106,11 @@ fn gcd(a: u128, b: u128) -> u128 {
 pub(super) fn lead_shares(rules: &Rules<'_>) -> Vec<Range> {
     let weight = |at: usize| {
         let node = &rules.input.nodes[at];
-        match node.may_be_primary && node.is_eligible() {
+        if node.may_be_primary && node.is_eligible() {
             // In eighths; halved for each step of reluctance.
-            true => (u64::from(node.weight) * 8) >> node.reluctance.min(3),
-            false => 0,
+            (u64::from(node.weight) * 8) >> node.reluctance.min(3)
+        } else {
+            0
         }
     };
     let nodes = 0..rules.input.nodes.len();

@@ -337,9 +337,10 @@ mod tests {
         // The map grows to three levels and shrinks again, twice.
         for step in 0..80_000_u64 {
             let key = xxh3_64(&step.to_le_bytes()) % 3_000;
-            match step % 40_000 < 10_000 {
-                true => assert_eq!(map.insert(key, step), model.insert(key, step)),
-                false => assert_eq!(map.remove(&key), model.remove(&key)),
+            if step % 40_000 < 10_000 {
+                assert_eq!(map.insert(key, step), model.insert(key, step));
+            } else {
+                assert_eq!(map.remove(&key), model.remove(&key));
             }
             assert_eq!(map.get(&(key + 1)), model.get(&(key + 1)));
             if step.is_multiple_of(500) {

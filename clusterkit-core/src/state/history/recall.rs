@@ -69,9 +69,10 @@ impl ClusterState {
         let switched = ChangeStage::Switched;
         let reason = ChangeReason::Rebalance;
         let roles = partition.in_sync().map(|node| {
-            let role = match partition.primary == Some(node) {
-                true => Role::Primary,
-                false => Role::Replica,
+            let role = if partition.primary == Some(node) {
+                Role::Primary
+            } else {
+                Role::Replica
             };
             (node, what(switched, StageId(0), role, reason, None))
         });

@@ -263,9 +263,12 @@ impl ClusterState {
             .collect();
         gone.sort_unstable();
         gone.dedup();
-        let with_reason = |&node: &RaftId| match self.is_stopping(node) {
-            true => (node, LeaveReason::Stopped),
-            false => (node, LeaveReason::Failed),
+        let with_reason = |&node: &RaftId| {
+            if self.is_stopping(node) {
+                (node, LeaveReason::Stopped)
+            } else {
+                (node, LeaveReason::Failed)
+            }
         };
         self.emit_left(&gone.iter().map(with_reason).collect::<Vec<_>>(), change);
         self.fail_over(&gone, promotions, ChangeReason::Failover, change);
@@ -351,9 +354,10 @@ impl ClusterState {
         change.published = true;
         self.nodes.insert(raft_id, Arc::new(node));
         let node = raft_id;
-        let told = match on {
-            true => EventKind::DrainStarted(DrainStarted { node, leave }),
-            false => EventKind::DrainCancelled(DrainCancelled { node }),
+        let told = if on {
+            EventKind::DrainStarted(DrainStarted { node, leave })
+        } else {
+            EventKind::DrainCancelled(DrainCancelled { node })
         };
         change.tell(self, told);
         self.note_drain(raft_id, on, change);

@@ -51,9 +51,10 @@ impl ClusterState {
         self.complete_plan_if_done(change);
         let mut record = (**node).clone();
         // A node that failed before it became active may join again; a removed node may not.
-        record.status = match failed_while_joining {
-            true => NodeStatus::Joining,
-            false => NodeStatus::Left,
+        record.status = if failed_while_joining {
+            NodeStatus::Joining
+        } else {
+            NodeStatus::Left
         };
         record.status_since = change.at;
         if self.feature_level >= ALARMS && reason == LeaveReason::Removed {

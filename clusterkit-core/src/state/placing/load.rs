@@ -174,7 +174,8 @@ impl ClusterState {
                 load.preferred[id.index()] = row.first().copied();
             }
         }
-        (load.balancing, load.is_chosen) = (balancing, is_chosen);
+        load.balancing = balancing;
+        load.is_chosen = is_chosen;
         Ok(())
     }
 
@@ -202,9 +203,10 @@ impl ClusterState {
             return Err(Rejected::BadTarget { partition, problem });
         }
         let targets: Vec<_> = targets.into_iter().collect();
-        let trigger = match steps.iter().any(|step| step.cause == StepCause::Operator) {
-            true => PlanTrigger::Manual,
-            false => PlanTrigger::Rebalance,
+        let trigger = if steps.iter().any(|step| step.cause == StepCause::Operator) {
+            PlanTrigger::Manual
+        } else {
+            PlanTrigger::Rebalance
         };
         // It changes only some rows, so it replaces no plan that is due.
         let due = (self.planned_at, self.primaries_outdated);

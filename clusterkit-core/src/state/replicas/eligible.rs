@@ -56,20 +56,22 @@ impl ClusterState {
             let known = self.eligible_replicas(id);
             let mut eligible = Vec::new();
             if self.is_below_min_in_sync(partition) {
-                let stays = |node: &RaftId| match partition.is_behind(*node) {
-                    true => {
+                let stays = |node: &RaftId| {
+                    if partition.is_behind(*node) {
                         is_intact(partition, *node)
                             && (known.contains(node) || old.is_in_sync(*node))
+                    } else {
+                        partition.primary.is_none() && known.contains(node)
                     }
-                    false => partition.primary.is_none() && known.contains(node),
                 };
                 eligible.extend(partition.members().filter(stays));
                 eligible.sort_unstable();
             }
             if eligible != known {
-                match eligible.is_empty() {
-                    true => drop(self.eligible.remove(&id)),
-                    false => drop(self.eligible.insert(id, eligible.into())),
+                if eligible.is_empty() {
+                    drop(self.eligible.remove(&id))
+                } else {
+                    drop(self.eligible.insert(id, eligible.into()))
                 }
             }
         }

@@ -92,9 +92,12 @@ pub(crate) fn bounds(input: &PlacementInput) -> Bounds {
     let absent = |j: usize| input.nodes[j].availability == Availability::Absent;
     let there = |g: &Vec<usize>| g.iter().filter(|&&j| !absent(j)).count();
     let width = eligible.len().min(input.replication_factor as usize);
-    let name = |j: usize| match input.policy.ignore_zones {
-        true => "",
-        false => &*input.nodes[j].zone,
+    let name = |j: usize| {
+        if input.policy.ignore_zones {
+            ""
+        } else {
+            &*input.nodes[j].zone
+        }
     };
     let mut groups: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
     for &j in &eligible {
@@ -399,9 +402,10 @@ pub(crate) fn best_primaries(
             .any(|j| current.contains(&j));
         for j in rows.members(p).filter(may_be_primary) {
             let fresh = any && !current.contains(&j) && home != Some(j);
-            let cost = match primary == Some(j) {
-                true => 0,
-                false => CHANGE + i64::from(fresh),
+            let cost = if primary == Some(j) {
+                0
+            } else {
+                CHANGE + i64::from(fresh)
             };
             flow.arc(2 + n + p, 2 + usize::from(j), 1, cost);
         }

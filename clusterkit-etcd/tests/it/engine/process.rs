@@ -143,7 +143,8 @@ impl Process {
         let Setup { mut spec, context } = self.setup.clone();
         spec.incarnation = spec.incarnation.next(0);
         let mut next = EngineContext::new("test", spec.disk, spec.incarnation, context.storage);
-        (next.cluster, next.election_timeout) = (self.state().cluster(), context.election_timeout);
+        next.cluster = self.state().cluster();
+        next.election_timeout = context.election_timeout;
         Setup {
             spec,
             context: next,

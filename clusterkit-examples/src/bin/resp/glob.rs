@@ -8,7 +8,8 @@ pub(super) fn matches(mut pattern: &[u8], mut key: &[u8]) -> bool {
             last_star = Some((pattern, key_rest));
             pattern = rest;
         } else if let Some(rest) = match_byte(pattern, *byte) {
-            (pattern, key) = (rest, key_rest);
+            pattern = rest;
+            key = key_rest;
         } else if let Some(retry) = last_star {
             (pattern, key) = retry;
         } else {

@@ -231,10 +231,12 @@ impl Batch {
     /// Adds the commands of a connection. Returns `None` to the first one, which must run the batch.
     fn add(&mut self, commands: Vec<Command>) -> Option<oneshot::Receiver<Outcome>> {
         self.operations.push(commands);
-        (self.operations.len() > 1).then(|| {
+        if self.operations.len() > 1 {
             let (sender, receiver) = oneshot::channel();
             self.joined.push(sender);
-            receiver
-        })
+            Some(receiver)
+        } else {
+            None
+        }
     }
 }

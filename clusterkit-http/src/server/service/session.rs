@@ -87,9 +87,10 @@ pub(super) async fn serve(
     let mut ending = pin!(usage.ending().clone().cancelled_owned());
     let (outcomes, mut finished) = unbounded_channel();
     let is_shared = pending.rpc.is_none();
-    let limit = match is_shared {
-        true => link::SHARED_REQUEST_BYTES,
-        false => link::HEAD_BYTES + link::RPC_BODY_BYTES,
+    let limit = if is_shared {
+        link::SHARED_REQUEST_BYTES
+    } else {
+        link::HEAD_BYTES + link::RPC_BODY_BYTES
     };
     let mut session = Session {
         shared: &shared,
@@ -186,9 +187,10 @@ impl Session<'_> {
         in_flight.begin();
         let is_admitted = in_flight.may_serve(self.shared.handler.classify(&head));
         // A larger response is parked.
-        let limit = match self.is_shared {
-            true => link::SHARED_RESPONSE_BYTES,
-            false => u32::MAX as usize,
+        let limit = if self.is_shared {
+            link::SHARED_RESPONSE_BYTES
+        } else {
+            u32::MAX as usize
         };
         let shared = Arc::clone(self.shared);
         let outcomes = self.outcomes.clone();

@@ -21,7 +21,8 @@ impl World {
         let next = self.rng.choice(in_sync.collect::<Vec<_>>());
         let mut members: Vec<RaftId> = record.members().collect();
         members.retain(|member| Some(*member) != next);
-        (record.primary, record.replicas) = (next, members);
+        record.primary = next;
+        record.replicas = members;
         record.epoch.0 += 1;
     }
 
@@ -128,7 +129,8 @@ impl World {
                         .find(|joining| joining.node == node)
                     && let Some(stage) = stage
                 {
-                    (joining.stage, joining.synced) = (stage, false);
+                    joining.stage = stage;
+                    joining.synced = false;
                 } else {
                     return;
                 }
@@ -168,7 +170,8 @@ impl World {
                     record
                         .behind
                         .retain(|member| migration.target.contains(&member.node));
-                    (record.primary, record.replicas) = (None, migration.target);
+                    record.primary = None;
+                    record.replicas = migration.target;
                     world.promote(record);
                 });
             } else if choice == 0 {

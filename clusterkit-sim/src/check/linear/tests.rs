@@ -287,7 +287,8 @@ fn shortest(all: &[Planned], violation: &Violation) {
     for op in &mut before {
         // The search knows from the call on that an operation will fail, so it stays failed here.
         if op.outcome != Outcome::Failed && op.to.is_some_and(|to| to >= end) {
-            (op.to, op.outcome) = (None, Outcome::Unknown);
+            op.to = None;
+            op.outcome = Outcome::Unknown;
         }
     }
     let before = testing::history(&before);

@@ -111,9 +111,10 @@ impl Authenticator for Credentials {
         // Expired and revoked tokens are recognised too, so that their holders learn why they are rejected.
         let tokens = state.security().tokens.iter();
         let mut tokens: Vec<TokenId> = tokens.map(|token| token.id).collect();
-        match state.is_secured() {
-            true => tokens.push(self.operator_id),
-            false => tokens.extend(known.token.as_ref().map(|(_, id)| *id)),
+        if state.is_secured() {
+            tokens.push(self.operator_id);
+        } else {
+            tokens.extend(known.token.as_ref().map(|(_, id)| *id));
         }
         TrustAnchors {
             authorities,
@@ -157,12 +158,15 @@ impl Authenticator for Credentials {
             (
                 Expect::Member(wanted),
                 Principal::Member(found) | Principal::Newer(found) | Principal::Former(found),
-            ) => match found == wanted {
-                true => Ok(()),
-                false => Err(format!(
-                    "member {found} responded instead of member {wanted}"
-                )),
-            },
+            ) => {
+                if found == wanted {
+                    Ok(())
+                } else {
+                    Err(format!(
+                        "member {found} responded instead of member {wanted}"
+                    ))
+                }
+            }
             (
                 Expect::Any | Expect::Holder(_),
                 Principal::Member(_) | Principal::Newer(_) | Principal::Joining(_),

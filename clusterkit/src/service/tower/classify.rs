@@ -125,11 +125,13 @@ impl OwnerLayer {
             }
             return Some(response);
         }
-        (request.body == BodyKind::NeedsLimit && body_bytes > BODY_MAX_BYTES as u64).then(|| {
+        if request.body == BodyKind::NeedsLimit && body_bytes > BODY_MAX_BYTES as u64 {
             let message = format!(
                 "the body has {body_bytes} bytes, the limit of `ClusterKit::serve` is {BODY_MAX_BYTES}: `serve_streaming` has none"
             );
-            self.refuse(false, ProblemCode::BodyTooLarge, &message)
-        })
+            Some(self.refuse(false, ProblemCode::BodyTooLarge, &message))
+        } else {
+            None
+        }
     }
 }

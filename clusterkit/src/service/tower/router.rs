@@ -30,9 +30,10 @@ impl RouterHandler {
 #[async_trait]
 impl Handler for RouterHandler {
     fn accept(&self, head: &Request) -> Result<usize, Box<Response>> {
-        match self.streams_body(head) {
-            true => self.streaming.accept(head),
-            false => self.buffering.accept(head),
+        if self.streams_body(head) {
+            self.streaming.accept(head)
+        } else {
+            self.buffering.accept(head)
         }
     }
 
@@ -46,9 +47,10 @@ impl Handler for RouterHandler {
     }
 
     async fn handle(&self, request: Request) -> Response {
-        match self.streams_body(&request) {
-            true => self.streaming.handle(request).await,
-            false => self.buffering.handle(request).await,
+        if self.streams_body(&request) {
+            self.streaming.handle(request).await
+        } else {
+            self.buffering.handle(request).await
         }
     }
 }

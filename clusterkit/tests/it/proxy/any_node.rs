@@ -26,12 +26,13 @@ impl Pair {
 
     /// Uploads `length` bytes, and returns the status and the body. Reads while it writes, as a refusal may come early.
     async fn upload(&self, address: &str, length: usize, is_chunked: bool) -> (String, String) {
-        let (headers, [before, after, end]) = match is_chunked {
-            true => (
+        let (headers, [before, after, end]) = if is_chunked {
+            (
                 String::from("transfer-encoding: chunked"),
                 ["10000\r\n", "\r\n", "0\r\n\r\n"],
-            ),
-            false => (format!("content-length: {length}"), [""; 3]),
+            )
+        } else {
+            (format!("content-length: {length}"), [""; 3])
         };
         let headers = format!("connection: close\r\n{headers}\r\n");
         let wire = self.open(address, "POST upload", &headers).await;
@@ -101,9 +102,10 @@ async fn with_serve_a_large_upload_has_the_same_result_on_every_node() {
     for (is_router, status) in [(true, "200"), (false, "413")] {
         for node in &pair.cluster.nodes {
             let app = application(node, &pair.probe);
-            match is_router {
-                true => node.serve(app),
-                false => node.serve(app.into_service()),
+            if is_router {
+                node.serve(app)
+            } else {
+                node.serve(app.into_service())
             }
         }
         for (address, is_chunked) in pair

@@ -79,7 +79,8 @@ impl Model {
         let id = NodeId::new(format!("n{number}")).expect("invariant: a valid id");
         let disk = DiskId::from_bytes(u128::from(number + 1).to_be_bytes());
         let mut spec = NodeSpec::new(id, disk, &format!("n{number}:7000"));
-        (spec.weight, spec.zone) = (weight, zone.into());
+        spec.weight = weight;
+        spec.zone = zone.into();
         spec
     }
 

@@ -97,19 +97,24 @@ fn build(seed: u64, nodes: u32, config: ClusterConfig) -> World {
         ..RunOptions::default()
     };
     let mut world = setup::build(seed, &options, false);
-    (world.agenda, world.keys) = (Agenda::default(), None);
+    world.agenda = Agenda::default();
+    world.keys = None;
     world.app = App::new(config.partition_count as usize, false);
     let settings = &mut world.settings;
     settings.config = config;
     settings.detector = DetectorConfig::default();
     settings.pulse = settings.detector.lease / 4;
-    (settings.expected, settings.seeds) = (nodes as usize, SeedLists::Same);
-    (settings.has_hooks, settings.hooks_fail_permille) = (false, 0);
-    (settings.hooks.at_once, settings.hooks.queue) = (50, 1_024);
+    settings.expected = nodes as usize;
+    settings.seeds = SeedLists::Same;
+    settings.has_hooks = false;
+    settings.hooks_fail_permille = 0;
+    settings.hooks.at_once = 50;
+    settings.hooks.queue = 1_024;
     for slot in 1..=nodes {
         world.app.add_slot();
         let process = world.process_mut(slot);
-        (process.zone, process.feature_level) = (slot % ZONES + 1, NEWER);
+        process.zone = slot % ZONES + 1;
+        process.feature_level = NEWER;
         let at = world.rng.duration(Duration::ZERO..=STARTS_WITHIN);
         world.agenda.plan(at, Event::Boot(slot));
     }

@@ -198,9 +198,10 @@ impl Caller<'_> {
             let answers = Vec::new();
             let increment = Increment { key, answers };
             self.services.seen().increments.push(increment);
-            match rng.chance(300) {
-                true => drop(tokio::join!(biased; self.increment(number), self.increment(number))),
-                false => self.increment(number).await,
+            if rng.chance(300) {
+                drop(tokio::join!(biased; self.increment(number), self.increment(number)))
+            } else {
+                self.increment(number).await
             }
         }
     }
@@ -210,9 +211,10 @@ impl Caller<'_> {
         loop {
             let key = TIMERS[rng.index(TIMERS.len())];
             let ttl_ms = rng.within(20..=400);
-            let pause = match rng.chance(600) {
-                true => Duration::from_millis(ttl_ms - rng.below(8)),
-                false => rng.duration(Duration::ZERO..=REST * 4),
+            let pause = if rng.chance(600) {
+                Duration::from_millis(ttl_ms - rng.below(8))
+            } else {
+                rng.duration(Duration::ZERO..=REST * 4)
             };
             tokio::join!(biased; self.set_expiring(key, ttl_ms), sleep(pause));
         }

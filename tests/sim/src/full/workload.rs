@@ -394,9 +394,10 @@ impl Worker {
             .iter()
             .map(|n| n.address.to_string())
             .collect();
-        let nodes = match nodes.is_empty() {
-            true => self.me.seeds().to_vec(),
-            false => nodes,
+        let nodes = if nodes.is_empty() {
+            self.me.seeds().to_vec()
+        } else {
+            nodes
         };
         let address = self.me.rng().pick(&nodes).cloned().unwrap_or_default();
         self.http.send(&address, request.timeout(CALL_LIMIT)).await

@@ -58,10 +58,11 @@ impl World {
         } else {
             &mut twin.disk
         };
-        match is_image {
+        if is_image {
             // An image of the disk on another machine has the same device and inode.
-            true => copy.reboot(),
-            false => copy.lock.inode += 1,
+            copy.reboot();
+        } else {
+            copy.lock.inode += 1;
         }
         if down {
             self.kill(slot);
@@ -106,7 +107,8 @@ impl World {
         disk.incarnation = disk.incarnation.next(random);
         let search = self.new_search(slot, &disk, &address);
         if let Some(twin) = &mut self.process_mut(slot).twin {
-            (twin.disk, twin.search) = (disk, Some(search));
+            twin.disk = disk;
+            twin.search = Some(search);
         }
     }
 
@@ -152,7 +154,8 @@ impl World {
         if twin.is_original {
             self.kill(slot);
             let process = self.process_mut(slot);
-            (process.disk, process.address) = (twin.disk, twin.address);
+            process.disk = twin.disk;
+            process.address = twin.address;
             self.boot(slot);
         }
     }

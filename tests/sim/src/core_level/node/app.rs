@@ -116,7 +116,8 @@ impl App {
     /// Deletes a copy that the application has reported as lost in `epoch`.
     pub(crate) fn lose_copy(&mut self, slot: Slot, id: PartitionId, epoch: Epoch) {
         let held = self.held_mut(slot, id);
-        (held.writes, held.lost) = (0, Some(epoch));
+        held.writes = 0;
+        held.lost = Some(epoch);
     }
 
     /// Returns whether the application of `slot` serves the partition if it is primary in `epoch`.

@@ -178,7 +178,8 @@ impl World {
             return;
         };
         let targets = search.joining.begin_round(&seeds, is_name, local);
-        (search.round, search.open) = (round, 0);
+        search.round = round;
+        search.open = 0;
         search.is_complete = true;
         let mut limit = Duration::ZERO;
         for address in targets {

@@ -524,7 +524,8 @@ impl World {
                 let now = self.now;
                 let process = self.process_mut(slot);
                 if process.phase == Phase::Announcing {
-                    (process.phase, process.member_since) = (Phase::Member, now);
+                    process.phase = Phase::Member;
+                    process.member_since = now;
                     process.disk.write_record();
                     self.spread_to(slot);
                 }
@@ -536,7 +537,9 @@ impl World {
                 // The node was never active, so its process joins as a new node.
                 self.kill(slot);
                 let disk = &mut self.process_mut(slot).disk;
-                (disk.raft_id, disk.settled, disk.cursor) = (None, false, None);
+                disk.raft_id = None;
+                disk.settled = false;
+                disk.cursor = None;
                 self.boot(slot);
             }
             Participation::Refused(..) => self.leave(slot),
@@ -571,7 +574,8 @@ impl World {
             return Ok(());
         }
         let process = self.process_mut(slot);
-        (process.leads, process.member_since) = (None, now);
+        process.leads = None;
+        process.member_since = now;
         self.show(slot)
     }
 

@@ -119,9 +119,10 @@ impl World {
             return self.tell(slot, Input::WorkEnded(vec![(id, epoch)]));
         };
         jobs.remove(&id);
-        match job.is_lost {
-            true => self.tell(slot, Input::WorkEnded(vec![(id, epoch)])),
-            false => Ok(()),
+        if job.is_lost {
+            self.tell(slot, Input::WorkEnded(vec![(id, epoch)]))
+        } else {
+            Ok(())
         }
     }
 }

@@ -71,15 +71,19 @@ impl World {
         process.running = false;
         process.life += 1;
         process.paused_until = Duration::ZERO;
-        (process.report, process.said) = (HealthReport::default(), None);
+        process.report = HealthReport::default();
+        process.said = None;
         process.catching_up = false;
         process.leads = None;
-        (process.member, process.wakes_at, process.asking) = (None, None, None);
+        process.member = None;
+        process.wakes_at = None;
+        process.asking = None;
         process.leader_history = LeaderHistory::default();
         process.notices.clear();
         process.follows = None;
         process.confirmed = None;
-        (process.hooks, process.hooks_at) = (None, None);
+        process.hooks = None;
+        process.hooks_at = None;
         process.jobs.clear();
         process.copies = Copies::default();
         process.stop = None;
@@ -175,7 +179,8 @@ impl World {
                 }
                 self.kill(slot);
                 let disk = &mut self.process_mut(slot).disk;
-                (disk.cluster, disk.raft_id) = (None, None);
+                disk.cluster = None;
+                disk.raft_id = None;
                 disk.others = others.unwrap_or_default();
                 self.boot(slot);
             }
@@ -197,7 +202,8 @@ impl World {
                 } = self.process(slot).disk.clone();
                 self.wipe(slot);
                 let disk = &mut self.process_mut(slot).disk;
-                (disk.cluster, disk.others) = (cluster, others);
+                disk.cluster = cluster;
+                disk.others = others;
                 self.boot(slot);
             }
         }
@@ -216,7 +222,8 @@ impl World {
     pub(crate) fn take_part(&mut self, slot: Slot, cluster: ClusterId, raft_id: RaftId) -> Check {
         let process = self.process_mut(slot);
         let disk = &mut process.disk;
-        (disk.cluster, disk.raft_id) = (Some(cluster), Some(raft_id));
+        disk.cluster = Some(cluster);
+        disk.raft_id = Some(raft_id);
         disk.active = disk.incarnation;
         process.phase = Phase::Settling;
         let settled = disk.settled;

@@ -151,9 +151,10 @@ impl World {
     /// Commits a proposal if the leader can, or tries again later.
     pub(crate) fn append(&mut self, id: u64) -> Check {
         let term = self.log.term;
-        let able = match self.log.is_external {
-            true => self.now >= self.log.paused_until,
-            false => self.log.leader.is_some_and(|leader| self.can_lead(leader)),
+        let able = if self.log.is_external {
+            self.now >= self.log.paused_until
+        } else {
+            self.log.leader.is_some_and(|leader| self.can_lead(leader))
         };
         let Some(proposal) = self.log.proposals.get_mut(&id) else {
             return Ok(());
@@ -235,9 +236,10 @@ impl World {
         let others = self.processes.iter().map(|process| process.slot);
         let others = others.filter(|&slot| slot != leader && !proposal.is_sole_voter);
         let others = others.map(place);
-        let others: Vec<(Slot, u32)> = match self.log.is_external {
-            true => vec![LOG],
-            false => others.collect(),
+        let others: Vec<(Slot, u32)> = if self.log.is_external {
+            vec![LOG]
+        } else {
+            others.collect()
         };
         for &node in nodes.iter().filter(|node| !proposal.repeats.contains(node)) {
             let Some(home) = self.home_of(node) else {
@@ -397,12 +399,12 @@ impl World {
 
     /// Returns true if committed entries reach `slot`: from the leader, or from the external log.
     pub(crate) fn receives_log(&self, slot: Slot) -> bool {
-        match self.log.is_external {
-            true => self.reaches_log(slot),
-            false => self
-                .log
+        if self.log.is_external {
+            self.reaches_log(slot)
+        } else {
+            self.log
                 .leader
-                .is_some_and(|leader| self.reaches(leader, slot)),
+                .is_some_and(|leader| self.reaches(leader, slot))
         }
     }
 
@@ -472,9 +474,10 @@ impl World {
     /// Returns true if `slot` can be the leader: it votes or leads already, and it reaches a
     /// quorum.
     pub(crate) fn can_lead(&self, slot: Slot) -> bool {
-        let may = match self.log.is_external {
-            true => self.is_candidate(slot),
-            false => self.log.leader == Some(slot) || self.log.voters.contains(&slot),
+        let may = if self.log.is_external {
+            self.is_candidate(slot)
+        } else {
+            self.log.leader == Some(slot) || self.log.voters.contains(&slot)
         };
         self.is_awake(slot) && may && self.reaches_quorum(slot)
     }

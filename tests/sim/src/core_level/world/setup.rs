@@ -300,7 +300,8 @@ fn sharpen(settings: &mut Settings, rng: &mut Rng) {
     config.partition_count = 8;
     config.replication_factor = [2, 3, 3][rng.index(3)];
     config.min_in_sync = config.min_in_sync.min(config.replication_factor);
-    (config.moves_in_flight, config.moves_per_node) = (64, 32);
+    config.moves_in_flight = 64;
+    config.moves_per_node = 32;
     let detector = &mut settings.detector;
     detector.drift_margin = detector.lease / [20, 4, 2, 2][rng.index(4)];
     detector.window = rng.duration(Duration::from_millis(5)..=Duration::from_millis(50));

@@ -118,9 +118,10 @@ impl Server {
 
 impl State {
     fn check_leader(&self) -> Result<(), Status> {
-        match self.is_leaderless {
-            true => Err(Status::unavailable("etcdserver: no leader")),
-            false => Ok(()),
+        if self.is_leaderless {
+            Err(Status::unavailable("etcdserver: no leader"))
+        } else {
+            Ok(())
         }
     }
 

@@ -74,7 +74,8 @@ impl Store {
             ..WatchResponse::default()
         };
         if from < self.compacted {
-            (response.canceled, response.compact_revision) = (true, self.compacted);
+            response.canceled = true;
+            response.compact_revision = self.compacted;
             return response;
         }
         let first = self
@@ -164,8 +165,9 @@ impl Store {
 
 /// Returns whether `key` is in the range from `start` to before `end`. Without an end, the range is one key.
 fn is_within(key: &Bytes, start: &Bytes, end: &Bytes) -> bool {
-    match end.is_empty() {
-        true => key == start,
-        false => (start..end).contains(&key),
+    if end.is_empty() {
+        key == start
+    } else {
+        (start..end).contains(&key)
     }
 }

@@ -103,7 +103,8 @@ impl Callers<'_> {
             let heir = successor.filter(|_| is_inherited && delegation.valid_until().is_some());
             if let Some(index) = recorded {
                 let ownership = &mut self.books.open().turns.ownerships[index];
-                (ownership.ended, ownership.heir) = (Some(ended), heir);
+                ownership.ended = Some(ended);
+                ownership.heir = heir;
             }
         }
     }

@@ -37,9 +37,12 @@ pub(super) fn merge(
     manifest["balancing"] = serde_json::to_value(balancing)?;
     let count = std::mem::replace(&mut manifest["settings"]["partition_count"], PARENTS.into());
     let count = count.as_u64().ok_or("the manifest has no count")?;
-    let parent_of = |child| match manifest["hash"]["reduce"] == "multiply_shift" {
-        true => child * PARENTS / count,
-        false => child % PARENTS,
+    let parent_of = |child| {
+        if manifest["hash"]["reduce"] == "multiply_shift" {
+            child * PARENTS / count
+        } else {
+            child % PARENTS
+        }
     };
     let file = |partition| format!("partition-{partition:05}");
     let mut files = vec![

@@ -46,7 +46,8 @@ impl Caller<'_> {
             let verdict = check(&lists, value, value + applied + unknown);
             value += applied;
             if unknown > 0 || verdict.is_err() {
-                (counter, value) = (counter + 1, 0);
+                counter = counter + 1;
+                value = 0;
             }
             if applied > 0 || verdict.is_err() {
                 let ended_at = self.me.true_time();

@@ -158,9 +158,10 @@ impl Service {
                 all.iter().rfind(|(at, _)| *at + 2 * age < now).copied()
             });
             let Some((_, written)) = known else { continue };
-            let fresh = match fastrand::bool() {
-                true => Fresh::Within(age),
-                false => Fresh::After(written),
+            let fresh = if fastrand::bool() {
+                Fresh::Within(age)
+            } else {
+                Fresh::After(written)
             };
             if let Ok(last) = node.read(partition, fresh, |registers| registers.1).await
                 && last < written
@@ -189,9 +190,10 @@ impl Service {
                 let mut seen = self.seen();
                 seen.next += 1;
                 let value = Value(seen.next);
-                let call = match writes {
-                    true => ClientCall::Write(value),
-                    false => ClientCall::Read { fresh: true },
+                let call = if writes {
+                    ClientCall::Write(value)
+                } else {
+                    ClientCall::Read { fresh: true }
                 };
                 (
                     seen.history
@@ -200,50 +202,46 @@ impl Service {
                 )
             };
             let (ticket, value) = ticket;
-            let done = match writes {
-                true => {
-                    let ack = match fastrand::u32(0..40) {
-                        _ if self.only_quorum => Ack::Quorum,
-                        _ if self.only_primary => Ack::Primary,
-                        // Each of them may take effect later, which makes the linearizability check slower.
-                        0 => Ack::Primary,
-                        1..=9 => Ack::Quorum,
-                        _ => Ack::All,
-                    };
-                    let began = process.true_time();
-                    let written = node.write_with(partition, Set(key, value.0), ack).await;
-                    if began > STARTED {
-                        let mut seen = self.seen();
-                        seen.slowest = seen.slowest.max(process.true_time() - began);
+            let done = if writes {
+                let ack = match fastrand::u32(0..40) {
+                    _ if self.only_quorum => Ack::Quorum,
+                    _ if self.only_primary => Ack::Primary,
+                    // Each of them may take effect later, which makes the linearizability check slower.
+                    0 => Ack::Primary,
+                    1..=9 => Ack::Quorum,
+                    _ => Ack::All,
+                };
+                let began = process.true_time();
+                let written = node.write_with(partition, Set(key, value.0), ack).await;
+                if began > STARTED {
+                    let mut seen = self.seen();
+                    seen.slowest = seen.slowest.max(process.true_time() - began);
+                }
+                if let Ok(written) = &written
+                    && (ack == Ack::Quorum || (ack == Ack::All && !self.goes_on_alone))
+                {
+                    self.count_copies(node, (partition, written.position), began);
+                }
+                match written {
+                    // It can be lost with the primary.
+                    Ok(Written { position, .. }) if ack == Ack::Primary && !self.only_primary => {
+                        self.read_back(node, partition, position).await;
+                        Err(Error::Unknown {
+                            partition,
+                            position,
+                        })
                     }
-                    if let Ok(written) = &written
-                        && (ack == Ack::Quorum || (ack == Ack::All && !self.goes_on_alone))
-                    {
-                        self.count_copies(node, (partition, written.position), began);
-                    }
-                    match written {
-                        // It can be lost with the primary.
-                        Ok(Written { position, .. })
-                            if ack == Ack::Primary && !self.only_primary =>
-                        {
-                            self.read_back(node, partition, position).await;
-                            Err(Error::Unknown {
-                                partition,
-                                position,
-                            })
-                        }
-                        written => written
-                            .map(|written| Response::Written(Some(version(written.position)))),
+                    written => {
+                        written.map(|written| Response::Written(Some(version(written.position))))
                     }
                 }
-                false => {
-                    let read = |registers: &Registers| registers.0.get(&key).copied();
-                    let found = node.read(partition, Fresh::Latest, read).await;
-                    found.map(|found| {
-                        let value = found.map(|value| Seen::Value(Value(value), None));
-                        Response::Found(value.unwrap_or(Seen::Absent))
-                    })
-                }
+            } else {
+                let read = |registers: &Registers| registers.0.get(&key).copied();
+                let found = node.read(partition, Fresh::Latest, read).await;
+                found.map(|found| {
+                    let value = found.map(|value| Seen::Value(Value(value), None));
+                    Response::Found(value.unwrap_or(Seen::Absent))
+                })
             };
             let now = process.true_time();
             let mut seen = self.seen();
@@ -268,7 +266,8 @@ impl Service {
 
 fn version(position: Position) -> WriteVersion {
     let mut version = WriteVersion::default();
-    (version.epoch, version.number) = (position.epoch.0, position.seq);
+    version.epoch = position.epoch.0;
+    version.number = position.seq;
     version
 }
 
@@ -289,9 +288,10 @@ impl Program for Service {
             options = options.partitions(3 * PARTITIONS);
         }
         let store = Files::open(process.directory(), PARTITIONS, self.keeps_every)?;
-        let node = match self.in_memory {
-            true => Replica::start_in_memory(options, store).await?,
-            false => Replica::start(options, store).await?,
+        let node = if self.in_memory {
+            Replica::start_in_memory(options, store).await?
+        } else {
+            Replica::start(options, store).await?
         };
         process.started(node.cluster());
         let number = process.number() * 2;
