@@ -56,8 +56,10 @@ struct ResponseHead {
 /// Sends a request to the application on `to`. With a `partition`, it runs only while that application owns it.
 pub(crate) async fn send(
     partitions: &Partitions,
-    (to, partition): (&Node, Option<PartitionId>),
-    (head, target): (&Parts, String),
+    to: &Node,
+    partition: Option<PartitionId>,
+    head: &Parts,
+    target: String,
     body: &[u8],
 ) -> Result<Response, Problem> {
     let request = RequestHead {

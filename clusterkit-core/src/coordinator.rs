@@ -293,7 +293,8 @@ impl Coordinator {
     /// for the heartbeat timeout. Returns whether this process was unknown before.
     pub(crate) fn handle_new_process(
         &mut self,
-        (node, process): (RaftId, Incarnation),
+        node: RaftId,
+        process: Incarnation,
         farewell: Option<Farewell>,
         state: &ClusterState,
         now: Instant,
@@ -425,7 +426,7 @@ impl Coordinator {
             // The log accepts a plan only on an unchanged epoch, so the plan waits for the other
             // commands.
             self.plan(state, now, wall, &mut decision);
-            self.plan_rescue(&rescue, state, (now, wall), &mut decision);
+            self.plan_rescue(&rescue, state, now, wall, &mut decision);
         }
         self.deadlines
             .condense_events(state, now, wall, &mut decision);

@@ -12,9 +12,10 @@
 macro_rules! planted {
     ($bug:ident $(if $when:expr)? => let $name:ident = $wrong:expr) => {
         #[cfg(any(test, clusterkit_planted))]
-        let $name = match $crate::planted::is_on($crate::planted::Bug::$bug) $(&& $when)? {
-            true => $wrong,
-            false => $name,
+        let $name = if $crate::planted::is_on($crate::planted::Bug::$bug) $(&& $when)? {
+            $wrong
+        } else {
+            $name
         };
     };
     ($bug:ident $(if $when:expr)? => $wrong:expr) => {

@@ -158,7 +158,8 @@ pub(crate) enum Kept {
 /// Compares the store `found` by a starting process with the store `known` from the last announced process
 /// `before`. If the application does not report its store, all data is assumed to be there.
 pub(crate) fn compare(
-    (known, before): (Option<StoreSpec>, Incarnation),
+    known: Option<StoreSpec>,
+    before: Incarnation,
     found: Option<StoreSpec>,
 ) -> Kept {
     match known.zip(found) {
@@ -193,7 +194,7 @@ mod tests {
     fn an_old_copy_of_the_store_is_detected_after_unannounced_process_starts() {
         let known = after(None, 1..=9).spec();
         let check = |label: Label, expected: Kept| {
-            let kept = compare((Some(known), LAST), Some(label.spec()));
+            let kept = compare(Some(known), LAST, Some(label.spec()));
             assert_eq!(kept, expected, "{label}");
         };
         check(after(None, 1..=10), Kept::All);
@@ -207,20 +208,18 @@ mod tests {
 
     #[test]
     fn a_missing_store_or_the_store_of_another_node_counts_as_empty() {
-        let known = (
-            Some(after(None, 1..=3).spec()),
-            Incarnation {
-                count: 3,
-                random: 0,
-            },
-        );
+        let known = Some(after(None, 1..=3).spec());
+        let before = Incarnation {
+            count: 3,
+            random: 0,
+        };
         let missing = Label::next(None, DISK, 4);
-        assert_eq!(compare(known, Some(missing.spec())), Kept::Nothing);
+        assert_eq!(compare(known, before, Some(missing.spec())), Kept::Nothing);
         let other = Label::next(None, DiskId::from_bytes([7; 16]), 3);
         let foreign = Label::next(Some(other), DISK, 4);
-        assert_eq!(compare(known, Some(foreign.spec())), Kept::Nothing);
-        assert_eq!(compare(known, None), Kept::All);
-        assert_eq!(compare((None, known.1), Some(missing.spec())), Kept::All);
+        assert_eq!(compare(known, before, Some(foreign.spec())), Kept::Nothing);
+        assert_eq!(compare(known, before, None), Kept::All);
+        assert_eq!(compare(None, before, Some(missing.spec())), Kept::All);
     }
 
     #[test]

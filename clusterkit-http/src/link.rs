@@ -117,7 +117,8 @@ impl Frames {
     pub(crate) fn request(
         &mut self,
         id: u32,
-        (method, target): (&str, &str),
+        method: &str,
+        target: &str,
         headers: &HeaderMap,
         body: &[u8],
         limit: usize,
@@ -354,7 +355,7 @@ mod tests {
     #[test]
     fn the_bytes_of_frames_do_not_change() {
         let mut frames = Frames::default();
-        assert!(frames.request(7, ("PUT", "/k"), &headers(), b"v", 23));
+        assert!(frames.request(7, "PUT", "/k", &headers(), b"v", 23));
         let payload = b"\0\x03PUT\0\x02/k\0\x02\0\x01a\0\x011\0\x01a\0\0v";
         assert_eq!(frames.0.split_to(9), b"\x01\0\0\0\x07\0\0\0\x17"[..]);
         assert_eq!(frames.0.split(), payload[..]);

@@ -31,7 +31,6 @@ impl Local {
         kind: RpcKind,
         body: Bytes,
     ) -> Result<Bytes, PeerError> {
-        let message = (proof, &body[..]);
         let raft = &self.raft;
         let peers = &self.peers;
         // A node that was removed from the cluster state remains a Raft member until the leader
@@ -48,8 +47,8 @@ impl Local {
         }
         match kind {
             RpcKind::Append => {
-                let (_, request) =
-                    peers.receive::<AppendEntriesRequest<TypeConfig>>(kind, message, takes_part)?;
+                let (_, request) = peers
+                    .receive::<AppendEntriesRequest<TypeConfig>>(kind, proof, &body, takes_part)?;
                 planted!(ApplyUncommitted => let request = AppendEntriesRequest {
                     leader_commit: request.entries.last().map(|entry| entry.log_id).or(request.leader_commit),
                     ..request
@@ -57,7 +56,7 @@ impl Local {
                 Peers::respond(kind, &self.append(request).await?)
             }
             RpcKind::Reverted => {
-                let (_, acked): (_, LogId) = peers.receive(kind, message, takes_part)?;
+                let (_, acked): (_, LogId) = peers.receive(kind, proof, &body, takes_part)?;
                 self.report_reversion(format!(
                     "this node's Raft log has reverted: it lost entry {}, which it had acknowledged",
                     acked.index()
@@ -65,7 +64,8 @@ impl Local {
                 Peers::respond(kind, &())
             }
             RpcKind::Vote => {
-                let (_, message): (_, VoteMessage) = peers.receive(kind, message, takes_part)?;
+                let (_, message): (_, VoteMessage) =
+                    peers.receive(kind, proof, &body, takes_part)?;
                 // The vote in the metrics lags behind until it is durable.
                 let ours = raft.with_raft_state(|state| *state.vote_ref()).await;
                 let request = message.request(ours.map_err(unavailable)?);
@@ -73,7 +73,8 @@ impl Local {
                 Peers::respond(kind, &answer)
             }
             RpcKind::PreVote => {
-                let (_, message): (_, VoteMessage) = peers.receive(kind, message, takes_part)?;
+                let (_, message): (_, VoteMessage) =
+                    peers.receive(kind, proof, &body, takes_part)?;
                 self.check_pre_vote()?;
                 let request = VoteRequest::new(message.vote, message.last_log_id);
                 let answer = raft.pre_vote(request).await.map_err(unavailable)?;
@@ -81,7 +82,7 @@ impl Local {
             }
             RpcKind::Snapshot => {
                 let (_, message): (_, SnapshotMessage) =
-                    peers.receive(kind, message, takes_part)?;
+                    peers.receive(kind, proof, &body, takes_part)?;
                 self.check_snapshot(&message).await?;
                 let answer = raft
                     .install_full_snapshot(message.vote, message.snapshot)
@@ -91,7 +92,7 @@ impl Local {
                 Peers::respond(kind, &answer)
             }
             RpcKind::TransferLeader => {
-                let (_, request) = peers.receive(kind, message, takes_part)?;
+                let (_, request) = peers.receive(kind, proof, &body, takes_part)?;
                 let answer = raft
                     .handle_transfer_leader(request)
                     .await
@@ -99,24 +100,26 @@ impl Local {
                 Peers::respond(kind, &answer)
             }
             RpcKind::Propose => {
-                let (_, command): (_, CommandBytes) = peers.receive(kind, message, |_| false)?;
+                let (_, command): (_, CommandBytes) =
+                    peers.receive(kind, proof, &body, |_| false)?;
                 let limit = self.options.propose_timeout;
                 self.piggyback.note_forwarded();
                 Peers::respond(kind, &self.propose_here(command, None, limit).await)
             }
             RpcKind::ReadBarrier => {
-                let (_, ()) = peers.receive(kind, message, |_| false)?;
+                let (_, ()) = peers.receive(kind, proof, &body, |_| false)?;
                 self.piggyback.note_forwarded();
                 Peers::respond(kind, &self.read_index_within(REQUEST_TIMEOUT).await)
             }
             // In an unsecured cluster a removed node may follow too, and so learns that it was removed. A secured
             // cluster rejects it earlier, and tells it in the responses to its heartbeats.
             RpcKind::Follow => {
-                let (from, request): (_, FollowRequest) = peers.receive(kind, message, |_| true)?;
+                let (from, request): (_, FollowRequest) =
+                    peers.receive(kind, proof, &body, |_| true)?;
                 Peers::respond(kind, &self.relay(from, request).await?)
             }
             RpcKind::FollowSnapshot => {
-                let (_, ()) = peers.receive(kind, message, |_| true)?;
+                let (_, ()) = peers.receive(kind, proof, &body, |_| true)?;
                 Peers::respond(kind, &self.relay_snapshot().await?)
             }
             _ => Err(PeerError::Malformed {

@@ -2,6 +2,7 @@
 
 /// Shape of the seed lists in one run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[allow(clippy::exhaustive_enums, reason = "only our own tests use it")]
 pub enum SeedLists {
     /// The same list for all nodes.
     Same,

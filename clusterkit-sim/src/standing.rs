@@ -16,6 +16,7 @@ use crate::Fault;
 
 /// A change that the operator has to take back.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(clippy::exhaustive_enums, reason = "only our own tests use it")]
 pub enum Standing {
     /// This work is paused.
     Pause(Work),

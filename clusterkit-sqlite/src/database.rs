@@ -179,7 +179,8 @@ impl Database {
     pub(crate) fn query<T>(
         &self,
         moment: Moment,
-        (steps_max, timeout): (u64, Duration),
+        steps_max: u64,
+        timeout: Duration,
         work: impl FnOnce(&Connection) -> rusqlite::Result<T>,
     ) -> Outcome<T> {
         self.transaction(|| {

@@ -324,7 +324,8 @@ impl<S: Schema> Store for Sqlite<S> {
         read(&Shard {
             files: Arc::clone(&self.files),
             partition,
-            limits: (S::STEPS_MAX, S::QUERY_TIMEOUT),
+            steps_max: S::STEPS_MAX,
+            timeout: S::QUERY_TIMEOUT,
         })
     }
 
@@ -460,7 +461,8 @@ impl<S: Schema> Migrator for Sqlite<S> {
 pub struct Shard {
     files: Arc<Files>,
     partition: PartitionId,
-    limits: (u64, Duration),
+    steps_max: u64,
+    timeout: Duration,
 }
 
 impl Shard {
@@ -479,7 +481,9 @@ impl Shard {
             if handle.progress().applied == 0 {
                 return Err("the partition has not had its first migration yet".into());
             }
-            Ok(handle.database()?.query(moment, self.limits, read)?)
+            Ok(handle
+                .database()?
+                .query(moment, self.steps_max, self.timeout, read)?)
         });
         found?.map_err(|error| Rejection::new(describe(&error)).into())
     }

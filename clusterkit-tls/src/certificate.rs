@@ -240,7 +240,7 @@ impl CaKey {
         member: &MemberCertificate<'_>,
         now: UnixMillis,
     ) -> Result<Vec<u8>, KeyError> {
-        self.issue_at(member, (now, now))
+        self.issue_at(member, now, now)
     }
 
     /// Issues a member's certificate when the current time is only known to lie between `earliest` and `latest`. The
@@ -251,7 +251,8 @@ impl CaKey {
     pub fn issue_at(
         &self,
         member: &MemberCertificate<'_>,
-        (earliest, latest): (UnixMillis, UnixMillis),
+        earliest: UnixMillis,
+        latest: UnixMillis,
     ) -> Result<Vec<u8>, KeyError> {
         let Claim {
             cluster,

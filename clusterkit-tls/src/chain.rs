@@ -243,7 +243,7 @@ mod tests {
             hosts: &[],
         };
         let days = |days: u64| NOW + Duration::from_secs(days * 86_400);
-        let certificate = authority.issue_at(&member, (NOW, days(100))).unwrap();
+        let certificate = authority.issue_at(&member, NOW, days(100)).unwrap();
         let anchors = TrustAnchors {
             authorities: vec![record],
             tokens: Vec::new(),

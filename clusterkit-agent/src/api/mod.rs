@@ -161,8 +161,10 @@ async fn to_primary(
         .ok_or_else(|| Problem::unavailable(format!("partition {partition} has no primary")))?;
     peers::send(
         &agent,
-        (&primary, Some(partition)),
-        (&head, rest(&head, 4)),
+        &primary,
+        Some(partition),
+        &head,
+        rest(&head, 4),
         &body,
     )
     .await
@@ -184,8 +186,10 @@ async fn to_node(
     };
     peers::send(
         &agent,
-        (&*node.ok_or_else(unknown)?, None),
-        (&head, rest(&head, 3)),
+        &*node.ok_or_else(unknown)?,
+        None,
+        &head,
+        rest(&head, 3),
         &body,
     )
     .await

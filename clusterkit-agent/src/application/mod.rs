@@ -150,10 +150,12 @@ impl Application {
     /// Requests the path of the health check.
     pub(crate) async fn probe(&self, run: &Run) -> Result<StatusCode, Problem> {
         let path = self.check.path.as_deref().unwrap_or(PROBE_PATH);
-        let request = match self.is_grpc_only.load(Ordering::Relaxed) {
-            true => Request::post(path).header(CONTENT_TYPE, "application/grpc"),
-            false if self.check.path.is_none() => Request::get(path).header(PROBE, "1"),
-            false => Request::get(path),
+        let request = if self.is_grpc_only.load(Ordering::Relaxed) {
+            Request::post(path).header(CONTENT_TYPE, "application/grpc")
+        } else if self.check.path.is_none() {
+            Request::get(path).header(PROBE, "1")
+        } else {
+            Request::get(path)
         };
         let request = request.body(Body::empty());
         let response = run.send(request.map_err(Problem::invalid)?).await?;

@@ -233,7 +233,8 @@ pub(crate) async fn watch(cluster: &Cluster) -> Result<Answer, Failure> {
         if redraws {
             // A terminal that cannot clear lines shows the frames one below the other.
             let _ = term.clear_last_lines(lines);
-            let shown = fitted(&shown, term.size());
+            let (rows, columns) = term.size();
+            let shown = fitted(&shown, rows, columns);
             lines = shown.lines().count();
             say(&shown);
         } else {
@@ -258,7 +259,7 @@ pub(crate) async fn watch(cluster: &Cluster) -> Result<Answer, Failure> {
 }
 
 /// Crops `text` to the terminal's size, leaving the last row free.
-pub(crate) fn fitted(text: &str, (rows, columns): (u16, u16)) -> String {
+pub(crate) fn fitted(text: &str, rows: u16, columns: u16) -> String {
     let lines = text.lines().take(usize::from(rows).saturating_sub(1));
     let cut = lines.map(|line| console::truncate_str(line, columns.into(), "…"));
     cut.collect::<Vec<_>>().join("\n")

@@ -62,7 +62,8 @@ pub(crate) async fn load(cluster: &Cluster, args: &LoadArgs) -> Result<Answer, F
         if redraws {
             // A terminal that cannot clear lines shows the frames one below the other.
             let _ = term.clear_last_lines(lines);
-            let frame = fitted(&text, term.size());
+            let (rows, columns) = term.size();
+            let frame = fitted(&text, rows, columns);
             lines = frame.lines().count();
             say(frame);
         } else if shown.as_ref() != Some(&text) {

@@ -85,9 +85,10 @@ pub(crate) async fn run(program: &[OsString]) -> Result<Answer, Failure> {
                 supervisor.poll().await;
                 let is_searching = supervisor.locks.is_empty() && supervisor.startup_polls.is_none();
                 polls.reset_after(if is_searching { backoff } else { POLL_INTERVAL });
-                backoff = match is_searching {
-                    true => (backoff * 9 / 8).min(SEARCH_BACKOFF.1),
-                    false => SEARCH_BACKOFF.0,
+                backoff = if is_searching {
+                    (backoff * 9 / 8).min(SEARCH_BACKOFF.1)
+                } else {
+                    SEARCH_BACKOFF.0
                 };
             }
         }

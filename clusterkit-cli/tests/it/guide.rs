@@ -174,10 +174,10 @@ fn shape(line: &str) -> String {
         };
         let mut shape = String::new();
         for c in word.chars() {
-            match c.is_ascii_digit() {
-                true if shape.ends_with('0') => {}
-                true => shape.push('0'),
-                false => shape.push(c),
+            if !c.is_ascii_digit() {
+                shape.push(c);
+            } else if !shape.ends_with('0') {
+                shape.push('0');
             }
         }
         // A timestamp on a whole second has no fraction.

@@ -276,7 +276,7 @@ impl Restore<'_> {
         while let Some((chunk, rest)) = reader.next().await? {
             let chunk = self.with_prefix(offset == 0, chunk);
             let path = format!("/v1/backup/checks/{partition}?transfer={transfer}&offset={offset}");
-            offset = offset + chunk.len();
+            offset += chunk.len();
             reader = rest;
             self.tracker.add_bytes(chunk.len());
             let request = HttpRequest::post(path).body(chunk);
@@ -449,7 +449,7 @@ impl Restore<'_> {
             let length = chunk.len();
             send(offset, chunk).await?;
             self.tracker.add_bytes(length);
-            offset = offset + length as u64;
+            offset += length as u64;
             reader = rest;
         }
         // The file has matched its checksum again. An empty chunk installs the snapshot, and is a long poll.

@@ -281,8 +281,10 @@ impl<'a> TypedCall<'a> {
         &self,
         name: &'static str,
         kind: Kind,
-        (partition, calls): (PartitionId, &'b [u8]),
-        (begun_at, deadline): (Instant, Instant),
+        partition: PartitionId,
+        calls: &'b [u8],
+        begun_at: Instant,
+        deadline: Instant,
     ) -> Request<'b>
     where
         'a: 'b,
@@ -307,7 +309,8 @@ impl<'a> TypedCall<'a> {
     ) -> Result<Replied, TypedCallError> {
         let (partition, calls) =
             prepared.map_err(|(_, refusal)| TypedCallError::new(name, refusal, false))?;
-        let request = self.request(name, kind, (partition, &calls), self.times(kind));
+        let (begun_at, deadline) = self.times(kind);
+        let request = self.request(name, kind, partition, &calls, begun_at, deadline);
         let span = tracing::info_span!("call", call = name, partition = partition.value());
         request.send().instrument(span).await
     }
@@ -346,7 +349,7 @@ impl<'a> TypedCall<'a> {
                 }
             }
         }
-        let times = self.times(Kind::Commands(0));
+        let (begun_at, deadline) = self.times(Kind::Commands(0));
         let partitions = requests
             .into_iter()
             .map(|(partition, requests)| async move {
@@ -362,7 +365,7 @@ impl<'a> TypedCall<'a> {
                         ))
                     } else {
                         let kind = Kind::Commands(indexes.len());
-                        self.request(name, kind, (partition, &calls), times)
+                        self.request(name, kind, partition, &calls, begun_at, deadline)
                             .send()
                             .await
                     };
@@ -431,11 +434,11 @@ impl<'a> TypedCall<'a> {
         calls: Arc<[u8]>,
     ) -> FuturesUnordered<BoxFuture<'a, Scattered>> {
         let kind = Kind::Query(self.max_age);
-        let times = self.times(kind);
+        let (begun_at, deadline) = self.times(kind);
         let mut outcomes = Vec::new();
         let connection = node.map(|node| self.client.sender().connection(&node));
         if let Some(connection) = &connection
-            && let Ok(Ok(())) = timeout_at(times.1, connection.opened()).await
+            && let Ok(Ok(())) = timeout_at(deadline, connection.opened()).await
         {
             let head = CallHead {
                 name,
@@ -443,7 +446,7 @@ impl<'a> TypedCall<'a> {
                 partitions: &partitions,
             };
             // Without it, there are no outcomes.
-            let _unsent = connection.send((&head, &calls), times, &mut || {
+            let _unsent = connection.send(&head, &calls, begun_at, deadline, &mut || {
                 let (caller, outcome) = oneshot::channel();
                 outcomes.push(outcome);
                 caller
@@ -464,7 +467,11 @@ impl<'a> TypedCall<'a> {
                         has_lost_attempt: false,
                     });
                 }
-                Box::pin(self.request(name, kind, (partition, &calls), times).send()).await
+                Box::pin(
+                    self.request(name, kind, partition, &calls, begun_at, deadline)
+                        .send(),
+                )
+                .await
             };
             reading.map(move |replied| (partition, replied)).boxed()
         });

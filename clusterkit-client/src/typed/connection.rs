@@ -122,8 +122,10 @@ impl Connection {
     /// Sends a request on the open connection. Each of its partitions has one of the `callers`.
     pub(super) fn send(
         &self,
-        (head, calls): (&CallHead<'_>, &[u8]),
-        (sent_at, deadline): (Instant, Instant),
+        head: &CallHead<'_>,
+        calls: &[u8],
+        sent_at: Instant,
+        deadline: Instant,
         callers: &mut dyn FnMut() -> oneshot::Sender<Outcome>,
     ) -> Result<(), Failure> {
         let state = &self.state;

@@ -111,7 +111,7 @@ impl Request<'_> {
         };
         let (caller, outcome) = oneshot::channel();
         let mut caller = Some(caller);
-        connection.send((&head, self.calls), (now, self.deadline), &mut || {
+        connection.send(&head, self.calls, now, self.deadline, &mut || {
             caller
                 .take()
                 .expect("invariant: the request has one partition")

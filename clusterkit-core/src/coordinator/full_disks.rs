@@ -29,11 +29,14 @@ pub(super) fn spare_full_nodes(input: &PlacementInput, placement: Placement) -> 
             for place in 0..row.len() {
                 let target = usize::from(row[place]);
                 let others = Others { input, row, place };
-                let substitute = match input.nodes[target].is_nearly_full {
-                    _ if before.contains(partition, row[place]) => None,
-                    true => others.substitute(partition, &held),
-                    false if held[target] > planned[target] => others.source(partition),
-                    false => None,
+                let substitute = if before.contains(partition, row[place]) {
+                    None
+                } else if input.nodes[target].is_nearly_full {
+                    others.substitute(partition, &held)
+                } else if held[target] > planned[target] {
+                    others.source(partition)
+                } else {
+                    None
                 };
                 if let Some(at) = substitute {
                     row[place] = at;

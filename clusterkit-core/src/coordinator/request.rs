@@ -193,7 +193,7 @@ impl PlanRequest {
             let least = given.iter_mut().min_by_key(|(_, given)| **given);
             least.is_some_and(|(&node, given)| {
                 *stand_in = node;
-                *given = *given + 1;
+                *given += 1;
                 true
             })
         });

@@ -120,7 +120,8 @@ impl Coordinator {
         &mut self,
         rescue: &Rescue,
         state: &ClusterState,
-        (now, wall): (Instant, UnixMillis),
+        now: Instant,
+        wall: UnixMillis,
         decision: &mut LeaderDecision,
     ) {
         if rescue.is_planned(state) {

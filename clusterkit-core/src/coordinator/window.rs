@@ -46,7 +46,7 @@ impl Window {
 
     /// Updates the window with a copy that began at `began` and ended `now`, or is still under way.
     /// The window never exceeds `most`, so that it closes quickly when copies slow down.
-    fn observe(&mut self, (began, ended): (Instant, bool), now: Instant, most: u32) {
+    fn observe(&mut self, began: Instant, ended: bool, now: Instant, most: u32) {
         if now.saturating_since(began) <= QUICK {
             let grown = self.size + u32::from(ended);
             self.size = grown.min(most.max(self.least));
@@ -116,12 +116,12 @@ impl Windows {
         let config = state.config();
         let open = open.map(|(&copy, &seen)| (copy, seen, false));
         for ((_, _, target), (began, source), ended) in ended.chain(open) {
-            let copy = (began, ended);
-            self.cluster.observe(copy, now, config.moves_in_flight);
+            self.cluster
+                .observe(began, ended, now, config.moves_in_flight);
             for node in [Some(target), source].into_iter().flatten() {
                 let window = self.nodes.entry(node);
                 let window = window.or_insert(Window::new(NODE_LEAST));
-                window.observe(copy, now, config.moves_per_node);
+                window.observe(began, ended, now, config.moves_per_node);
             }
         }
     }
@@ -140,19 +140,19 @@ mod tests {
         let mut window = Window::new(32);
         for round in 0..4 {
             for _ in 0..window.size {
-                window.observe((at(round * 100), true), at(round * 100 + 90), 4_096);
+                window.observe(at(round * 100), true, at(round * 100 + 90), 4_096);
             }
         }
         assert_eq!(window.size, 32 << 4);
         // All copies of one round are slow: the window halves only once.
         for _ in 0..100 {
-            window.observe((at(400), false), at(1_500), 4_096);
+            window.observe(at(400), false, at(1_500), 4_096);
         }
         assert_eq!(window.size, 32 << 3);
-        window.observe((at(1_500), true), at(2_600), 4_096);
+        window.observe(at(1_500), true, at(2_600), 4_096);
         assert_eq!(window.size, 32 << 2);
         for began in [3_000, 5_000, 7_000, 9_000] {
-            window.observe((at(began), true), at(began + 1_001), 4_096);
+            window.observe(at(began), true, at(began + 1_001), 4_096);
         }
         assert_eq!(window.size, 32, "some copies are always under way");
     }
@@ -160,14 +160,14 @@ mod tests {
     #[test]
     fn copies_under_way_do_not_open_a_window() {
         let mut window = Window::new(32);
-        window.observe((at(0), false), at(500), 4_096);
+        window.observe(at(0), false, at(500), 4_096);
         assert_eq!(window.size, 32);
     }
 
     #[test]
     fn a_window_opens_no_further_than_the_operator_allows() {
         let mut window = Window::new(32);
-        (0..1_000).for_each(|_| window.observe((at(0), true), at(1), 100));
+        (0..1_000).for_each(|_| window.observe(at(0), true, at(1), 100));
         assert_eq!(window.size, 100);
     }
 }

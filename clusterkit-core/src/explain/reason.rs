@@ -268,7 +268,7 @@ impl fmt::Display for Reason {
                     "The shares are not whole numbers, so {holders} nodes hold one replica more \
                      than their floor; {node} is one of them with {ceil}"
                 )?;
-                f.write_str(if kept {
+                f.write_str(if *kept {
                     ", because it held that many before and keeping a replica costs nothing."
                 } else {
                     "."
@@ -528,7 +528,7 @@ impl fmt::Display for Reason {
                     None => write!(f, "Partition {partition} had no primary")?,
                 }
                 write!(f, ", so {new} becomes primary")?;
-                f.write_str(if in_sync {
+                f.write_str(if *in_sync {
                     "; it already held a replica."
                 } else {
                     " once its replica is in sync."

@@ -151,7 +151,7 @@ impl Table {
                 break;
             }
             load = load.saturating_sub(hottest);
-            weight = weight - strongest;
+            weight -= strongest;
         }
         (load, weight)
     }

@@ -75,7 +75,7 @@ impl Member {
 
     fn identify(&mut self, id: RequestId, to: Receiver, now: Instant) {
         let purpose = Purpose::Admit { id, down: None };
-        self.send(purpose, to, PeerRequest::Identify, (now, IDENTIFY_LIMIT));
+        self.send(purpose, to, PeerRequest::Identify, now, IDENTIFY_LIMIT);
     }
 
     fn answer_join(&mut self, id: RequestId, reply: JoinReply) {
@@ -225,12 +225,11 @@ impl Member {
                 at: LogIndex(0),
             });
         }
-        let process = (node, spec.incarnation);
-        self.note_return(process, request.farewell, time);
+        self.note_return(node, spec.incarnation, request.farewell, time);
         let timing = self.settings.timing;
         let until = until.unwrap_or_else(|| time.now + timing.wait());
         if self.may_judge(node) {
-            self.saw_announcement(process, time.now);
+            self.saw_announcement(node, spec.incarnation, time.now);
             let announce = Command::Announce { node, spec, at };
             self.propose(Purpose::Admit { id, down: None }, announce);
             return Ok(Step::Commit);
@@ -245,7 +244,7 @@ impl Member {
 
     /// Counts an announcement as a sighting. The first heartbeat of the process waits for the log, and the timeout of its
     /// predecessor may be about to expire.
-    fn saw_announcement(&mut self, (node, process): (RaftId, Incarnation), now: Instant) {
+    fn saw_announcement(&mut self, node: RaftId, process: Incarnation, now: Instant) {
         planted!(AnnouncedIsSilent => return);
         self.saw(node, process, now, now);
     }
@@ -274,13 +273,14 @@ impl Member {
     /// Records as the leader that a later process of a node runs, with the farewell of the process before it.
     pub(super) fn note_return(
         &mut self,
-        process: (RaftId, Incarnation),
+        node: RaftId,
+        incarnation: Incarnation,
         farewell: Option<Farewell>,
         time: Time,
     ) {
         let state = &self.state;
         let coordinator = &mut self.coordinator;
-        if coordinator.handle_new_process(process, farewell, state, time.now) {
+        if coordinator.handle_new_process(node, incarnation, farewell, state, time.now) {
             self.leading.wake();
         }
     }

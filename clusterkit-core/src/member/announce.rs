@@ -56,7 +56,7 @@ impl Member {
                     catches_up: self.state.applied() < self.announcing.admitted_at,
                 }));
                 let to = Receiver::Address(address);
-                self.send(Purpose::Ask, to, request, (time.now, ANSWER_LIMIT));
+                self.send(Purpose::Ask, to, request, time.now, ANSWER_LIMIT);
                 time.now
             }
             Ask::Await => Instant::FAR_FUTURE,
@@ -98,7 +98,7 @@ impl Member {
         let node = self.settings.me;
         let spec = self.settings.spec.clone();
         let at = time.wall;
-        self.note_return((node, spec.incarnation), self.settings.farewell, time);
+        self.note_return(node, spec.incarnation, self.settings.farewell, time);
         self.announcing.again_at = time.now + self.settings.timing.heartbeat;
         if self.may_judge(node) {
             self.announcing.proposes = true;

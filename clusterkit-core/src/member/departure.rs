@@ -34,7 +34,8 @@ pub enum Step {
 #[must_use]
 pub fn next_step(
     state: &ClusterState,
-    (me, incarnation): (RaftId, Incarnation),
+    me: RaftId,
+    incarnation: Incarnation,
     leads: bool,
     hurries: bool,
 ) -> Step {

@@ -49,7 +49,7 @@ impl Member {
         let purpose = Purpose::Heartbeat { copies_upto };
         let to = Receiver::Member(to);
         let request = PeerRequest::Heartbeat(Box::new(heartbeat));
-        self.send(purpose, to, request, (time.now, limit));
+        self.send(purpose, to, request, time.now, limit);
     }
 
     fn news(&self) -> News {

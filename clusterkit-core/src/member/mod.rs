@@ -421,13 +421,13 @@ impl Member {
                 HeartbeatReply::NotLeader
             };
         }
-        let indexes = (report.applied, self.state.applied());
+        let committed = self.state.applied();
         let timeout = self.settings.timing.lease * LAG_LEASES + self.local_health.grace(time.now);
         let is_cut_off = self.has_external_log
             && self
                 .leading
                 .stragglers
-                .is_cut_off(report.node, indexes, timeout);
+                .is_cut_off(report.node, report.applied, committed, timeout);
         let down = if is_cut_off {
             let mut down = report.clone();
             down.health.health = Health::Down;
@@ -532,7 +532,8 @@ impl Member {
         purpose: Purpose,
         to: Receiver,
         body: PeerRequest,
-        (now, limit): (Instant, Duration),
+        now: Instant,
+        limit: Duration,
     ) {
         let correlation_id = self.ticket_until(now + limit, purpose);
         self.outputs.push_back(Output::Send {

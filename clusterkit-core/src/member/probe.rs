@@ -48,13 +48,12 @@ impl Member {
             if let Some(node) = joining.filter(|node| node.status == NodeStatus::Joining) {
                 // A joining node does not answer probes yet.
                 let to = Receiver::Address(self.addresses.peer(node).address);
-                let limit = (asked_at, IDENTIFY_LIMIT);
-                self.send(purpose, to, PeerRequest::Identify, limit);
+                self.send(purpose, to, PeerRequest::Identify, asked_at, IDENTIFY_LIMIT);
             } else {
                 let limit = self.response_timeout(time.now);
                 let request = PeerRequest::Probe(Probe { target });
                 let to = Receiver::Member(target);
-                self.send(purpose, to, request, (asked_at, limit));
+                self.send(purpose, to, request, asked_at, limit);
             }
         }
         self.probing.due

@@ -34,7 +34,8 @@ impl Stragglers {
     pub(super) fn is_cut_off(
         &mut self,
         node: RaftId,
-        (applied, committed): (LogIndex, LogIndex),
+        applied: LogIndex,
+        committed: LogIndex,
         timeout: Duration,
     ) -> bool {
         match self.behind.get(&node) {
@@ -62,7 +63,8 @@ mod tests {
             let (applied, committed) = indexes(second.into());
             stragglers.is_cut_off(
                 RaftId(2),
-                (LogIndex(applied), LogIndex(committed)),
+                LogIndex(applied),
+                LogIndex(committed),
                 LEASE * LAG_LEASES,
             )
         })

@@ -240,7 +240,8 @@ fn levels(vessels: &[Vec<Vessel>], bounds: &[(u128, u128)], total: u128) -> (Rat
 }
 
 /// Returns the content of one vessel at `level`, over the denominator of `level`.
-fn volume(vessel: Vessel, (above, below): Ratio) -> u128 {
+fn volume(vessel: Vessel, level: Ratio) -> u128 {
+    let (above, below) = level;
     (vessel.weight * above)
         .saturating_sub(vessel.fixed * below)
         .min(vessel.cap * below)

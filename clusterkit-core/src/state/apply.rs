@@ -7,6 +7,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use super::change::Change;
+use super::placing::moves::PlanOrigin;
 use super::records::Segment;
 use super::{ClusterState, DataEntry, Partitions, RESTORE_KEY};
 use crate::command::{Applied, BY_MAX_BYTES, Command, Expected, Rejected};
@@ -138,12 +139,14 @@ impl ClusterState {
                 targets,
                 ..
             } => {
-                self.accept_plan(
-                    (*base, *eligibility_changed_at),
-                    (*trigger, *trigger_node, *basis),
-                    targets,
-                    &mut change,
-                )?;
+                let origin = PlanOrigin {
+                    base: *base,
+                    eligibility_changed_at: *eligibility_changed_at,
+                    trigger: *trigger,
+                    trigger_node: *trigger_node,
+                    basis: *basis,
+                };
+                self.accept_plan(origin, targets, &mut change)?;
             }
             Command::StartMoves { plan, moves, .. } => {
                 self.start_moves(*plan, moves, &mut change)?;
@@ -229,7 +232,7 @@ impl ClusterState {
             } => {
                 self.check_process(*reporter, *incarnation)?;
                 change.node = Some(*reporter);
-                if lost {
+                if *lost {
                     self.report_lost(*reporter, copies, &mut change)?
                 } else {
                     self.report_unreached(*reporter, copies, &mut change)

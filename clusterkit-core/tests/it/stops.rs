@@ -40,12 +40,7 @@ fn stop(world: &mut Cluster, node: RaftId) -> Vec<Step> {
     let mut steps = Vec::new();
     loop {
         let incarnation = world.state.node(node).unwrap().incarnation;
-        let step = next_step(
-            &world.state,
-            (node, incarnation),
-            world.leader == node,
-            false,
-        );
+        let step = next_step(&world.state, node, incarnation, world.leader == node, false);
         let [stop, goodbye] = stop_commands(world, node);
         match step {
             Step::Announce => drop(world.apply(&stop).unwrap()),

@@ -95,7 +95,8 @@ impl Drop for Round<'_> {
 /// Commits `command` only while this process is the leader of `term`, and no [`Round`] after `round` has an entry.
 pub(super) async fn append_as_leader(
     shared: &Shared,
-    (term, round): (u64, u64),
+    term: u64,
+    round: u64,
     command: &Command,
 ) -> Result<Applied, ProposeError> {
     await_complaints(shared, term, command).await;

@@ -77,7 +77,7 @@ impl ControlPlane for EtcdLog {
         let mut round = Round::current(&self.shared);
         let number = round.number;
         let proposed = self.call(|shared| async move {
-            append::append_as_leader(&shared, (term, number), &command).await
+            append::append_as_leader(&shared, term, number, &command).await
         });
         let result = proposed.await;
         round.is_outcome_known = !matches!(result, Err(ProposeError::Unknown { .. }));

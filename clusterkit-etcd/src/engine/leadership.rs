@@ -125,14 +125,16 @@ impl Leadership {
                     }
                 }
                 let is_live = |member| known.state.is_live(member);
-                if let Some(successor) = complaints.successor(&known.standbys, is_live, now) {
+                if let Some((node, incarnation)) =
+                    complaints.successor(&known.standbys, is_live, now)
+                {
                     tracing::warn!(
-                        to = known.state.name_of(successor.0),
+                        to = known.state.name_of(node),
                         "transferring leadership: most standbys cannot reach this node"
                     );
                     complaints = Complaints::new(self.timeout);
                     lock(&self.election).yielded();
-                    let _ = begin_term(shared, record, successor, None).await;
+                    let _ = begin_term(shared, record, node, incarnation, None).await;
                 }
             }
             // A frozen endpoint must be left soon, but a slow etcd must get enough time.
@@ -170,7 +172,7 @@ impl Leadership {
                 },
                 Step::Claim { suspicion } => {
                     let suspicion = suspicion.map(|revision| (&*key, revision));
-                    let claimed = begin_term(shared, record, (me, context.incarnation), suspicion);
+                    let claimed = begin_term(shared, record, me, context.incarnation, suspicion);
                     if let Err(error) = claimed.await {
                         tracing::debug!(%error, "this node was not elected");
                         lock(&self.election).lost(self.now());
@@ -196,7 +198,7 @@ pub(super) async fn transfer(shared: &Shared, preferred: &[RaftId]) -> Result<()
     let (Some(record), Some(node)) = (known.leadership(), successor) else {
         return Ok(());
     };
-    match begin_term(shared, record, (node.raft_id, node.incarnation), None).await {
+    match begin_term(shared, record, node.raft_id, node.incarnation, None).await {
         Err(ProposeError::NotLeading { .. }) => {
             let deposed = shared.catch_up(|current| current.log.leader != known.log.leader);
             deposed.await.map(drop).ok_or_else(|| shared.behind())
@@ -224,7 +226,8 @@ pub(super) async fn resign(shared: &Shared) {
 pub(super) async fn begin_term(
     shared: &Shared,
     record: &Stored<Leader>,
-    (node, incarnation): (RaftId, Incarnation),
+    node: RaftId,
+    incarnation: Incarnation,
     suspicion: Option<(&str, i64)>,
 ) -> Result<(), ProposeError> {
     let term = record.value.term + 1;

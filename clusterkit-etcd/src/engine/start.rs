@@ -102,7 +102,7 @@ pub(super) async fn adopt(shared: &Shared, spec: NodeSpec) -> Result<Option<Raft
     if let Some(me) = member {
         tracing::warn!("no member is alive: this node has marked all of them down, and joined");
         // If this fails, the election fills the vacancy.
-        let _ = begin_term(shared, &vacancy, (me, context.incarnation), None).await;
+        let _ = begin_term(shared, &vacancy, me, context.incarnation, None).await;
         shared.belongs(me);
     }
     Ok(member)

@@ -103,9 +103,10 @@ impl HttpClient {
         &self,
         pool: &Pool,
         address: &str,
-        (mut link, heads): PooledLink,
+        pooled: PooledLink,
         id: u32,
     ) -> Result<Option<HttpResponse>, HttpError> {
+        let (mut link, heads) = pooled;
         let broken = |error| HttpError::interrupted(address, error);
         let mut is_closing = false;
         let response = loop {

@@ -146,9 +146,17 @@ impl HttpRequest {
         for (name, value) in &self.headers {
             headers.append(*name, HeaderValue::from_bytes(value.as_bytes()).ok()?);
         }
-        let line = (self.method.as_str(), self.target.as_str());
+        let method = self.method.as_str();
+        let target = self.target.as_str();
         frames
-            .request(id, line, &headers, &self.body, HEAD_BYTES + RPC_BODY_BYTES)
+            .request(
+                id,
+                method,
+                target,
+                &headers,
+                &self.body,
+                HEAD_BYTES + RPC_BODY_BYTES,
+            )
             .then_some(id)
     }
 

@@ -142,7 +142,8 @@ fn node(member: MemberDocument) -> proto::Node {
     }
 }
 
-fn row((partition, epoch, primary, replicas, behind, joining): delta::Row) -> proto::Row {
+fn row(row: delta::Row) -> proto::Row {
+    let (partition, epoch, primary, replicas, behind, joining) = row;
     proto::Row {
         partition: partition.0,
         epoch: epoch.value(),

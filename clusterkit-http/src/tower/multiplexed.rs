@@ -132,7 +132,8 @@ impl Mux {
     /// Queues a request. Returns `None` if it is too large, or the connection takes no more.
     pub(super) fn send(
         self: Arc<Self>,
-        line: (&str, &str),
+        method: &str,
+        target: &str,
         headers: &HeaderMap,
         body: &[u8],
     ) -> Option<Call> {
@@ -151,7 +152,11 @@ impl Mux {
             return None;
         }
         let limit = link::SHARED_REQUEST_BYTES;
-        if state.phase != Phase::Open || !state.queued.request(id, line, headers, body, limit) {
+        if state.phase != Phase::Open
+            || !state
+                .queued
+                .request(id, method, target, headers, body, limit)
+        {
             return None;
         }
         let (sender, response) = oneshot::channel();

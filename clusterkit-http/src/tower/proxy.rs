@@ -412,7 +412,7 @@ impl Proxy {
         let target = request.target.path_and_query()?.as_str();
         let mux = muxes.get(&self.client, address);
         mux.opened().await;
-        mux.send((request.method.as_str(), target), headers, body)
+        mux.send(request.method.as_str(), target, headers, body)
     }
 
     /// Fetches a parked response. Its handler has run, so no error means that the request was not sent.

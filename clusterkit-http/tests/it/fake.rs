@@ -119,11 +119,8 @@ impl Memory {
     }
 }
 
-fn view_of(
-    (state, plans): &(ClusterState, PlanHistory),
-    leadership: Leadership,
-    version: u64,
-) -> View {
+fn view_of(applied: &(ClusterState, PlanHistory), leadership: Leadership, version: u64) -> View {
+    let (state, plans) = applied;
     View {
         version,
         plans: plans.clone(),

@@ -284,7 +284,7 @@ impl Follower {
         let shared = end.min(applied.map_or(0, |id| id.index()));
         let compared = self
             .local
-            .compare_with((source.id, Some(&source.address)), vote, shared)
+            .compare_with(source.id, Some(&source.address), vote, shared)
             .await;
         if compared.is_none() || self.local.reverted.borrow().is_some() {
             return Err(FollowError::LogMismatch);

@@ -128,14 +128,15 @@ impl Local {
         if leader == self.options.raft_id {
             return Some(end);
         }
-        self.compare_with((leader, None), vote, end).await
+        self.compare_with(leader, None, vote, end).await
     }
 
     /// Compares the last entries up to `end` with those of a node that follows the leader with `vote`. Returns the last index
     /// that it has applied.
     pub(crate) async fn compare_with(
         &self,
-        (node, address): (RaftId, Option<&str>),
+        node: RaftId,
+        address: Option<&str>,
         vote: Vote,
         end: u64,
     ) -> Option<u64> {

@@ -122,7 +122,8 @@ impl Peers {
     pub(crate) fn receive<Q: Framed + Terms>(
         &self,
         kind: RpcKind,
-        (proof, request): (&Proof, &[u8]),
+        proof: &Proof,
+        request: &[u8],
         takes_part: impl Fn(RaftId) -> bool,
     ) -> Result<(RaftId, Q), PeerError> {
         let malformed = |detail: String| PeerError::Malformed { kind, detail };

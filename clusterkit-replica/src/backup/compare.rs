@@ -36,7 +36,7 @@ impl Backups {
         let comparisons = &self.comparisons;
         let backups = Arc::clone(self);
         let comparing = async move { backups.compare_replicas(partition, transfer, None).await };
-        self.poll_job(comparisons, (partition, transfer), comparing)
+        self.poll_job(comparisons, partition, transfer, comparing)
             .await
     }
 
@@ -264,7 +264,7 @@ impl Backups {
                 _ => Err(try_again(partition, "a replica has passed the position")),
             }
         };
-        self.poll_job(&self.digests, (partition, transfer), hashing)
+        self.poll_job(&self.digests, partition, transfer, hashing)
             .await
     }
 

@@ -123,7 +123,7 @@ impl Backups {
         self.refuse_during_restore()?;
         let opening =
             self.partitions
-                .open_snapshot((partition, Purpose::Backup), (), move |replica| {
+                .open_snapshot(partition, Purpose::Backup, (), move |replica| {
                     let is_current = replica.is_primary_in(epoch) && replica.is_established();
                     is_current.ok_or(NotFollowed::NotPrimary)
                 });

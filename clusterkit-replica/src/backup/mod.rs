@@ -187,7 +187,8 @@ impl Backups {
     async fn poll_job<Id: Copy + Ord, T: Send + 'static>(
         &self,
         jobs: &Transfers<Id, Job<T>>,
-        (partition, id): (PartitionId, Id),
+        partition: PartitionId,
+        id: Id,
         work: impl Future<Output = Result<T, Problem>> + Send + 'static,
     ) -> Result<Option<T>, Problem> {
         let known = jobs.take(partition, id);

@@ -218,7 +218,7 @@ impl Backups {
             backups.resume(partition);
             installed
         };
-        let polling = self.poll_job(&self.installations, (partition, position), installing);
+        let polling = self.poll_job(&self.installations, partition, position, installing);
         Ok(polling.await?.is_some())
     }
 

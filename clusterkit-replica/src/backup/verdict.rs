@@ -219,7 +219,7 @@ impl Backups {
                 build: backups.build.clone(),
             })
         };
-        self.poll_job(&self.verdicts, (partition, transfer), comparing)
+        self.poll_job(&self.verdicts, partition, transfer, comparing)
             .await
     }
 

@@ -194,7 +194,8 @@ impl Engine {
         &self,
         partition: PartitionId,
         epoch: Epoch,
-        (id, position): (IdHash, Position),
+        id: IdHash,
+        position: Position,
     ) -> Option<Bytes> {
         self.host.metrics.record_repeat();
         let applied = self.partitions.wait_for(partition, WAIT_TIMEOUT, |local| {

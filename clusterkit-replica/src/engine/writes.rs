@@ -62,6 +62,17 @@ fn first_error<T>(batch: &Batched<T>) -> Option<&Error> {
     })
 }
 
+/// The operations that one call appends to a log.
+#[derive(Clone, Copy)]
+struct AppendRequest<'a> {
+    /// The epoch in which this node owns the partition.
+    epoch: Epoch,
+    wall: UnixMillis,
+    ops: &'a [Encoded],
+    /// `None` stands for the level that the cluster has set.
+    ack: Option<Ack>,
+}
+
 impl Engine {
     /// Writes one operation of `state`. Without an `ack`, the setting of the cluster applies.
     pub(crate) async fn write(
@@ -207,7 +218,7 @@ impl Engine {
                     (Some(answer), _) => answer.await.ok(),
                     (None, id) => {
                         let first =
-                            Box::pin(self.first_answer(partition, epoch, (id?, position))).await;
+                            Box::pin(self.first_answer(partition, epoch, id?, position)).await;
                         Some(Box::new(FirstAnswer(first?)) as _)
                     }
                 }
@@ -315,7 +326,17 @@ impl Engine {
     ) -> Batched<Appended> {
         let wall = self.host.node().wall();
         let appended = self.partitions.update(partition, |local| {
-            self.append_to(partition, local, (epoch, wall), (ops, ack), reserved)
+            self.append_to(
+                partition,
+                local,
+                AppendRequest {
+                    epoch,
+                    wall,
+                    ops,
+                    ack,
+                },
+                reserved,
+            )
         });
         let reason = NoToken::NotPrimary { partition };
         appended.unwrap_or(Err(Error::NotPrimary { partition, reason }))
@@ -326,10 +347,15 @@ impl Engine {
         &self,
         partition: PartitionId,
         local: &mut LocalPartition,
-        (epoch, wall): (Epoch, UnixMillis),
-        (ops, ack): (&[Encoded], Option<Ack>),
+        request: AppendRequest<'_>,
         mut reserved: Option<OwnedSemaphorePermit>,
     ) -> Batched<Appended> {
+        let AppendRequest {
+            epoch,
+            wall,
+            ops,
+            ack,
+        } = request;
         if local.awaits_restore {
             return Err(Error::RestoreInProgress);
         }
@@ -476,10 +502,18 @@ impl Engine {
 
     /// Admits the operations of timers as it does other writes.
     pub(super) async fn submit_timers(self: Arc<Self>) {
-        let firing = self.partitions.run_timers(|partition, local, at, op| {
-            let appended = self.append_to(partition, local, at, (slice::from_ref(op), None), None);
-            only(appended).is_ok()
-        });
+        let firing = self
+            .partitions
+            .run_timers(|partition, local, (epoch, wall), op| {
+                let request = AppendRequest {
+                    epoch,
+                    wall,
+                    ops: slice::from_ref(op),
+                    ack: None,
+                };
+                let appended = self.append_to(partition, local, request, None);
+                only(appended).is_ok()
+            });
         firing.await;
     }
 }

@@ -232,7 +232,7 @@ mod tests {
     use super::*;
     use crate::position::Position;
 
-    fn apply(locks: &mut Locks, (epoch, time): (u64, u64), action: Action) -> Option<u64> {
+    fn apply(locks: &mut Locks, epoch: u64, time: u64, action: Action) -> Option<u64> {
         let epoch = Epoch(epoch);
         let seq = 1;
         let op = (String::from("lock"), action);
@@ -248,24 +248,24 @@ mod tests {
     #[test]
     fn only_the_holder_renews_and_releases_and_the_next_token_is_higher() {
         let locks = &mut Locks::default();
-        let token = apply(locks, (1, 5), acquire("ann")).unwrap();
-        assert_eq!(apply(locks, (1, 5), acquire("ann")), Some(token));
-        assert_eq!(apply(locks, (1, 5), acquire("bob")), None);
+        let token = apply(locks, 1, 5, acquire("ann")).unwrap();
+        assert_eq!(apply(locks, 1, 5, acquire("ann")), Some(token));
+        assert_eq!(apply(locks, 1, 5, acquire("bob")), None);
         let renew = |token| Action::Renew { token, ttl_ms: 300 };
-        assert_eq!(apply(locks, (1, 5), renew(token - 1)), None);
-        assert_eq!(apply(locks, (1, 5), Action::Release { token: 1 }), None);
-        assert_eq!(apply(locks, (1, 5), renew(token)), Some(token));
+        assert_eq!(apply(locks, 1, 5, renew(token - 1)), None);
+        assert_eq!(apply(locks, 1, 5, Action::Release { token: 1 }), None);
+        assert_eq!(apply(locks, 1, 5, renew(token)), Some(token));
         assert_eq!(locks.next_timer().unwrap().0, UnixMillis(305));
-        assert_eq!(apply(locks, (1, 5), Action::Release { token }), Some(token));
-        assert_eq!(apply(locks, (1, 5), renew(token)), None);
+        assert_eq!(apply(locks, 1, 5, Action::Release { token }), Some(token));
+        assert_eq!(apply(locks, 1, 5, renew(token)), None);
         assert!(locks.next_timer().is_none());
-        assert_eq!(apply(locks, (1, 5), acquire("bob")), Some(token + 1));
+        assert_eq!(apply(locks, 1, 5, acquire("bob")), Some(token + 1));
     }
 
     #[test]
     fn a_grant_that_a_restore_has_brought_back_is_not_given_to_its_waiter() {
         let locks = &mut Locks::default();
-        apply(locks, (1, 5), acquire("ann"));
+        apply(locks, 1, 5, acquire("ann"));
         let standing = |at| locks.standing("lock", "ann", UnixMillis(10), Some(UnixMillis(at)));
         assert_eq!([5, 6].map(standing), [Standing::Own, Standing::Taken]);
     }
@@ -273,12 +273,12 @@ mod tests {
     #[test]
     fn a_new_primary_whose_clock_is_ahead_waits_a_whole_time_to_live() {
         let locks = &mut Locks::default();
-        apply(locks, (1, 5), acquire("ann")).unwrap();
-        apply(locks, (2, 9_000), Action::Expire);
-        assert_eq!(apply(locks, (2, 9_000), acquire("bob")), None);
+        apply(locks, 1, 5, acquire("ann")).unwrap();
+        apply(locks, 2, 9_000, Action::Expire);
+        assert_eq!(apply(locks, 2, 9_000, acquire("bob")), None);
         assert_eq!(locks.next_timer().unwrap().0, UnixMillis(9_100));
-        apply(locks, (2, 9_100), Action::Expire);
-        assert!(apply(locks, (2, 9_100), acquire("bob")).is_some());
+        apply(locks, 2, 9_100, Action::Expire);
+        assert!(apply(locks, 2, 9_100, acquire("bob")).is_some());
     }
 
     /// Fires each timer on a new primary that has started from a snapshot. Returns when the lock ends.
@@ -287,7 +287,7 @@ mod tests {
             locks = codec::decode("state", &codec::encode("state", &locks).unwrap()).unwrap();
             let (time, (_, action)) = locks.next_timer().unwrap();
             assert_eq!(locks.due_timers(time, 9).len(), 1);
-            apply(&mut locks, (epoch, time.0), action);
+            apply(&mut locks, epoch, time.0, action);
             if locks.grants.is_empty() {
                 assert!(is_empty(&locks.deadlines));
                 return time;
@@ -299,14 +299,14 @@ mod tests {
     #[test]
     fn a_lock_ends_however_often_the_primary_changes_but_not_before_its_renewal_does() {
         let mut locks = Locks::default();
-        let token = apply(&mut locks, (1, 0), acquire("ann")).unwrap();
+        let token = apply(&mut locks, 1, 0, acquire("ann")).unwrap();
         assert_eq!(
             end_under_changing_primaries(locks.clone()),
             UnixMillis(200) + AHEAD_MAX
         );
-        apply(&mut locks, (2, 100), Action::Expire);
+        apply(&mut locks, 2, 100, Action::Expire);
         let ttl_ms = 60_000;
-        apply(&mut locks, (2, 150), Action::Renew { token, ttl_ms });
+        apply(&mut locks, 2, 150, Action::Renew { token, ttl_ms });
         assert_eq!(
             end_under_changing_primaries(locks),
             UnixMillis(120_150) + AHEAD_MAX
@@ -316,8 +316,8 @@ mod tests {
     #[test]
     fn a_replica_is_equal_to_one_whose_build_has_no_deadlines() {
         let locks = &mut Locks::default();
-        apply(locks, (1, 0), acquire("ann"));
-        apply(locks, (2, 100), Action::Expire);
+        apply(locks, 1, 0, acquire("ann"));
+        apply(locks, 2, 100, Action::Expire);
         let canonical = codec::encode("state", &locks.canonical()).unwrap();
         locks.deadlines = Timers::default();
         assert_eq!(canonical, codec::encode("state", &Some(locks)).unwrap());
@@ -326,12 +326,12 @@ mod tests {
     #[test]
     fn only_the_end_of_a_grant_wakes_its_waiter() {
         let locks = &mut Locks::default();
-        apply(locks, (1, 0), acquire("ann"));
+        apply(locks, 1, 0, acquire("ann"));
         let end = locks.watch_end("lock").unwrap();
         let _snapshot = locks.clone();
-        apply(locks, (1, 5), acquire("ann"));
+        apply(locks, 1, 5, acquire("ann"));
         assert!(!end.has_changed().unwrap());
-        apply(locks, (1, 105), Action::Expire);
+        apply(locks, 1, 105, Action::Expire);
         assert!(end.has_changed().unwrap());
     }
 }

@@ -266,7 +266,8 @@ impl Machine {
         Ok(check_version(
             operation.state,
             decode_upgrade(operation.record).unwrap_or(0),
-            ("this build", own),
+            "this build",
+            own,
         )?)
     }
 
@@ -330,7 +331,7 @@ impl Machine {
         let is_skipped = !due.was_kept && self.skipped.contains(&(partition, epoch, seq));
         due.version = state.versions.before(partition, seq);
         if let Some(version) = decode_upgrade(due.record()) {
-            check_version(&state.name, version, ("this build", state.versions.own))
+            check_version(&state.name, version, "this build", state.versions.own)
                 .map_err(Unreadable::Other)?;
             due.needs_encoded = false;
             // Each new primary may repeat an upgrade that is not applied yet.

@@ -135,9 +135,19 @@ fn unknown_field(field: String) -> String {
     )
 }
 
-fn decode_upgrades(name: &str, body: &[u8], limit: (&str, u32)) -> Result<Upgrades, StoreError> {
+fn decode_upgrades(
+    name: &str,
+    body: &[u8],
+    whose: &str,
+    limit: u32,
+) -> Result<Upgrades, StoreError> {
     let upgrades: Upgrades = codec::decode_own("versions", body)?;
-    check_version(name, upgrades.values().max().copied().unwrap_or(0), limit)?;
+    check_version(
+        name,
+        upgrades.values().max().copied().unwrap_or(0),
+        whose,
+        limit,
+    )?;
     Ok(upgrades)
 }
 
@@ -315,7 +325,7 @@ impl Machine {
             }
             (VERSIONS, name, body) => {
                 let used = self.states[self.index_of(name)?].versions.cluster();
-                decode_upgrades(name, &body, ("this cluster", used)).map(|_| true)
+                decode_upgrades(name, &body, "this cluster", used).map(|_| true)
             }
             (IDS, _, body) => self.ids.newest_in(&body).map(|_| true),
             _ => Err("a backup has no change feed".into()),
@@ -404,7 +414,7 @@ impl Machine {
             }
             (VERSIONS, name, body) => {
                 let versions = &self.states[self.mark_used(name)?].versions;
-                let found = decode_upgrades(name, &body, ("this build", versions.own))?;
+                let found = decode_upgrades(name, &body, "this build", versions.own)?;
                 versions
                     .upgrades
                     .with(partition, |upgrades| *upgrades = found);

@@ -71,11 +71,7 @@ pub(super) fn decode_upgrade(record: &[u8]) -> Option<u32> {
 }
 
 /// Refuses data of the state `name` whose version is above the `limit` that `whose` has.
-pub(super) fn check_version(
-    name: &str,
-    found: u32,
-    (whose, limit): (&str, u32),
-) -> Result<(), String> {
+pub(super) fn check_version(name: &str, found: u32, whose: &str, limit: u32) -> Result<(), String> {
     if found <= limit {
         return Ok(());
     }

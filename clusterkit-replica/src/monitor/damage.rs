@@ -45,7 +45,7 @@ impl Monitor {
     pub(crate) async fn read_all(&self, partition: PartitionId) -> Result<(), StoreError> {
         let snapshot = self
             .partitions
-            .open_snapshot((partition, Purpose::Backup), (), |_| Ok(()))
+            .open_snapshot(partition, Purpose::Backup, (), |_| Ok(()))
             .await?;
         let mut rest = Some(snapshot.chunks);
         while let Some(mut chunks) = rest {

@@ -70,7 +70,9 @@ impl Monitor {
     /// Handles the announcement of the primary of `epoch`, which has `applied`. Returns whether the replica is given up.
     pub(crate) fn handle_stranded(
         &self,
-        (partition, epoch, applied): (PartitionId, Epoch, Position),
+        partition: PartitionId,
+        epoch: Epoch,
+        applied: Position,
     ) -> bool {
         planted!(StrandedReplicaStays => return false);
         // Outside a restore, a replica that is ahead of its primary may have the only copy of acknowledged writes.

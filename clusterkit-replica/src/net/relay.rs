@@ -44,7 +44,8 @@ pub(super) async fn send(
 /// Forwards the encoded `request` of the member `from` to `to`, and returns the encoded response.
 pub(crate) async fn forward(
     node: &ClusterKit,
-    (from, to): (RaftId, RaftId),
+    from: RaftId,
+    to: RaftId,
     request: Bytes,
 ) -> Result<Bytes, String> {
     let relayed = encode(&Request::Relayed { from, request })?;

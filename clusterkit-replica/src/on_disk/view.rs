@@ -82,8 +82,8 @@ impl DiskView {
         let mut bytes = 0;
         for record in records.scan_from(&[]).take(SAMPLED_RECORDS) {
             let (key, value) = record.ok()?;
-            count = count + 1;
-            bytes = bytes + key.len() + value.len();
+            count += 1;
+            bytes += key.len() + value.len();
             if bytes > SAMPLED_BYTES {
                 break;
             }

@@ -83,7 +83,7 @@ impl Partitions {
         position: Position,
     ) -> Result<(FetchedSnapshot, Position), StoreError> {
         let snapshot = self
-            .open_snapshot((partition, Purpose::Backup), (), |_| Ok(()))
+            .open_snapshot(partition, Purpose::Backup, (), |_| Ok(()))
             .await?;
         let mut copy = FetchedSnapshot::empty_at(position, snapshot.time);
         let mut chunks = snapshot.chunks;
@@ -164,8 +164,14 @@ impl Partitions {
                 .map(|state| (name(state), data.position))
                 .collect(),
         };
-        let start = (partition, data.position, data.time);
-        let change = Change::snapshot(start, layout, data.pages.clone(), Change::Data);
+        let change = Change::snapshot(
+            partition,
+            data.position,
+            data.time,
+            layout,
+            data.pages.clone(),
+            Change::Data,
+        );
         disk.submit(partition, &mut local.replica, Some(change));
     }
 

@@ -138,7 +138,8 @@ impl Partitions {
     /// `guard` until the first page is read, even if the future is dropped.
     pub(crate) async fn open_snapshot(
         self: &Arc<Self>,
-        (partition, purpose): (PartitionId, Purpose),
+        partition: PartitionId,
+        purpose: Purpose,
         guard: impl Send + 'static,
         check: impl FnOnce(&mut ReplicaState) -> Result<(), NotFollowed> + Send + 'static,
     ) -> Result<OpenSnapshot, StoreError> {
@@ -189,7 +190,7 @@ impl Partitions {
             time,
             chunks,
         } = self
-            .open_snapshot((partition, Purpose::Aside), (), |_| Ok(()))
+            .open_snapshot(partition, Purpose::Aside, (), |_| Ok(()))
             .await?;
         let writing = self
             .host

@@ -64,8 +64,14 @@ impl Disk {
             // Earlier builds can read this form.
             start.layout.pages_at = position;
         }
-        let at = (partition, position, start.time);
-        let change = Change::snapshot(at, start.layout, pages, Change::Again);
+        let change = Change::snapshot(
+            partition,
+            position,
+            start.time,
+            start.layout,
+            pages,
+            Change::Again,
+        );
         let mut left = change.size();
         if !self.space().can_compact(partition, left) {
             return Err(format!("the disk has no space for its {left} bytes").into());

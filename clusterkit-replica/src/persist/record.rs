@@ -61,7 +61,9 @@ impl Change {
     /// Returns the change for a snapshot after which the log starts at `position`, in the oldest form that can hold it.
     /// That of one in pages alone is `whole`.
     pub(crate) fn snapshot(
-        (partition, position, time): (PartitionId, Position, UnixMillis),
+        partition: PartitionId,
+        position: Position,
+        time: UnixMillis,
         layout: Layout,
         pages: Vec<Bytes>,
         whole: fn(PartitionId, Position, UnixMillis, Vec<Bytes>) -> Self,

@@ -101,7 +101,7 @@ pub(crate) fn restore(
             };
             match change {
                 Change::Log(_, after, entries) => {
-                    replica.append((machine, disk), (number, after), entries)?;
+                    replica.append(machine, disk, number, after, entries)?;
                     replica
                         .log
                         .trim(replica.committed().min(replica.applied.seq), limits);
@@ -234,8 +234,10 @@ impl Replay {
     /// Appends those `entries` of the change `number` that no later change replaces, and applies the committed ones.
     fn append(
         &mut self,
-        (machine, disk): (&Machine, &Disk),
-        (number, after): (u64, u64),
+        machine: &Machine,
+        disk: &Disk,
+        number: u64,
+        after: u64,
         entries: Vec<Entry>,
     ) -> Result<(), StoreError> {
         // The first pass has ignored entries after a gap, or a later change replaces them.

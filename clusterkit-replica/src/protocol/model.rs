@@ -431,7 +431,8 @@ impl World {
         let followed = if needs_snapshot {
             Err(NotFollowed::NeedsData)
         } else {
-            from.replica.handle_follow(id(node), stage, ends)
+            let (applied, last) = ends;
+            from.replica.handle_follow(id(node), stage, applied, last)
         };
         let is_source = self.is_source(primary)?;
         self.trace(|| format!("node {node} with {ends:?} asks node {primary}: {followed:?}"));

@@ -276,7 +276,8 @@ impl ReplicaState {
         &mut self,
         node: RaftId,
         stage: StageId,
-        (applied, last): (Position, Position),
+        applied: Position,
+        last: Position,
     ) -> Result<Epoch, NotFollowed> {
         let primary = self.primary.as_mut().ok_or(NotFollowed::NotPrimary)?;
         if self.assignment.catching_up.get(&node) != Some(&stage) {

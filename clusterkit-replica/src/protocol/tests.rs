@@ -150,7 +150,7 @@ fn with_bypassed_follower() -> (ReplicaState, ReplicaState) {
     });
     let mut slow = replica(assignment(1, false, &[], &[]));
     primary
-        .handle_follow(RaftId(2), StageId(7), slow.applied_and_last())
+        .handle_follow(RaftId(2), StageId(7), slow.applied(), slow.last())
         .unwrap();
     assert!(send(&mut primary, &mut slow, 2));
     (primary, slow)
@@ -229,10 +229,10 @@ fn a_follower_is_required_from_its_admission_on() {
     let mut other = replica(assignment(1, false, &[], &[]));
     write(&mut primary, b"a");
     assert_eq!(apply(&mut primary), ["a"], "node 2 is not required yet");
-    let other_stage = primary.handle_follow(node, StageId(6), other.applied_and_last());
+    let other_stage = primary.handle_follow(node, StageId(6), other.applied(), other.last());
     assert_eq!(other_stage, Err(NotFollowed::UnknownStage));
     let epoch = primary
-        .handle_follow(node, stage, other.applied_and_last())
+        .handle_follow(node, stage, other.applied(), other.last())
         .unwrap();
     assert!(send(&mut primary, &mut other, 2));
     assert!(other.is_admitted(stage, epoch));
@@ -248,12 +248,12 @@ fn a_repeated_follow_request_keeps_the_admission() {
     let node = RaftId(2);
     let mut primary = replica(assignment(1, true, &[], &[(2, 7)]));
     let mut other = replica(assignment(1, false, &[], &[]));
-    let before = other.applied_and_last();
-    let epoch = primary.handle_follow(node, stage, before).unwrap();
+    let (applied, last) = other.applied_and_last();
+    let epoch = primary.handle_follow(node, stage, applied, last).unwrap();
     assert!(send(&mut primary, &mut other, 2));
     assert!(other.is_admitted(stage, epoch));
     // The first response was lost. The follower may report its admission before it has the next operation.
-    primary.handle_follow(node, stage, before).unwrap();
+    primary.handle_follow(node, stage, applied, last).unwrap();
     write(&mut primary, b"a");
     assert!(apply(&mut primary).is_empty());
     assert!(send(&mut primary, &mut other, 2));
@@ -327,7 +327,7 @@ fn a_follower_that_restarts_continues_after_its_log() {
     primary.set_assignment(assignment(1, true, &[], &[(2, 7)]));
     write(&mut primary, b"b");
     primary
-        .handle_follow(node, stage, restarted.applied_and_last())
+        .handle_follow(node, stage, restarted.applied(), restarted.last())
         .unwrap();
     let append = primary.next_append(P, node, 1 << 20).unwrap();
     primary.handle_no_reply(node, append.sent());
@@ -377,7 +377,7 @@ fn a_late_reply_about_an_earlier_stage_does_not_end_the_next_one() {
     let mut other = replica(assignment(1, false, &[], &[]));
     let follow = |primary: &mut ReplicaState, other: &ReplicaState, stage| {
         primary
-            .handle_follow(node, StageId(stage), other.applied_and_last())
+            .handle_follow(node, StageId(stage), other.applied(), other.last())
             .unwrap();
     };
     follow(&mut primary, &other, 7);
@@ -410,7 +410,7 @@ fn a_late_reply_of_a_process_that_has_ended_does_not_count_for_the_next_one() {
     let mut other = replica(assignment(1, false, &[], &[]));
     primary.set_assignment(assignment(1, true, &[], &[(2, 7)]));
     let epoch = primary
-        .handle_follow(node, StageId(7), other.applied_and_last())
+        .handle_follow(node, StageId(7), other.applied(), other.last())
         .unwrap();
     assert!(primary.handle_reply(node, sent, reply, now));
     let next = primary.next_append(P, node, 1 << 20).unwrap();
@@ -447,7 +447,7 @@ fn the_log_stays_pinned_during_a_snapshot_transfer_but_not_beyond_its_limit() {
             primary.extend_pin(node, Instant::ZERO + PIN_TIMEOUT / 2);
         }
         primary.trim(Instant::ZERO + PIN_TIMEOUT);
-        primary.handle_follow(node, stage, (at, at)).is_ok()
+        primary.handle_follow(node, stage, at, at).is_ok()
     };
     assert!(can_follow(true, 2));
     assert!(!can_follow(false, 2));
@@ -536,7 +536,7 @@ fn the_commit_index_waits_below_min_in_sync_and_committed_data_stays_readable() 
         "a handover does not wait for the ISR"
     );
     primary
-        .handle_follow(RaftId(2), StageId(7), other.applied_and_last())
+        .handle_follow(RaftId(2), StageId(7), other.applied(), other.last())
         .unwrap();
     assert!(send(&mut primary, &mut other, 2));
     assert!(other.is_admitted(StageId(7), Epoch(1)));
@@ -585,7 +585,7 @@ fn a_primary_that_cannot_commit_admits_the_replica_that_ends_the_wait() {
     );
     let at = primary.pin_log(node, stage, false, now).unwrap();
     let mut other = replica(assignment(2, false, &[], &[]));
-    primary.handle_follow(node, stage, (at, at)).unwrap();
+    primary.handle_follow(node, stage, at, at).unwrap();
     assert!(send(&mut primary, &mut other, 2));
     assert!(other.is_admitted(stage, Epoch(2)));
     primary.set_assignment(assignment(2, true, &[2], &[]));

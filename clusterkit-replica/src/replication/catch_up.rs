@@ -297,7 +297,7 @@ impl Replication {
         // that.
         let last = partitions.peek(partition, |local| local.replica.last());
         let last = last.ok_or(NOT_NEEDED)?;
-        let entries = self.fetch_log(partition, data.position, (last, primary));
+        let entries = self.fetch_log(partition, data.position, last, primary);
         data.entries = entries.await?.unwrap_or_default();
         let is_due = |replica: &ReplicaState| replica.is_assigned() && replica.last() == last;
         discarded.replace(data, is_due).await?;

@@ -29,14 +29,14 @@ impl Replication {
             let followed = self.partitions.update(partition, |local| {
                 // Another build could store other bytes for the same entries (`machine::drift`), so an empty store takes
                 // a snapshot even if the log still has all of them.
-                let (_, last) = positions;
+                let (applied, last) = positions;
                 if last == Position::START
                     && self.machine.stores().any(AnyStore::may_keep)
                     && local.replica.retains_applied_operation()
                 {
                     return Err(NotFollowed::NeedsData);
                 }
-                local.replica.handle_follow(from, stage, positions)
+                local.replica.handle_follow(from, stage, applied, last)
             });
             followed.unwrap_or(Err(NotFollowed::NotPrimary))
         };
@@ -105,9 +105,9 @@ impl Replication {
                 Response::Intact(partitions)
             }
             Request::Stranded(replicas) => {
-                let given_up = replicas
-                    .into_iter()
-                    .filter(|replica| self.monitor.handle_stranded(*replica));
+                let given_up = replicas.into_iter().filter(|&(partition, epoch, applied)| {
+                    self.monitor.handle_stranded(partition, epoch, applied)
+                });
                 Response::GivenUp(given_up.map(|replica| replica.0).collect())
             }
             // The caller has handled these. A request is relayed only once.
@@ -160,7 +160,7 @@ impl Answerer for RequestHandler {
         let node = replication.host.started().await;
         let (from, request) = match decode(&message)? {
             Request::Relay { to, request } => {
-                return relay::forward(node, (from, to), request).await;
+                return relay::forward(node, from, to, request).await;
             }
             Request::Relayed { from, request } => (from, decode(&request)?),
             request => (from, request),

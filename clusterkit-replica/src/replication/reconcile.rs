@@ -340,7 +340,7 @@ impl Replication {
         {
             // Often only operations that were never acknowledged.
             tracing::debug!(%partition, %node, "fetching entries that this replica lacks");
-            self.adopt_log(reconciliation, (last, node)).await?;
+            self.adopt_log(reconciliation, last, node).await?;
         }
         let finished = self.partitions.update(partition, |local| {
             (reconciliation.is_due(&local.replica) && has_all(local))
@@ -353,7 +353,8 @@ impl Replication {
     async fn adopt_log(
         &self,
         reconciliation: &Reconciliation,
-        (last, node): (Position, RaftId),
+        last: Position,
+        node: RaftId,
     ) -> Result<(), StoreError> {
         let partition = reconciliation.partition;
         let positions = self.partitions.peek(partition, |local| {
@@ -365,7 +366,7 @@ impl Replication {
         // The positions that both logs may have, the best one first.
         let shared = positions.flatten().map(|(applied, last)| [last, applied]);
         for after in shared.into_iter().flatten() {
-            if let Some(entries) = self.fetch_log(partition, after, (last, node)).await? {
+            if let Some(entries) = self.fetch_log(partition, after, last, node).await? {
                 let merged = self.partitions.update(partition, |local| {
                     let is_due = reconciliation.is_due(&local.replica);
                     is_due.then(|| local.replica.merge_entries(after, entries))?
@@ -375,7 +376,7 @@ impl Replication {
         }
         // The local replica stays as it is until everything has arrived: `node` may fail, or delete its own.
         let mut data = self.fetch_snapshot(node, partition, None).await?;
-        let entries = self.fetch_log(partition, data.position, (last, node));
+        let entries = self.fetch_log(partition, data.position, last, node);
         data.entries = entries.await?.ok_or(CHANGED)?;
         let discarded = self.discard(partition, Reason::Reconciliation).await?;
         discarded
@@ -388,7 +389,8 @@ impl Replication {
         &self,
         partition: PartitionId,
         mut after: Position,
-        (last, node): (Position, RaftId),
+        last: Position,
+        node: RaftId,
     ) -> Result<Option<Vec<Entry>>, StoreError> {
         let mut all = Vec::new();
         while after < last {

@@ -135,7 +135,7 @@ impl Replication {
         };
         let snapshot = self
             .partitions
-            .open_snapshot((partition, purpose), Arc::clone(&opening), pin)
+            .open_snapshot(partition, purpose, Arc::clone(&opening), pin)
             .await?;
         let transfer = SnapshotTransfer {
             stage,

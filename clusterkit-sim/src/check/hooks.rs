@@ -221,7 +221,8 @@ pub fn check(
 type Place = (EventSeq, usize);
 
 /// Returns the position after `place`.
-const fn behind((seq, number): Place) -> Place {
+const fn behind(place: Place) -> Place {
+    let (seq, number) = place;
     (seq, number.saturating_add(1))
 }
 
@@ -522,18 +523,14 @@ impl<'a> Checker<'a> {
         Ok(())
     }
 
-    fn was_missed(&self, (seq, _): Place) -> bool {
+    fn was_missed(&self, place: Place) -> bool {
+        let (seq, _) = place;
         let mut missed = self.missed.iter();
         missed.any(|(from, to)| *from <= seq && seq <= *to)
     }
 
-    fn wrong(
-        &self,
-        rule: &str,
-        call: &HookCall,
-        (seq, _): Place,
-        why: &str,
-    ) -> Result<(), Violation> {
+    fn wrong(&self, rule: &str, call: &HookCall, place: Place, why: &str) -> Result<(), Violation> {
+        let (seq, _) = place;
         let node = self.node;
         let told = call.told;
         let detail = format!("a hook of node {node} received event {seq} {why}: {told:?}");

@@ -47,6 +47,7 @@ pub(crate) const HINDERS: &[FaultKind] = &[
 
 /// Why the assumptions of a check do not hold in a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[allow(clippy::exhaustive_enums, reason = "only our own tests use it")]
 pub enum Cause {
     /// Every disk with an acknowledged write is lost.
     DataLoss,

@@ -50,6 +50,7 @@ pub trait EtcdSite: Debug {
 
 /// Something that is planned for etcd.
 #[derive(Clone, Debug)]
+#[allow(clippy::exhaustive_enums, reason = "only our own tests use it")]
 pub enum EtcdStep {
     /// Its process starts, unless it runs.
     Start,

@@ -546,7 +546,8 @@ pub struct SimClient {
 impl SimClient {
     pub(super) fn new(
         number: u32,
-        (host, boot): (IpAddr, u64),
+        host: IpAddr,
+        boot: u64,
         rng: Rng,
         seeds: Vec<String>,
         shared: Arc<Shared>,

@@ -592,7 +592,7 @@ impl World {
         // names.
         let seeds = self.seeds();
         let seeds = seeds.map(|node| format!("{}:{HTTP_PORT}", name(node.number)));
-        SimClient::new(number, (host, boot), rng, seeds.collect(), shared)
+        SimClient::new(number, host, boot, rng, seeds.collect(), shared)
     }
 
     /// Ends the process of node `index`. Unless unsynced data is kept, its machine crashes, too.

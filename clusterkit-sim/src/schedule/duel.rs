@@ -121,10 +121,12 @@ impl Drawing<'_> {
         let worst = self.rng.chance(700);
         for node in 1..=self.config.nodes {
             let drawn = [-margin, 0, margin][self.rng.index(3)];
-            let ppm = match worst {
-                true if node == victim => -margin,
-                true => margin,
-                false => drawn,
+            let ppm = if !worst {
+                drawn
+            } else if node == victim {
+                -margin
+            } else {
+                margin
             };
             if ppm != 0 {
                 let lasts = self.config.duration;

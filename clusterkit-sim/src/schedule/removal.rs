@@ -22,7 +22,8 @@ pub(crate) type Place = (u32, u32);
 impl Side {
     /// Returns true if `place` is on this side.
     #[doc(hidden)]
-    pub fn holds(self, (node, zone): Place) -> bool {
+    pub fn holds(self, place: Place) -> bool {
+        let (node, zone) = place;
         match self {
             Self::Node(number) => number == node,
             Self::Zone(number) => number == zone,

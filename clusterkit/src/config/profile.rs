@@ -1,5 +1,6 @@
 //! The timeouts of a cluster, as named profiles whose values fit together, and those of a shutdown.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use clusterkit_core::config::ConfigError;
@@ -13,16 +14,16 @@ pub const STOP_LIMIT: Duration = Duration::from_secs(2);
 pub(crate) const CLOSING: u32 = 5;
 
 /// The bounds of `Options::stop_limit`.
-pub(crate) const STOP_LIMITS: (Duration, Duration) =
-    (Duration::from_millis(100), Duration::from_secs(600));
+pub(crate) const STOP_LIMITS: RangeInclusive<Duration> =
+    Duration::from_millis(100)..=Duration::from_secs(600);
 
 /// The bounds of `Options::blocked_limit`.
-pub(crate) const BLOCKED_LIMITS: (Duration, Duration) =
-    (Duration::from_secs(1), Duration::from_secs(3_600));
+pub(crate) const BLOCKED_LIMITS: RangeInclusive<Duration> =
+    Duration::from_secs(1)..=Duration::from_secs(3_600);
 
 /// The bounds of the periods that zero turns off.
-pub(crate) const UP_TO_A_YEAR: (Duration, Duration) =
-    (Duration::ZERO, Duration::from_hours(365 * 24));
+pub(crate) const UP_TO_A_YEAR: RangeInclusive<Duration> =
+    Duration::ZERO..=Duration::from_hours(365 * 24);
 
 /// How fast the cluster detects failures and reacts. In each profile, the times fit together; for
 /// this reason, single values cannot be set.
@@ -109,8 +110,9 @@ impl Timing {
 pub(crate) fn check_time(
     name: &'static str,
     value: Duration,
-    (least, most): (Duration, Duration),
+    limits: RangeInclusive<Duration>,
 ) -> Result<(), ConfigError> {
+    let (least, most) = limits.into_inner();
     if (least..=most).contains(&value) {
         return Ok(());
     }

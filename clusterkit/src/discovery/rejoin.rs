@@ -147,7 +147,8 @@ impl Discovery {
     /// on disk or from `next`, the result of the search. Pauses before it returns [`Rejoin::NoQuorum`].
     pub(crate) async fn rejoin(
         &self,
-        (cluster, me): (ClusterId, RaftId),
+        cluster: ClusterId,
+        me: RaftId,
         next: &Next,
     ) -> Result<Option<Rejoin>, StartError> {
         let storage = &*self.local.storage;
@@ -155,11 +156,12 @@ impl Discovery {
             path: storage.location(),
             source: Box::new(source),
         };
-        match is_reverted(storage, me).map_err(failed)? {
-            true => {}
+        if !is_reverted(storage, me).map_err(failed)? {
+            if *next != Next::Outdated {
+                return Ok(None);
+            }
             // The member that knows it may be down at the next start.
-            false if *next == Next::Outdated => mark_reverted(storage, me).map_err(failed)?,
-            false => return Ok(None),
+            mark_reverted(storage, me).map_err(failed)?;
         }
         let members = std::mem::take(&mut self.rejoin_state().members);
         let mut options = RaftOptions::new(

@@ -142,7 +142,8 @@ impl HookCall {
         }
         let views = context.views.clone();
         let copies = Arc::clone(&context.host.copies);
-        let copy = AwaitedCopy::new(context.me, open, views, copies);
+        let (partition, stage) = open;
+        let copy = AwaitedCopy::new(context.me, partition, stage, views, copies);
         change.copy = Some(Arc::clone(&copy.call));
         Some(copy)
     }

@@ -286,7 +286,8 @@ pub(super) struct AwaitedCopy {
 impl AwaitedCopy {
     pub(super) fn new(
         me: RaftId,
-        (partition, stage): (PartitionId, StageId),
+        partition: PartitionId,
+        stage: StageId,
         views: watch::Receiver<Option<Arc<View>>>,
         copies: Arc<Copies>,
     ) -> Self {

@@ -478,9 +478,9 @@ impl Inner {
     }
 
     fn next_step(&self, me: RaftId, view: &View, hurries: bool) -> Step {
-        let me = (me, self.local.spec.incarnation);
+        let incarnation = self.local.spec.incarnation;
         let leads = view.leadership.is_leader;
-        next_step(&view.state, me, leads, hurries)
+        next_step(&view.state, me, incarnation, leads, hurries)
     }
 
     /// Proposes `command`. Returns false if the cluster refuses it, because a newer process of this

@@ -82,8 +82,8 @@ impl Delays {
         if delay >= DELAY_MIN {
             let mut unreported = lock(&self.unreported);
             let (sum, count) = unreported.entry(node).or_default();
-            *sum = *sum + delay;
-            *count = *count + 1;
+            *sum += delay;
+            *count += 1;
             self.noticed.notify_one();
         }
     }

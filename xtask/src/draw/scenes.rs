@@ -140,8 +140,10 @@ fn table(scene: &Scene, input: &PlacementInput, placement: &Placement) -> anyhow
                 &mut svg,
                 input,
                 &placement.rows,
-                (partition as usize, at),
-                (x, y),
+                partition as usize,
+                at,
+                x,
+                y,
             );
         }
         let share = bounds.nodes[usize::from(at)];
@@ -170,8 +172,10 @@ fn cell(
     svg: &mut Svg,
     input: &PlacementInput,
     rows: &Rows,
-    (partition, node): (usize, u16),
-    (x, y): (u32, u32),
+    partition: usize,
+    node: u16,
+    x: u32,
+    y: u32,
 ) {
     let was = input.current.contains(partition, node);
     let is = rows.contains(partition, node);

@@ -328,7 +328,7 @@ mod tests {
 
     /// Returns a write to register `k` in partition 7, with value, version, node and the times of
     /// request and answer.
-    fn accepted(value: u64, (epoch, seq): (u64, u64), node: &str, at: (u64, u64)) -> Accepted {
+    fn accepted(value: u64, epoch: u64, seq: u64, node: &str, at: (u64, u64)) -> Accepted {
         Accepted {
             key: "k".into(),
             value,
@@ -354,24 +354,24 @@ mod tests {
 
     #[test]
     fn a_replaced_primary_that_accepts_a_write_is_found() {
-        let first = accepted(1, (5, 9), "a", (0, 10));
-        let after = accepted(2, (6, 1), "b", (20, 30));
+        let first = accepted(1, 5, 9, "a", (0, 10));
+        let after = accepted(2, 6, 1, "b", (20, 30));
         assert_eq!(outcome(vec![first.clone(), after.clone()]), "right");
-        let late = accepted(3, (5, 10), "a", (40, 50));
+        let late = accepted(3, 5, 10, "a", (40, 50));
         let wrong = outcome(vec![first.clone(), after.clone(), late]);
         assert!(wrong.starts_with("two tokens of partition 7"), "{wrong}");
         // Sent before the new primary had answered, so either order is correct.
-        let concurrent = accepted(3, (5, 10), "a", (25, 50));
+        let concurrent = accepted(3, 5, 10, "a", (25, 50));
         assert_eq!(outcome(vec![first.clone(), after, concurrent]), "right");
-        let twice = accepted(2, (5, 9), "a", (20, 30));
+        let twice = accepted(2, 5, 9, "a", (20, 30));
         assert!(outcome(vec![first, twice]).contains("went back"));
     }
 
     #[test]
     fn two_primaries_of_one_epoch_are_found() {
         let wrong = outcome(vec![
-            accepted(1, (5, 1), "a", (0, 10)),
-            accepted(2, (5, 2), "b", (5, 15)),
+            accepted(1, 5, 1, "a", (0, 10)),
+            accepted(2, 5, 2, "b", (5, 15)),
         ]);
         assert!(wrong.starts_with("two nodes accepted"), "{wrong}");
     }
@@ -386,8 +386,8 @@ mod tests {
     fn overlapping_tokens_are_found() {
         // The writes are to different registers, so their versions alone do not contradict each
         // other.
-        let old = |seq, at| accepted(seq, (5, seq), "a", at);
-        let new = |seq, at| accepted(seq, (6, seq), "b", at);
+        let old = |seq, at| accepted(seq, 5, seq, "a", at);
+        let new = |seq, at| accepted(seq, 6, seq, "b", at);
         let right = vec![old(1, (0, 10)), old(2, (20, 40)), new(1, (15, 30))];
         assert_eq!(
             outcome(right),
@@ -401,12 +401,12 @@ mod tests {
             "{wrong}"
         );
         // Also with another token between the two.
-        let between = accepted(1, (7, 1), "c", (50, 60));
+        let between = accepted(1, 7, 1, "c", (50, 60));
         let forged = vec![old(1, (0, 10)), between, new(1, (61, 70))];
         assert!(outcome(forged).starts_with("two tokens of partition 7"));
         // Also if the versions alone are in order.
-        let ahead = under(8, accepted(1, (5, 1), "a", (0, 10)));
-        let forged = vec![ahead, accepted(2, (6, 1), "b", (20, 30))];
+        let ahead = under(8, accepted(1, 5, 1, "a", (0, 10)));
+        let forged = vec![ahead, accepted(2, 6, 1, "b", (20, 30))];
         assert!(outcome(forged).starts_with("two tokens of partition 7"));
     }
 
@@ -419,7 +419,7 @@ mod tests {
                 // Requests are at even times and responses at odd ones, so that no request ties with a response.
                 let token = rng.u64(1..=4);
                 let sent = 2 * rng.u64(..12);
-                accepted(1, (token, 1), "a", (sent, sent + 1 + 2 * rng.u64(..12)))
+                accepted(1, token, 1, "a", (sent, sent + 1 + 2 * rng.u64(..12)))
             };
             let writes: Vec<Accepted> = (0..2 + seed % 5).map(draw).collect();
             let is_late = |old: &Accepted| {
@@ -437,23 +437,23 @@ mod tests {
 
     #[test]
     fn a_write_acknowledged_under_the_token_of_its_successor_is_found() {
-        let mine = under(6, accepted(1, (5, 1), "a", (0, 10)));
+        let mine = under(6, accepted(1, 5, 1, "a", (0, 10)));
         assert_eq!(
             outcome(vec![mine.clone()]),
             "right",
             "the node kept the partition"
         );
-        let theirs = accepted(2, (6, 1), "b", (20, 30));
+        let theirs = accepted(2, 6, 1, "b", (20, 30));
         let wrong = outcome(vec![mine, theirs]);
         assert!(wrong.contains("for the same epoch 6"), "{wrong}");
-        let older = under(4, accepted(1, (5, 1), "a", (0, 10)));
+        let older = under(4, accepted(1, 5, 1, "a", (0, 10)));
         assert!(outcome(vec![older]).contains("older than its own version"));
     }
 
     #[test]
     fn a_lost_write_is_found() {
         let mut history = History {
-            accepted: vec![accepted(4, (5, 4), "a", (0, 10))],
+            accepted: vec![accepted(4, 5, 4, "a", (0, 10))],
             unknown: vec![("k".into(), 3), ("k".into(), 5)],
             last_error: None,
         };

@@ -23,7 +23,7 @@ fn first_verdict(events: impl Fn(&mut Scene, u64)) -> (Vec<u64>, u64) {
 }
 
 /// Lets `node` send heartbeats until `last`, and refuse a connection 400 ms later if `refuses`.
-fn dies(scene: &mut Scene, ms: u64, (node, last): (u64, u64), refuses: bool) {
+fn dies(scene: &mut Scene, ms: u64, node: u64, last: u64, refuses: bool) {
     if ms <= last {
         scene.hear(ms, &[node]);
     } else if refuses && ms == last + 400 {
@@ -35,7 +35,7 @@ fn dies(scene: &mut Scene, ms: u64, (node, last): (u64, u64), refuses: bool) {
 fn a_refusing_node_is_reported_when_its_lease_and_the_margin_have_expired() {
     let verdict = first_verdict(|scene, ms| {
         scene.hear(ms, &[8]);
-        dies(scene, ms, (7, 100), true);
+        dies(scene, ms, 7, 100, true);
     });
     assert_eq!(verdict, (vec![7], 1_151));
 }
@@ -44,8 +44,8 @@ fn a_refusing_node_is_reported_when_its_lease_and_the_margin_have_expired() {
 fn nodes_that_die_together_are_reported_together() {
     for (both_refuse, expected) in [(true, 1_231), (false, 1_450)] {
         let verdict = first_verdict(|scene, ms| {
-            dies(scene, ms, (7, 100), true);
-            dies(scene, ms, (8, 180), both_refuse);
+            dies(scene, ms, 7, 100, true);
+            dies(scene, ms, 8, 180, both_refuse);
         });
         assert_eq!(verdict, (vec![7, 8], expected));
     }
@@ -58,7 +58,7 @@ fn a_heartbeat_withdraws_a_refusal() {
         if ms == 50 {
             scene.detector.handle_refused(RaftId(7));
         }
-        dies(scene, ms, (7, 100), false);
+        dies(scene, ms, 7, 100, false);
     });
     assert_eq!(verdict, (vec![7], 1_450));
 }
@@ -67,7 +67,7 @@ fn a_heartbeat_withdraws_a_refusal() {
 fn a_refusal_does_not_overrule_a_sighting() {
     let verdict = first_verdict(|scene, ms| {
         scene.hear(ms, &[8]);
-        dies(scene, ms, (7, 100), true);
+        dies(scene, ms, 7, 100, true);
         if ms <= 2_000 {
             let by = RaftId(8);
             let of = RaftId(7);

@@ -135,7 +135,7 @@ impl<'a> Orphans<'a> {
         let mut best = self.at_level(high, budget)?;
         while best.excess() > 0 && high < LEVEL_MAX {
             low = high;
-            high = 2 * high;
+            high *= 2;
             best = self.at_level(high, budget)?;
         }
         while high - low > 1 && best.excess() == 0 {

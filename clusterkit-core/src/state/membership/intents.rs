@@ -90,7 +90,7 @@ impl ClusterState {
         };
         self.eligibility_changed(change);
         self.intents.insert(node, intended);
-        self.hand_over(node, promotions, (ChangeReason::Manual, true), change);
+        self.hand_over(node, promotions, ChangeReason::Manual, true, change);
         Ok(())
     }
 

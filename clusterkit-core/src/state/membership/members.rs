@@ -130,8 +130,8 @@ impl ClusterState {
             self.end_stop(raft_id, change);
         }
         if restarted {
-            let known = (before.store, before.incarnation);
-            self.check_store(raft_id, store::compare(known, spec.store), change);
+            let kept = store::compare(before.store, before.incarnation, spec.store);
+            self.check_store(raft_id, kept, change);
         }
         let position = change.position();
         if restarted && !was_down {

@@ -84,7 +84,7 @@ impl ClusterState {
             self.stops.insert(node, false);
             self.eligibility_changed(change);
         }
-        self.hand_over(node, promotions, (ChangeReason::Manual, true), change);
+        self.hand_over(node, promotions, ChangeReason::Manual, true, change);
         Ok(())
     }
 

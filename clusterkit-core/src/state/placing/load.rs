@@ -8,6 +8,7 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
+use super::moves::PlanOrigin;
 use crate::collections::SharedSort as _;
 use crate::command::{Command, Rejected};
 use crate::event::PlanTrigger;
@@ -210,7 +211,15 @@ impl ClusterState {
         };
         // It changes only some rows, so it replaces no plan that is due.
         let due = (self.planned_at, self.primaries_outdated);
-        self.accept_plan(base, (trigger, None, self.plan_basis), &targets, change)?;
+        let (base, eligibility_changed_at) = base;
+        let origin = PlanOrigin {
+            base,
+            eligibility_changed_at,
+            trigger,
+            trigger_node: None,
+            basis: self.plan_basis,
+        };
+        self.accept_plan(origin, &targets, change)?;
         (self.planned_at, self.primaries_outdated) = due;
         let load = Arc::make_mut(&mut self.load);
         load.pins.retain(|_, (_, until)| change.at < *until);

@@ -25,14 +25,30 @@ use crate::state::membership::members::mark_behind;
 use crate::state::replay::ALARMS;
 use crate::state::{Absence, ActivePlan, ClusterState, Plan};
 
+/// The state for which a plan was computed, and what caused it: the fields of `Command::Plan` beside its targets.
+#[derive(Clone, Copy)]
+pub(in crate::state) struct PlanOrigin {
+    pub(in crate::state) base: Epoch,
+    pub(in crate::state) eligibility_changed_at: LogIndex,
+    pub(in crate::state) trigger: PlanTrigger,
+    pub(in crate::state) trigger_node: Option<RaftId>,
+    pub(in crate::state) basis: u64,
+}
+
 impl ClusterState {
     pub(in crate::state) fn accept_plan(
         &mut self,
-        (base, eligibility_changed_at): (Epoch, LogIndex),
-        (trigger, trigger_node, basis): (PlanTrigger, Option<RaftId>, u64),
+        origin: PlanOrigin,
         targets: &[(PartitionId, Vec<RaftId>)],
         change: &mut Change,
     ) -> Result<(), Rejected> {
+        let PlanOrigin {
+            base,
+            eligibility_changed_at,
+            trigger,
+            trigger_node,
+            basis,
+        } = origin;
         planted!(PlanOnAnyEpoch => let base = self.epoch);
         if base != self.epoch {
             return Err(Rejected::StaleEpoch {

@@ -210,7 +210,7 @@ impl ClusterState {
             is_disk_full: report.is_disk_full && self.feature_level >= DISK_FULL_FIELD,
         };
         self.unhealthy.insert(node, report);
-        self.hand_over(node, promotions, (ChangeReason::Failover, waits), change);
+        self.hand_over(node, promotions, ChangeReason::Failover, waits, change);
         Ok(())
     }
 
@@ -237,7 +237,8 @@ impl ClusterState {
         &mut self,
         node: RaftId,
         promotions: &[(PartitionId, RaftId)],
-        (reason, waits): (ChangeReason, bool),
+        reason: ChangeReason,
+        waits: bool,
         change: &mut Change,
     ) {
         let ids = self.partitions_by_id();

@@ -152,7 +152,7 @@ impl ClusterState {
         // A new kind of event would be an error in the clients of earlier releases.
         let reason = format!("slow: {}", resource.symptom()).into();
         change.emit(EventKind::NodeUnhealthy(NodeUnhealthy { node, reason }));
-        self.hand_over(node, promotions, (ChangeReason::Failover, true), change);
+        self.hand_over(node, promotions, ChangeReason::Failover, true, change);
     }
 
     pub(super) fn end_slowness(&mut self, change: &Change) {

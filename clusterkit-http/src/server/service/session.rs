@@ -117,14 +117,14 @@ pub(super) async fn serve(
         tokio::select! {
             biased;
             () = &mut ending, if !session.is_closing => session.refuse(0),
-            Some(first) = finished.recv() => {
+            Some((id, outcome)) = finished.recv() => {
                 if session.running.len() > 1 {
                     // Handlers that are about to finish add their responses to this write.
                     tokio::task::yield_now().await;
                 }
-                session.respond(first);
-                while let Ok(next) = finished.try_recv() {
-                    session.respond(next);
+                session.respond(id, outcome);
+                while let Ok((id, outcome)) = finished.try_recv() {
+                    session.respond(id, outcome);
                 }
             }
             frame = session.link.next(limit, |bytes| session.arriving.grow(bytes)) => session.receive(frame?)?,
@@ -217,7 +217,7 @@ impl Session<'_> {
         self.running.insert(id, running);
     }
 
-    fn respond(&mut self, (id, outcome): (u32, Outcome)) {
+    fn respond(&mut self, id: u32, outcome: Outcome) {
         let (Some(running), output) = (self.running.get_mut(&id), &mut self.link.output) else {
             return;
         };

@@ -1,5 +1,6 @@
 //! The options for measuring load, and for balancing by it.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use clusterkit_core::load::Balancing;
@@ -7,8 +8,8 @@ use clusterkit_core::load::Balancing;
 use super::Options;
 
 /// The limits of [`Options::load_interval`].
-pub(super) const LOAD_INTERVALS: (Duration, Duration) =
-    (Duration::from_millis(20), Duration::from_secs(3_600));
+pub(super) const LOAD_INTERVALS: RangeInclusive<Duration> =
+    Duration::from_millis(20)..=Duration::from_secs(3_600);
 
 /// # Balancing by load
 impl Options {

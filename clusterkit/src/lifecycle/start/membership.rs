@@ -74,7 +74,7 @@ pub(super) async fn resume(
                 return Err(StartError::Join(JoinError::Removed { reason }).into());
             }
             Next::Return | Next::Outdated => {
-                match inner.discovery.rejoin((cluster, raft_id), &next).await? {
+                match inner.discovery.rejoin(cluster, raft_id, &next).await? {
                     None => break,
                     Some(Rejoin::NoQuorum) => {}
                     Some(Rejoin::SameMember(_)) => return Err(Aborted::Retry),

@@ -57,7 +57,7 @@ impl Credentials {
         };
         let earliest = times().min().unwrap_or(at);
         let latest = times().max().unwrap_or(at);
-        let certificate = authority.issue_at(&certificate, (earliest, latest));
+        let certificate = authority.issue_at(&certificate, earliest, latest);
         Ok(Certified {
             certificate: certificate.map_err(|error| error.to_string())?,
             at: latest,

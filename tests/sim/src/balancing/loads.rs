@@ -88,7 +88,8 @@ pub(crate) struct Figures {
 
 /// Runs `pattern` for 90 minutes with each of `seeds` seeds, on equal nodes with three replicas.
 pub(crate) fn measure(
-    (nodes, partitions): (usize, u32),
+    nodes: usize,
+    partitions: u32,
     pattern: Pattern<'_>,
     noise: f64,
     seeds: u32,

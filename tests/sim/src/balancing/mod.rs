@@ -322,7 +322,7 @@ mod tests {
 
     #[test]
     fn twelve_nodes_end_near_the_bound_with_few_handovers() {
-        let figures = |pattern, noise| measure((12, 256), pattern, noise, 3);
+        let figures = |pattern, noise| measure(12, 256, pattern, noise, 3);
         let steady = figures(Pattern::Tenants, 0.2);
         assert!(
             steady.by_count > 1.5 && steady.by_load <= 1.10 * steady.bound,

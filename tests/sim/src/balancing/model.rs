@@ -53,6 +53,7 @@ impl Model {
             capacities: BTreeMap::new(),
             silent: None,
         };
+        let (weight, zone) = nodes[0];
         model.apply(&Command::Bootstrap {
             cluster: ClusterId::from_bytes([1; 16]),
             config: ClusterConfig {
@@ -60,7 +61,7 @@ impl Model {
                 replication_factor: factor,
                 ..ClusterConfig::default()
             },
-            node: model.spec(nodes[0]),
+            node: model.spec(weight, zone),
             at: model.now,
         });
         model.apply(&Command::SetBalancing {
@@ -74,7 +75,7 @@ impl Model {
         model
     }
 
-    fn spec(&self, (weight, zone): (u32, &str)) -> NodeSpec {
+    fn spec(&self, weight: u32, zone: &str) -> NodeSpec {
         let number = self.state.applied().0;
         let id = NodeId::new(format!("n{number}")).expect("invariant: a valid id");
         let disk = DiskId::from_bytes(u128::from(number + 1).to_be_bytes());
@@ -85,7 +86,8 @@ impl Model {
     }
 
     pub(crate) fn join(&mut self, node: (u32, &str)) {
-        let node = self.spec(node);
+        let (weight, zone) = node;
+        let node = self.spec(weight, zone);
         let replaces = None;
         let at = self.now;
         self.apply(&Command::Join { node, replaces, at });

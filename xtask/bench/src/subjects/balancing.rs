@@ -55,9 +55,9 @@ fn simulated() -> Vec<Row> {
         ("web shop", Pattern::Trace(&trace)),
     ];
     let mut rows = Vec::new();
-    for (shape, seeds, target) in CLUSTERS {
-        let runs = |noise| patterns.map(|pattern| measure(shape, pattern.1, noise, seeds));
-        let nodes = shape.0;
+    for ((nodes, partitions), seeds, target) in CLUSTERS {
+        let runs =
+            |noise| patterns.map(|pattern| measure(nodes, partitions, pattern.1, noise, seeds));
         let noisy = runs(0.2);
         for ((name, _), figures) in patterns.iter().zip(noisy) {
             let row = Row::new(
@@ -69,7 +69,7 @@ fn simulated() -> Vec<Row> {
             );
             rows.push(row.against("bound", Ok(figures.bound)).at_most(target));
         }
-        let uniform = measure(shape, Pattern::Uniform, 0.2, seeds);
+        let uniform = measure(nodes, partitions, Pattern::Uniform, 0.2, seeds);
         let still = [&runs(0.0)[..], &[uniform]].concat();
         let most =
             |runs: &[Figures]| Ok(runs.iter().map(|run| run.steps_percent).fold(0.0, f64::max));
@@ -82,8 +82,8 @@ fn simulated() -> Vec<Row> {
             rows.push(Row::new(what, steps).at_most(target));
         }
     }
-    let (shape, seeds, _) = CLUSTERS[0];
-    let figures = measure(shape, Pattern::ChangingTenants, 0.2, seeds);
+    let ((nodes, partitions), seeds, _) = CLUSTERS[0];
+    let figures = measure(nodes, partitions, Pattern::ChangingTenants, 0.2, seeds);
     let what = format!(
         "load of 12 nodes, new tenants every 30 minutes; {:.2} by count",
         figures.by_count

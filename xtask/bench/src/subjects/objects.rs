@@ -43,7 +43,7 @@ impl Agents {
         cluster.run_script(COMMAND);
         let mut applications = Vec::new();
         for id in Vec::from_iter(cluster.members().map(|member| member.id.clone())) {
-            let application = start_application(TOKEN).await?;
+            let application = start_application(TOKEN.0, TOKEN.1).await?;
             cluster.set_option(&id, "UPSTREAM", application.address.clone())?;
             cluster.set_option(&id, "CLUSTERKIT_AGENT_API", application.api_address.clone())?;
             cluster.set_option(&id, TOKEN.0, TOKEN.1)?;
@@ -56,7 +56,7 @@ impl Agents {
     }
 }
 
-async fn start_application((name, value): (&str, &str)) -> Outcome<PythonServer> {
+async fn start_application(name: &str, value: &str) -> Outcome<PythonServer> {
     if !works("python3 -m pip show valkey") {
         return Err(Missing::skipped(
             "it needs `pip install ./clients/python -r clusterkit-agent/tests/requirements.txt`",
@@ -72,7 +72,7 @@ pub(crate) async fn handlers(programs: &Programs, turns: &mut Turns) -> Vec<Row>
     let prepared: Outcome<_> = async {
         let valkey = nodes::valkey(true).await?;
         let agents = Agents::start(programs, 3).await?;
-        let application = start_application(("VALKEY", &valkey.address())).await?;
+        let application = start_application("VALKEY", &valkey.address()).await?;
         let (_, keys) = agents.nodes.keys_of(FIRST).await?;
         Ok((agents, (valkey, application), keys))
     }

@@ -133,7 +133,7 @@ enum System {
 }
 
 impl System {
-    async fn call(&self, is_write: bool, (number, key): (usize, &Bytes)) -> anyhow::Result<()> {
+    async fn call(&self, is_write: bool, number: usize, key: &Bytes) -> anyhow::Result<()> {
         match self {
             Self::Ours(client) if is_write => client.write(&Set(key.clone(), VALUE.into())).await?,
             Self::Ours(client) => {
@@ -264,12 +264,12 @@ async fn load(args: &[String]) -> anyhow::Result<()> {
             });
             let mut count = 0_u64;
             let mut latencies = Vec::new();
-            for key in own {
+            for (number, key) in own {
                 let begun = count.is_multiple_of(TIMED_EVERY).then(now);
                 if !lasts.is_zero() && begun.is_some_and(|begun| begun > start + lasts) {
                     break;
                 }
-                system.call(is_write, key).await?;
+                system.call(is_write, number, key).await?;
                 latencies.extend(begun.map(|begun| begun.elapsed()));
                 count += 1;
             }

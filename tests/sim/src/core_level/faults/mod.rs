@@ -89,17 +89,17 @@ impl World {
                 }
             }
             Fault::LoseStore { node, all, lasts } => {
-                self.spoil_store(*node, (*all, *lasts), &Found::Nothing);
+                self.spoil_store(*node, *all, *lasts, &Found::Nothing);
             }
             Fault::OldStore {
                 node, all, lasts, ..
-            } => self.spoil_store(*node, (*all, *lasts), &Found::Copy),
+            } => self.spoil_store(*node, *all, *lasts, &Found::Copy),
             Fault::ForeignStore {
                 node,
                 of,
                 all,
                 lasts,
-            } => self.spoil_store(*node, (*all, *lasts), &Found::Other(*of)),
+            } => self.spoil_store(*node, *all, *lasts, &Found::Other(*of)),
             Fault::LoseCopy { node, partition } => self.lose_copy(*node, *partition),
             Fault::SlowDisk { node, extra, .. } => {
                 self.log.slow.insert(*node, *extra);
@@ -257,7 +257,7 @@ impl World {
     }
 
     /// Ends the process of `node`, or all processes with `all`, and replaces the store of `node`.
-    fn spoil_store(&mut self, node: Slot, (all, lasts): (bool, Duration), found: &Found) {
+    fn spoil_store(&mut self, node: Slot, all: bool, lasts: Duration, found: &Found) {
         if !self.is_known_slot(node) || !self.process(node).running {
             return;
         }

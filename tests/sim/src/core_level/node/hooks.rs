@@ -89,10 +89,12 @@ impl World {
         let now = self.now;
         let process = self.process_mut(slot);
         let Some(hooks) = &process.hooks else { return };
-        let left = match hooks.has_answers() {
-            true => ANSWER_COLLECT,
-            false if hooks.wakes_at() == Instant::FAR_FUTURE => return,
-            false => hooks.wakes_at().saturating_since(local),
+        let left = if hooks.has_answers() {
+            ANSWER_COLLECT
+        } else if hooks.wakes_at() == Instant::FAR_FUTURE {
+            return;
+        } else {
+            hooks.wakes_at().saturating_since(local)
         };
         let at = process.clock.after(now, left) + Duration::from_nanos(1);
         if process.hooks_at.is_none_or(|planned| at < planned) {

@@ -112,7 +112,8 @@ impl World {
         ended
     }
 
-    pub(crate) fn end_job(&mut self, slot: Slot, (id, epoch): Ownership) -> Check {
+    pub(crate) fn end_job(&mut self, slot: Slot, ownership: Ownership) -> Check {
+        let (id, epoch) = ownership;
         let jobs = &mut self.process_mut(slot).jobs;
         let Some(job) = jobs.get(&id).copied().filter(|job| job.epoch == epoch) else {
             // The lease was over before.

@@ -64,7 +64,7 @@ impl World {
             return Ok(());
         }
         let hurries = self.now + WORK_RESERVE >= stop.by;
-        let step = |me| next_step(&process.view, (me, incarnation), leads, hurries);
+        let step = |me| next_step(&process.view, me, incarnation, leads, hurries);
         let step = known.map(|me| (me, step(me)));
         let Some((node, step)) = step.filter(|(_, step)| *step != Step::End) else {
             return self.close(slot);

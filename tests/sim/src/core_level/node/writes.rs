@@ -64,11 +64,11 @@ impl World {
         let mut missing = Vec::new();
         for node in self.needed(slot, id, partition, &view) {
             let home = self.home_of(node);
-            if !home.is_some_and(|to| self.take(slot, to, id, (epoch, bit))) {
+            if !home.is_some_and(|to| self.take(slot, to, id, epoch, bit)) {
                 missing.push(node);
             }
         }
-        self.report_missing(slot, (id, epoch), &missing);
+        self.report_missing(slot, id, epoch, &missing);
         if !missing.is_empty() {
             return Ok(());
         }
@@ -132,12 +132,7 @@ impl World {
     }
 
     /// Lets the primary `slot` report the nodes that it has not reached for a while.
-    fn report_missing(
-        &mut self,
-        slot: Slot,
-        (id, epoch): (PartitionId, Epoch),
-        missing: &[RaftId],
-    ) {
+    fn report_missing(&mut self, slot: Slot, id: PartitionId, epoch: Epoch, missing: &[RaftId]) {
         if !self.settings.admits {
             return;
         }
@@ -169,7 +164,7 @@ impl World {
 
     /// Sends a write from the primary `from` to `to`. Returns true if the primary receives the
     /// confirmation.
-    fn take(&mut self, from: Slot, to: Slot, id: PartitionId, (epoch, bit): (Epoch, u128)) -> bool {
+    fn take(&mut self, from: Slot, to: Slot, id: PartitionId, epoch: Epoch, bit: u128) -> bool {
         let process = self.process(to);
         let known = process
             .view

@@ -124,7 +124,7 @@ pub(crate) fn build(seed: u64, options: &RunOptions, has_external_log: bool) -> 
     } else {
         let faults = options.hours.map(|hours| hours * FAULTS_AN_HOUR);
         let faults = faults.unwrap_or_else(|| u32::try_from(sizes.within(0..=14)).unwrap_or(5));
-        draw_faults(&root, faults, (nodes, zones), duration, tolerated)
+        draw_faults(&root, faults, nodes, zones, duration, tolerated)
     };
     let mut scene = root.split("cascade");
     let is_plain = !duels && options.hours.is_none();
@@ -324,7 +324,8 @@ fn slow_down(settings: &mut Settings, rng: &mut Rng) {
 fn draw_faults(
     root: &Rng,
     faults: u32,
-    (nodes, zones): (u32, u32),
+    nodes: u32,
+    zones: u32,
     duration: Duration,
     drift_margin_ppm: u32,
 ) -> FaultSchedule {

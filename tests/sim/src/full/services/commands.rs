@@ -46,7 +46,7 @@ impl Caller<'_> {
             let verdict = check(&lists, value, value + applied + unknown);
             value += applied;
             if unknown > 0 || verdict.is_err() {
-                counter = counter + 1;
+                counter += 1;
                 value = 0;
             }
             if applied > 0 || verdict.is_err() {
