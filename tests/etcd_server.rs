@@ -489,8 +489,8 @@ fn spawn(command: &mut Command) -> io::Result<Child> {
         let program = command.get_program().display();
         let message = match error.kind() {
             io::ErrorKind::NotFound => format!(
-                "`{program}` is not on PATH. Install it with `apt-get install etcd-server etcd-client` or \
-                 `brew install etcd`"
+                "`{program}` is not on PATH. Install it with `apt-get install etcd-server \
+                 etcd-client` or `brew install etcd`"
             ),
             _ => format!("cannot run `{program}`: {error}"),
         };

@@ -30,9 +30,12 @@ const STATE_FILE: &str = "agent.state";
 const STATE_IS_MISSING: &str =
     "--state is missing: this cluster has objects, so each of its agents needs the flag";
 
-const OTHER_KEYS: &str = "the newest agent has another --key, --sticky or --state, so two nodes may serve one key: stop all agents, and start them with the same flags";
-const OTHER_HOOKS: &str = "the newest agent has other --hooks, so a node may count as in sync without any data: restart the agents with the same flags";
-const OTHER_LOCAL: &str = "the newest agent has other --local paths, so requests for them may fail: restart the agents with the same flags";
+const OTHER_KEYS: &str = "the newest agent has another --key, --sticky or --state, so two nodes \
+                          may serve one key: stop all agents, and start them with the same flags";
+const OTHER_HOOKS: &str = "the newest agent has other --hooks, so a node may count as in sync \
+                           without any data: restart the agents with the same flags";
+const OTHER_LOCAL: &str = "the newest agent has other --local paths, so requests for them may \
+                           fail: restart the agents with the same flags";
 
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
@@ -86,7 +89,8 @@ impl Flags {
     /// Waits for a quorum. Fails if the cluster has other flags; records these if it has none, lacks hooks or has other local paths.
     pub(crate) async fn agree(&self, node: &ClusterKit) -> anyhow::Result<()> {
         let remedy = format!(
-            "To change the flags, run `clusterkit data delete {RECORD}`, and stop all agents before you start one"
+            "To change the flags, run `clusterkit data delete {RECORD}`, and stop all agents \
+             before you start one"
         );
         loop {
             if node.read_barrier().await.is_ok() {
@@ -142,8 +146,8 @@ impl Flags {
         ensure!(self.has_state() || !recorded.has_state(), STATE_IS_MISSING);
         ensure!(
             !self.has_state() || recorded.has_state(),
-            "--state is set, but the first agent of this cluster lacked it. If the cluster is unused, start all agents \
-             with the flag on new data directories. {remedy}"
+            "--state is set, but the first agent of this cluster lacked it. If the cluster is \
+             unused, start all agents with the flag on new data directories. {remedy}"
         );
         let [ours, theirs] = [self, recorded].map(|flags| flags.keys.join(", "));
         ensure!(
@@ -173,7 +177,8 @@ pub(crate) async fn leave_if_empty(node: &ClusterKit) {
     if !matches!(timeout(LEAVE_TIMEOUT, node.leave()).await, Ok(Ok(()))) {
         let id = clusterkit::internal::shell_word(node.node_id().as_str());
         tracing::warn!(
-            "this node is still a member: start it with the right flags, or run `clusterkit remove {id}`"
+            "this node is still a member: start it with the right flags, or run `clusterkit \
+             remove {id}`"
         );
     }
 }

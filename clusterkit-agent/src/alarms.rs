@@ -34,14 +34,16 @@ const OFFER_INTERVAL: Duration = Duration::from_millis(50);
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 // The status names no key, because everyone with the role `read` sees it.
-const FAILING: &str = "the hook `alarm` has failed, and is repeated: `clusterkit objects list --failing` names the objects";
-const PARKED: &str = "alarms are parked for an hour or more, because the application has died or hung during their hook: \
-    `clusterkit objects list --failing` names the objects, and `clusterkit objects retry` or `cancel` ends the wait";
+const FAILING: &str = "the hook `alarm` has failed, and is repeated: `clusterkit objects list \
+                       --failing` names the objects";
+const PARKED: &str = "alarms are parked for an hour or more, because the application has died or \
+                      hung during their hook: `clusterkit objects list --failing` names the \
+                      objects, and `clusterkit objects retry` or `cancel` ends the wait";
 const LATE: &str =
     "alarms are late: they wait for the application, or for earlier hooks beyond --alarms-at-once";
 const PAUSED: &str = "the alarms of objects are paused: `clusterkit resume alarms` lets them ring";
-const HELD: &str = "a caller has kept an object for over a minute, so others cannot open it: the application's log names \
-    the object, and a restart of the application frees it";
+const HELD: &str = "a caller has kept an object for over a minute, so others cannot open it: the \
+                    application's log names the object, and a restart of the application frees it";
 
 /// For how long the status shows that after a renewal: as long as the lock lasts.
 const HELD_LASTS: Duration = Duration::from_secs(10);

@@ -38,7 +38,12 @@ pub(crate) struct Args {
     #[arg(long, env = "PORT", value_name = "HOST:PORT", value_parser = listen_address)]
     pub(crate) listen: String,
     /// Address of the application. Default, with a command: a free port, which it finds in PORT
-    #[arg(long, value_name = "HOST:PORT", value_parser = address, required_unless_present = "command")]
+    #[arg(
+        long,
+        value_name = "HOST:PORT",
+        value_parser = address,
+        required_unless_present = "command"
+    )]
     upstream: Option<String>,
     /// Where a request has its key: segment:N (from 0), query:NAME, header:NAME or cookie:NAME. Of several, the first that
     /// it has counts
@@ -143,7 +148,8 @@ impl Args {
         let length = token.len();
         ensure!(
             length >= TOKEN_MIN_BYTES && token.bytes().all(|byte| matches!(byte, b' '..=b'~')),
-            "{HOOK_TOKEN_VARIABLE} has {length} bytes, must have at least {TOKEN_MIN_BYTES} of printable ASCII"
+            "{HOOK_TOKEN_VARIABLE} has {length} bytes, must have at least {TOKEN_MIN_BYTES} of \
+             printable ASCII"
         );
         Ok(Some(token.try_into()?))
     }
@@ -175,14 +181,16 @@ impl Args {
         if self.store.is_some() {
             ensure!(
                 self.hooks.is_some(),
-                "--hooks is missing, must be set with --store: the hooks `copy` and `delete` move the data with its partition"
+                "--hooks is missing, must be set with --store: the hooks `copy` and `delete` move \
+                 the data with its partition"
             );
             return Ok(&["copy", "delete"]);
         }
         ensure!(
             self.hooks.is_some(),
-            "the agent must know where the application's state is. Give it --state for durable objects, --hooks PATH if the \
-             hook `release` drops what is in memory, or --stateless if no instance remembers anything that could be outdated"
+            "the agent must know where the application's state is. Give it --state for durable \
+             objects, --hooks PATH if the hook `release` drops what is in memory, or --stateless \
+             if no instance remembers anything that could be outdated"
         );
         Ok(&["release"])
     }

@@ -16,8 +16,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay before a failed check or report is repeated.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
-const EXPOSED: &str = "the application listens on all addresses, so others can bypass its agent and forge its headers: \
-    bind it to 127.0.0.1";
+const EXPOSED: &str = "the application listens on all addresses, so others can bypass its agent \
+                       and forge its headers: bind it to 127.0.0.1";
 
 /// Where the replicas of this node are, which decides what a failure of the application costs.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -53,7 +53,8 @@ pub(crate) async fn watch(node: ClusterKit, application: Arc<Application>, stora
         while storage == Storage::Memory
             && let Err(error) = node.report_lost(&partitions).await
         {
-            tracing::debug!(%error, "could not report the loss of the application's data; retrying");
+            tracing::debug!(%error, "could not report the loss of the application's data; \
+                retrying");
             sleep(RETRY_BACKOFF).await;
         }
         // Only now may the next run get requests: the cluster knows that it has no data.

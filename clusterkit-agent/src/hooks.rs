@@ -187,7 +187,8 @@ impl HttpHooks {
                     Ok(outcome) => return Some(outcome),
                     Err(error) => error,
                 },
-                () = give_up.overdue() => anyhow!("no response within {HOOK_TIMEOUT:?}").context(HookError::Failed),
+                () = give_up.overdue() => anyhow!("no response within \
+                    {HOOK_TIMEOUT:?}").context(HookError::Failed),
             };
             drop(permit);
             if !run.has_ended() {

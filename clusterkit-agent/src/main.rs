@@ -147,12 +147,14 @@ async fn run(args: Args) -> anyhow::Result<ExitCode> {
             }
         };
         stopped = tokio::select! {
-            stopped = node.run_until_signal_with(finishing) => stopped.context("the node has failed"),
+            stopped = node.run_until_signal_with(finishing) => stopped.context("the node has \
+                failed"),
             Err(error) = agreeing => {
                 agent.refused.cancel();
                 agreement::leave_if_empty(&node).await;
                 // An ephemeral node would otherwise wait for hooks that never run.
-                node.set_health(Health::Down, "the flags of the agent differ from those of the cluster")?;
+                node.set_health(Health::Down, "the flags of the agent differ from those of the \
+                    cluster")?;
                 node.shutdown().await;
                 Err(error)
             }
@@ -278,7 +280,8 @@ impl Agent {
                 status = child::exit(child) => status?,
                 () = self.application.hung.notified(), if may_kill => {
                     let silence = self.application.check.hung_after;
-                    tracing::warn!("the application has not responded for {silence:?}: killing it. A longer --health-timeout gives it more time");
+                    tracing::warn!("the application has not responded for {silence:?}: killing \
+                        it. A longer --health-timeout gives it more time");
                     child.iter_mut().for_each(Child::kill);
                     child::exit(child).await?
                 }

@@ -254,7 +254,8 @@ impl Partitions {
             _ if !change.local || self.hooks.prefix.is_none() => return Ok(()),
             ChangeStage::Syncing => {
                 let sources = Vec::from_iter(change.sources.iter().map(|source| describe(source)));
-                let body = json!({ "partition": partition, "sources": sources, "behind_since": change.behind_since });
+                let body = json!({ "partition": partition, "sources": sources,
+                    "behind_since": change.behind_since });
                 ("copy", body)
             }
             ChangeStage::Cleanup | ChangeStage::Reverted => {

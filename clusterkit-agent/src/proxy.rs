@@ -240,7 +240,8 @@ impl Proxy {
                 () = sleep(ACQUIRE_TIMEOUT) => {}
             }
             Err(Problem::unavailable(format!(
-                "the application has not acquired partition {partition}: its hook `acquired`, or a `release` before that, has not succeeded yet"
+                "the application has not acquired partition {partition}: its hook `acquired`, or \
+                 a `release` before that, has not succeeded yet"
             )))
         };
         tokio::select! {
@@ -311,7 +312,8 @@ fn without_prefix(uri: &Uri) -> Result<Uri, Problem> {
     let target = target
         .filter(|target| target.starts_with('/'))
         .and_then(|target| target.parse().ok());
-    let message = "this is the port of the cluster: the application is at --listen, which is the service `app`";
+    let message = "this is the port of the cluster: the application is at --listen, which is the \
+                   service `app`";
     target.ok_or_else(|| Problem::new(StatusCode::NOT_FOUND, "not_found", message))
 }
 

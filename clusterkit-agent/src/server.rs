@@ -114,7 +114,10 @@ impl Server {
             let slot = loop {
                 if slots.available_permits() == 0 {
                     ProcessLimit::CONNECTIONS.report(format_args!(
-                        "clients wait at {}: it has {connections} connections, a quarter of the open-file limit (ulimit -n)", self.address));
+                        "clients wait at {}: it has {connections} connections, a quarter of the \
+                         open-file limit (ulimit -n)",
+                        self.address
+                    ));
                 }
                 if let Ok(slot) = timeout(REPORT_INTERVAL, Arc::clone(&slots).acquire_owned()).await
                 {
@@ -136,7 +139,8 @@ impl Server {
                 }
                 Err(error) => {
                     if !ProcessLimit::report_if_out_of_files(&error) {
-                        tracing::warn!(address = %self.address, %error, "could not accept a connection");
+                        tracing::warn!(address = %self.address, %error, "could not accept a \
+                            connection");
                     }
                     sleep(ACCEPT_BACKOFF).await;
                 }

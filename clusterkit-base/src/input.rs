@@ -178,7 +178,10 @@ pub fn bytes<T: TryFrom<u64>>(text: &str) -> Result<T, &'static str> {
         .map(|size| size.as_u64());
     size.filter(|&size| size < u64::MAX && (has_unit || !text.contains('.')))
         .and_then(|size| size.try_into().ok())
-        .ok_or("a size below 16EiB: whole bytes, or a number with KB, MB, GB, TB, KiB, MiB, GiB or TiB, like `1.5GiB`")
+        .ok_or(
+            "a size below 16EiB: whole bytes, or a number with KB, MB, GB, TB, KiB, MiB, GiB or \
+             TiB, like `1.5GiB`",
+        )
 }
 
 /// Parses a path. A leading `~` or `$HOME` is the home directory.

@@ -478,7 +478,8 @@ impl Cluster {
             }
             Failure::Refused(text) if is_auth_error && self.token_file.is_none() => {
                 Failure::Refused(format!(
-                    "{text}. Pass a token with --token-file; the file `operator` in the data directory of a node has one"
+                    "{text}. Pass a token with --token-file; the file `operator` in the data \
+                     directory of a node has one"
                 ))
             }
             failure => failure,

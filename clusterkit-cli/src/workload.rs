@@ -199,7 +199,8 @@ impl Workload {
         });
         if needed > self.size() {
             return Some(format!(
-                "Members have no pod. Start them, and scale in once the cluster is healthy:\n  kubectl -n {namespace} scale statefulset/{name} --replicas={needed}"
+                "Members have no pod. Start them, and scale in once the cluster is healthy:\n  \
+                 kubectl -n {namespace} scale statefulset/{name} --replicas={needed}"
             ));
         }
         if self.status.updated_replicas >= self.status.replicas {
@@ -216,12 +217,14 @@ impl Workload {
         if all_are(true) {
             let kind = self.kind.to_ascii_lowercase();
             return Some(format!(
-                "The newest revision fails in {names}, which holds up its rollout. Take it back with `helm rollback`, or with:\n  {kubectl} rollout undo {kind}/{name}"
+                "The newest revision fails in {names}, which holds up its rollout. Take it back \
+                 with `helm rollback`, or with:\n  {kubectl} rollout undo {kind}/{name}"
             ));
         }
         if all_are(false) {
             return Some(format!(
-                "An older revision fails in {names}, which holds up the rollout. Do not undo the rollout. This updates those pods and keeps their data:\n  {kubectl} {}",
+                "An older revision fails in {names}, which holds up the rollout. Do not undo the \
+                 rollout. This updates those pods and keeps their data:\n  {kubectl} {}",
                 self.update_command(&names)
             ));
         }
@@ -263,8 +266,10 @@ impl Workload {
     }
 }
 
-const STALLED: &str = "A rollout is unfinished. If its newest revision is the one that fails, first take it back with `helm rollback` or \
-    `rollout undo`, and read this status again.\nOnly if the pods of an older revision crash, this updates them and keeps their data:";
+const STALLED: &str = "A rollout is unfinished. If its newest revision is the one that fails, \
+                       first take it back with `helm rollback` or `rollout undo`, and read this \
+                       status again.\nOnly if the pods of an older revision crash, this updates \
+                       them and keeps their data:";
 
 /// In a pod, prints the `kubectl` command that may end an outage or a stalled rollout. `found` is `None` if the node does
 /// not respond.

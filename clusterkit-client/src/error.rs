@@ -102,7 +102,8 @@ pub enum CallError<E: CallFailure> {
     /// effect, or may still do so. The client retries after such an attempt only if the call is
     /// idempotent.
     #[error(
-        "the outcome of the call on partition {partition} is unknown, attempt {attempts} was on {node}"
+        "the outcome of the call on partition {partition} is unknown, attempt {attempts} was on \
+         {node}"
     )]
     Unknown {
         /// The node of the last attempt.

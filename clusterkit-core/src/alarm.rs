@@ -59,16 +59,20 @@ impl AlarmKind {
     pub(crate) const fn advice(self) -> &'static str {
         match self {
             Self::AwaitsReplica => {
-                "start the missing nodes. If a node is permanently lost, `clusterkit remove NODE --force` continues without it"
+                "start the missing nodes. If a node is permanently lost, `clusterkit remove NODE \
+                 --force` continues without it"
             }
             Self::DataLoss => {
                 "check the data or restore a backup, and then run `clusterkit acknowledge`"
             }
             Self::Divergence => {
-                "fix the cause, check the replicas with `clusterkit verify`, and then run `clusterkit acknowledge`"
+                "fix the cause, check the replicas with `clusterkit verify`, and then run \
+                 `clusterkit acknowledge`"
             }
             Self::ReplicaHalted => {
-                "if the application has two builds, finish the rollout or roll it back; an unavailable partition needs a node with the build that wrote the entry: see docs/guides/replica/versions.md"
+                "if the application has two builds, finish the rollout or roll it back; an \
+                 unavailable partition needs a node with the build that wrote the entry: see \
+                 docs/guides/replica/versions.md"
             }
             Self::WrongClock => {
                 "correct the clock; until then, the node uses the time of the cluster"

@@ -126,8 +126,8 @@ pub enum ProposeError {
     /// A member runs a build that does not know the command: nothing changed. Retrying helps after all
     /// members run a newer build.
     #[error(
-        "the command needs feature level {needed}, the cluster is at level {current}: upgrade every \
-         node first"
+        "the command needs feature level {needed}, the cluster is at level {current}: upgrade \
+         every node first"
     )]
     NeedsLevel {
         /// The level of the command: [`Command::needs_level`].

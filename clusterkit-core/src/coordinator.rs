@@ -487,7 +487,8 @@ impl Coordinator {
         let Some(plan) = state.shared_plan() else {
             return;
         };
-        planted!(SickNodeStopsMoves if state.nodes().any(|node| state.unhealthy_report(node.raft_id).is_some()) => return);
+        planted!(SickNodeStopsMoves
+            if state.nodes().any(|node| state.unhealthy_report(node.raft_id).is_some()) => return);
         let is_current = state.plan_basis() == state.planned_basis();
         if !is_current && rescue.is_empty() {
             return;

@@ -294,7 +294,8 @@ mod tests {
     proptest! {
         #[test]
         fn copies_with_the_same_writes_are_the_same(
-            writes in prop::collection::vec((0..4_u8, 0..3_u64, 0..5_u64, any::<Option<u8>>()), 1..30),
+            writes in prop::collection::vec((0..4_u8, 0..3_u64, 0..5_u64, any::<Option<u8>>()),
+                1..30),
             order in any::<prop::sample::Index>(),
             twice in any::<prop::sample::Index>(),
         ) {

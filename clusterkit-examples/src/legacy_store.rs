@@ -15,8 +15,9 @@ pub(crate) fn refuse_lone_file(directory: &dyn Directory) -> anyhow::Result<()> 
     let is_missing = |name| directory.open(name).map(|file| file.is_none());
     if let (Ok(false), Ok(true)) = (is_missing(FILE), is_missing(DATABASE_FILE)) {
         bail!(
-            "records in {} have format 1, this build reads format 2: stop all nodes and convert their data directories \
-             with `cargo xtask migrate --out NEW_DIR DATA_DIR...` in ClusterKit's repository (see docs/guides/operations/migrate.md)",
+            "records in {} have format 1, this build reads format 2: stop all nodes and convert \
+             their data directories with `cargo xtask migrate --out NEW_DIR DATA_DIR...` in \
+             ClusterKit's repository (see docs/guides/operations/migrate.md)",
             directory.path().join(FILE).display()
         );
     }

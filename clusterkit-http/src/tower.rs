@@ -227,7 +227,12 @@ impl Handler for Unserved {
         if is_grpc(&request.headers) && request.path().starts_with("/clusterkit.v1.Cluster/") {
             // No service of the application will serve it, so its client must not wait.
             let mut response = Response::typed(200, "application/grpc", Bytes::new());
-            set_grpc_status(&mut response.headers, "12", "gRPC is off on this node"); // UNIMPLEMENTED
+            set_grpc_status(
+                &mut response.headers,
+                "12",
+                "gRPC is off on this \
+                node",
+            ); // UNIMPLEMENTED
             return response;
         }
         if !request.headers.contains_key(FORWARDED)

@@ -83,7 +83,8 @@ impl Forwarder {
         let response = tokio::select! {
             biased;
             response = asking => response,
-            () = self.deposed(primary, partition) => Some(Err(RpcError::Unanswered(String::from("it is no longer the primary")))),
+            () = self.deposed(primary, partition) =>
+                Some(Err(RpcError::Unanswered(String::from("it is no longer the primary")))),
         };
         let may_have_written = is_sent && matches!(request, Request::Write { .. });
         match response {

@@ -222,7 +222,8 @@ pub enum ObjectError {
     DiskFull(String),
     /// The request id is known, but the values that belong to it have made room for later ones.
     #[error(
-        "an earlier attempt of this request was applied, but later changes have displaced what it found and wrote"
+        "an earlier attempt of this request was applied, but later changes have displaced what it \
+         found and wrote"
     )]
     Displaced,
     /// The request id belongs to another change.

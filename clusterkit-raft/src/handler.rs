@@ -50,7 +50,8 @@ impl Local {
                 let (_, request) = peers
                     .receive::<AppendEntriesRequest<TypeConfig>>(kind, proof, &body, takes_part)?;
                 planted!(ApplyUncommitted => let request = AppendEntriesRequest {
-                    leader_commit: request.entries.last().map(|entry| entry.log_id).or(request.leader_commit),
+                    leader_commit: request.entries.last().map(|entry| entry.log_id)
+                        .or(request.leader_commit),
                     ..request
                 });
                 Peers::respond(kind, &self.append(request).await?)
@@ -58,7 +59,8 @@ impl Local {
             RpcKind::Reverted => {
                 let (_, acked): (_, LogId) = peers.receive(kind, proof, &body, takes_part)?;
                 self.report_reversion(format!(
-                    "this node's Raft log has reverted: it lost entry {}, which it had acknowledged",
+                    "this node's Raft log has reverted: it lost entry {}, which it had \
+                     acknowledged",
                     acked.index()
                 ));
                 Peers::respond(kind, &())

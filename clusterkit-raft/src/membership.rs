@@ -70,7 +70,8 @@ pub(crate) async fn reconcile(local: Arc<Local>) {
         if let Some((change, based_on)) = change {
             change_membership(&local, change, based_on).await;
         } else if has_no_vote && let Err(error) = hand_over(&local, &[]).await {
-            tracing::warn!(%error, "this leader is not a voter, and the leadership transfer failed");
+            tracing::warn!(%error, "this leader is not a voter, and the leadership transfer \
+                failed");
         } else if has_low_term && let Err(error) = hand_over(&local, &[]).await {
             tracing::warn!(%error, "a node has a higher term, and the leadership transfer failed");
         }

@@ -234,7 +234,8 @@ impl<S: Store<Answer: PartialEq + Debug>, V: PartialEq + Debug> Check<'_, S, V> 
         let before = &self.states[self.answers.len() - answers.len()];
         if answers.len() < 2 || Some(before) == self.states.last() {
             let detail = format!(
-                "there must be at least two operations, and `observe` must see data after the last one; their results are {answers:?}"
+                "there must be at least two operations, and `observe` must see data after the \
+                 last one; their results are {answers:?}"
             );
             return Err(defect("operations", detail));
         }

@@ -86,7 +86,8 @@ impl Compactor {
                 |machine: &Machine| machine.stores().try_for_each(AnyStore::reclaim_space);
             let reclaimed = self.machine.call_store(reclaim).await;
             if let (Err(error), false) = (&reclaimed, has_warned) {
-                tracing::warn!(%error, "the store could not reclaim the space of deleted data; retrying");
+                tracing::warn!(%error, "the store could not reclaim the space of deleted data; \
+                    retrying");
             }
             has_warned = reclaimed.is_err();
             tokio::time::sleep(self.host.now().saturating_since(begun).max(RECLAIM_PAUSE)).await;
@@ -112,7 +113,10 @@ impl Compactor {
                 .as_ref()
                 .is_err_and(|error| error.is::<UnreadableSnapshot>())
             {
-                self.host.warn("the application cannot read its own snapshot back, so the WAL grows and backups fail: the log output has the reason");
+                self.host.warn(
+                    "the application cannot read its own snapshot back, so the WAL grows and \
+                     backups fail: the log output has the reason",
+                );
             }
             let seq =
                 copied.map_err(|error| format!("no snapshot of partition {partition}: {error}"))?;

@@ -23,7 +23,8 @@ pub enum Error {
     },
     /// The partition has no replica on this node. The topology names the nodes that have one.
     #[error(
-        "this node has no replica of partition {partition}: send the request to a node that has one"
+        "this node has no replica of partition {partition}: send the request to a node that has \
+         one"
     )]
     #[doc(alias = "NoReplica")]
     NoCopy {
@@ -107,7 +108,8 @@ pub enum Error {
     },
     /// An earlier write has the same request id, but another operation. Nothing was written.
     #[error(
-        "the request id was already used for another operation, {position} of partition {partition}"
+        "the request id was already used for another operation, {position} of partition \
+         {partition}"
     )]
     RequestIdReused {
         /// The partition.
@@ -123,7 +125,8 @@ pub enum Error {
     },
     /// The replica on this node may differ from the previous primary. Nothing was written; a retry can help.
     #[error(
-        "the replica of partition {partition} on this node may differ from its former primary, and does not serve yet"
+        "the replica of partition {partition} on this node may differ from its former primary, \
+         and does not serve yet"
     )]
     Diverged {
         /// The partition.
@@ -138,7 +141,8 @@ pub enum Error {
     /// The change feed cannot continue in `partition` without a gap. Read the current data with
     /// [`Replica::read_with_position`](crate::Replica::read_with_position), and continue at its position.
     #[error(
-        "the cursor has expired in partition {partition}: it is older than the history, or from before a restore or a loss of data"
+        "the cursor has expired in partition {partition}: it is older than the history, or from \
+         before a restore or a loss of data"
     )]
     CursorExpired {
         /// The first partition in which it was found to be so.

@@ -193,7 +193,8 @@ impl Metrics {
         if self.ids_warning.take_turn(now) {
             tracing::warn!(
                 max_bytes,
-                "the request ids have reached their memory limit: new ids are refused until older ones expire"
+                "the request ids have reached their memory limit: new ids are refused until older \
+                 ones expire"
             );
         }
     }

@@ -459,7 +459,8 @@ pub(crate) fn name_panicking_entries() {
     static HOOK: Once = Once::new();
     let name_entry = |(partition, position)| {
         tracing::error!(
-            "the application panicked in apply; if that ends every node, start them with CLUSTERKIT_SKIP_ENTRIES={partition}:{position}"
+            "the application panicked in apply; if that ends every node, start them with \
+             CLUSTERKIT_SKIP_ENTRIES={partition}:{position}"
         );
     };
     HOOK.call_once(|| {

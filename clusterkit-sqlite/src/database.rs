@@ -22,9 +22,11 @@ pub(crate) const POSITION_TABLE: &str = "_clusterkit_position";
 /// These are stored data, which the manual's page "Storage and wire formats" defines.
 const OWN_TABLES: &str = "
     BEGIN;
-    CREATE TABLE _clusterkit_position (id INTEGER PRIMARY KEY, epoch INTEGER NOT NULL, seq INTEGER NOT NULL);
+    CREATE TABLE _clusterkit_position (id INTEGER PRIMARY KEY, epoch INTEGER NOT NULL, seq INTEGER \
+                          NOT NULL);
     CREATE TABLE _clusterkit_migrations (
-        number INTEGER PRIMARY KEY, hash INTEGER NOT NULL, error TEXT, attempts INTEGER NOT NULL, retry_at INTEGER NOT NULL
+        number INTEGER PRIMARY KEY, hash INTEGER NOT NULL, error TEXT, attempts INTEGER NOT NULL, \
+                          retry_at INTEGER NOT NULL
     );
     COMMIT;";
 

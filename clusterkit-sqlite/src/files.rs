@@ -297,7 +297,9 @@ impl Handle<'_> {
                 let database =
                     Database::open(&files.path(self.partition, ""), flags, &files.setup)?;
                 if !database.adopt()? {
-                    return Err("the database is not from clusterkit-sqlite: the manual's page \"SQLite\" shows how to import it".into());
+                    return Err("the database is not from clusterkit-sqlite: the manual's \
+                                    page \"SQLite\" shows how to import it"
+                        .into());
                 }
                 file.exists = true;
                 database

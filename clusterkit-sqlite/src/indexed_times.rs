@@ -196,7 +196,8 @@ mod tests {
             "CREATE INDEX \"i(\" ON t (date(a, 'é,)') DESC, /* , */ b_asc, [c)]ASC) WHERE a > ')'";
         let terms = vec!["date(a, 'é,)') ", " /* , */ b_asc", " [c)]"];
         assert_eq!(index_expressions(index), (terms, " WHERE a > ')'"));
-        let table = "CREATE TABLE alias (a DEFAULT (date('now')), -- as (x)\n b AS (time(a, '+1 day')) STORED)";
+        let table = "CREATE TABLE alias (a DEFAULT (date('now')), -- as (x)\n b AS (time(a, '+1 \
+                     day')) STORED)";
         assert_eq!(generated_expressions(table), ["time(a, '+1 day')"]);
     }
 }

@@ -83,7 +83,8 @@ impl Migrations {
         match self.hash(number) {
             Some(own) if own == hash => Ok(()),
             Some(_) => Err(format!(
-                "migration {number} differs from the one that the data has had: restore its text, and append a new migration"
+                "migration {number} differs from the one that the data has had: restore its text, \
+                 and append a new migration"
             )),
             None => Err(format!(
                 "the data has had migration {number}, but this build has only {}",

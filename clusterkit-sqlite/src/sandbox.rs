@@ -291,7 +291,8 @@ fn authorize(mode: Mode, action: AuthAction<'_>) -> Result<Authorization, String
             Ok(Authorization::Ignore)
         }
         AuthAction::Transaction { .. } => Err(String::from(
-            "BEGIN, COMMIT and ROLLBACK are refused, because the SQL already runs in a transaction: use SAVEPOINT",
+            "BEGIN, COMMIT and ROLLBACK are refused, because the SQL already runs in a \
+             transaction: use SAVEPOINT",
         )),
         AuthAction::Attach { .. } | AuthAction::Detach { .. } | AuthAction::Unknown { .. } => {
             unequal("another database")

@@ -172,7 +172,8 @@ impl Writer {
 pub(crate) fn objects(sql: &Connection) -> rusqlite::Result<Vec<Object>> {
     let mut select = sql.prepare(
         "SELECT type, name, sql FROM sqlite_schema
-        WHERE sql IS NOT NULL AND NOT (type = 'table' AND (name GLOB 'sqlite_*' OR name GLOB ? || '*')) ORDER BY rowid",
+        WHERE sql IS NOT NULL AND NOT (type = 'table' AND (name GLOB 'sqlite_*' OR name GLOB ? || \
+         '*')) ORDER BY rowid",
     )?;
     let objects = select.query_map([OWN_PREFIX], |row| {
         let (kind, name, sql) = row.try_into()?;
@@ -185,7 +186,8 @@ pub(crate) fn objects(sql: &Connection) -> rusqlite::Result<Vec<Object>> {
 fn tables(sql: &Connection) -> rusqlite::Result<Vec<Table>> {
     let mut select = sql.prepare(
         "SELECT name, type = 'shadow', NOT wr FROM pragma_table_list
-        WHERE schema = 'main' AND type IN ('table', 'shadow') AND name != ?1 AND (name NOT GLOB 'sqlite_*' OR name = ?2)
+        WHERE schema = 'main' AND type IN ('table', 'shadow') AND name != ?1 AND (name NOT GLOB \
+         'sqlite_*' OR name = ?2)
         ORDER BY name = ?2, name",
     )?;
     let tables = select.query_map([POSITION_TABLE, SEQUENCE_TABLE], |row| {

@@ -433,7 +433,8 @@ impl<S: Schema> StoreInternals for Sqlite<S> {
         };
         Some((
             text,
-            "correct the rows with a command: the partition tries again before a later one, after at most 64 s",
+            "correct the rows with a command: the partition tries again before a later one, after \
+             at most 64 s",
         ))
     }
 

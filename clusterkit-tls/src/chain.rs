@@ -313,7 +313,8 @@ mod tests {
             bit in 0..8_u8,
             uri in "clusterkit://[0-9a-f/-]{0,80}",
         ) {
-            static SIGNED: std::sync::LazyLock<(Vec<u8>, TrustAnchors)> = std::sync::LazyLock::new(signed);
+            static SIGNED: std::sync::LazyLock<(Vec<u8>, TrustAnchors)> =
+                std::sync::LazyLock::new(signed);
             let (certificate, anchors) = &*SIGNED;
             let check = |bytes: &[u8]| verify(&[CertificateDer::from(bytes)], anchors, NOW);
             prop_assert!(check(certificate).unwrap().issuer.is_some());

@@ -20,7 +20,8 @@ use crate::chain::CHAIN_MAX;
 
 #[expect(
     deprecated,
-    reason = "the supported provider takes minutes to compile; this one has no post-quantum key exchange"
+    reason = "the supported provider takes minutes to compile; this one has no post-quantum key \
+              exchange"
 )]
 static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     let mut provider = ring::default_provider();

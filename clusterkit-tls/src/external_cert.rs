@@ -19,7 +19,8 @@ pub struct ExternalCertificate(pub(crate) Arc<CertifiedKey>);
 
 impl fmt::Debug for ExternalCertificate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("OwnCertificate").finish_non_exhaustive()
+        f.debug_struct("ExternalCertificate")
+            .finish_non_exhaustive()
     }
 }
 
@@ -76,7 +77,8 @@ pub(crate) fn pem_text(content: &[u8]) -> Result<Cow<'_, str>, String> {
         if !before.is_empty() && !before.ends_with(['\r', '\n']) {
             let line = before.lines().count();
             return Err(format!(
-                "`-----BEGIN` must start line {line}: remove the indentation or byte order mark before it, or add a line break"
+                "`-----BEGIN` must start line {line}: remove the indentation or byte order mark \
+                 before it, or add a line break"
             ));
         }
     }

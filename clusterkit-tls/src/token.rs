@@ -220,7 +220,8 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn every_text_is_a_token_or_an_error(text in "(ck1_(join|read|data|operate)_)?[a-zA-Z2-7_ \\PC]{0,70}") {
+        fn every_text_is_a_token_or_an_error(text
+            in "(ck1_(join|read|data|operate)_)?[a-zA-Z2-7_ \\PC]{0,70}") {
             if let Ok(token) = text.parse::<Token>() {
                 proptest::prop_assert_eq!(token.to_string().parse(), Ok(token));
             }

@@ -41,8 +41,8 @@ impl Authenticator for TokenAuthenticator {
             Ok(())
         } else {
             Err(String::from(
-                "the node at this address does not know the token, or this machine's clock is wrong. The token in a \
-                 node's `operator` file is valid only on that node",
+                "the node at this address does not know the token, or this machine's clock is \
+                 wrong. The token in a node's `operator` file is valid only on that node",
             ))
         }
     }

@@ -79,7 +79,8 @@ pub enum StartError {
     },
     /// The node may not bootstrap a cluster, and has no seed through which it could join one.
     #[error(
-        "node `{node}` has no seeds and may not bootstrap a cluster: name a seed, or allow bootstrap"
+        "node `{node}` has no seeds and may not bootstrap a cluster: name a seed, or allow \
+         bootstrap"
     )]
     NothingToJoin {
         /// The node.
@@ -87,9 +88,10 @@ pub enum StartError {
     },
     /// The node would listen on an address that other machines reach, and its cluster is not secured.
     #[error(
-        "node `{node}` would listen on {address}, where anyone who reaches the port could remove nodes: add `.secure()` on \
-         the first node and `.join_with(address, token)` on the others, or set TOKEN on all of them, or listen on 127.0.0.1. If \
-         something else guards this network, add `.insecure_network()` or set INSECURE_NETWORK=true"
+        "node `{node}` would listen on {address}, where anyone who reaches the port could remove \
+         nodes: add `.secure()` on the first node and `.join_with(address, token)` on the others, \
+         or set TOKEN on all of them, or listen on 127.0.0.1. If something else guards this \
+         network, add `.insecure_network()` or set INSECURE_NETWORK=true"
     )]
     Unsecured {
         /// The node.
@@ -99,7 +101,8 @@ pub enum StartError {
     },
     /// The data directory belongs to a secured cluster, and the options say that the network is not secured, or the other
     /// way round.
-    #[error("the data directory {} belongs to a cluster that is {}secured: {advice}", path.display(), if *is_secured { "" } else { "not " })]
+    #[error("the data directory {} belongs to a cluster that is {}secured: \
+        {advice}", path.display(), if *is_secured { "" } else { "not " })]
     OtherSecurity {
         /// The directory.
         path: PathBuf,
@@ -110,7 +113,8 @@ pub enum StartError {
     },
     /// The data directory belongs to a cluster on another control plane. Nothing was changed.
     #[error(
-        "the data directory {} belongs to a cluster on {found}, but this node is configured for {configured}: a cluster cannot \
+        "the data directory {} belongs to a cluster on {found}, but this node is configured for \
+         {configured}: a cluster cannot \
          change its control plane. Configure {found} again, or use another data directory",
         path.display()
     )]
@@ -180,8 +184,8 @@ pub enum JoinError {
     /// The node was removed from the cluster, but its data directory still says that it is a
     /// member. The directory is intact. To join as a new node, start with an empty one.
     #[error(
-        "{reason}. Keep this data directory: it may have data that the cluster lacks. To join as a new node, start with \
-         an empty one"
+        "{reason}. Keep this data directory: it may have data that the cluster lacks. To join as \
+         a new node, start with an empty one"
     )]
     Removed {
         /// The response of the cluster.
@@ -189,7 +193,8 @@ pub enum JoinError {
     },
     /// The cluster rejects the node's join token. Create another one on any member.
     #[error(
-        "{reason}: create a new token with `clusterkit token create --role join`, `create_token` or `POST /v1/tokens`"
+        "{reason}: create a new token with `clusterkit token create --role join`, `create_token` \
+         or `POST /v1/tokens`"
     )]
     Token {
         /// The response of the cluster.

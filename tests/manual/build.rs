@@ -49,10 +49,9 @@ fn main() -> Result<(), Box<dyn Error>> {
             writeln!(table, "({name:?}, {line}, Kind::{kind}, {module}::run),")?;
             writeln!(
                 code,
-                "#[allow(clippy::all, clippy::print_stdout, reason = \"printed in {name}\")]\n\
-                 mod {module} {{\n{program}\n\
-                 pub(super) fn run() -> std::process::ExitCode {{\n\
-                 std::process::Termination::report(main())\n}}\n}}"
+                "#[allow(clippy::all, clippy::print_stdout, reason = \"printed in {name}\")]\nmod \
+                 {module} {{\n{program}\npub(super) fn run() -> std::process::ExitCode \
+                 {{\nstd::process::Termination::report(main())\n}}\n}}"
             )?;
         }
     }

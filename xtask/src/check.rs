@@ -219,7 +219,8 @@ impl Step {
             Self::Etcd => {
                 needs_etcd()?;
                 xtask(
-                    "cluster-test --control-plane etcd --scenario kill-one-of-two --scenario etcd-leader-killed",
+                    "cluster-test --control-plane etcd --scenario kill-one-of-two --scenario \
+                     etcd-leader-killed",
                 )?;
                 dev::check(ControlPlane::Etcd)
             }
@@ -236,8 +237,9 @@ impl Step {
                 run_command(&mut command("python3 -B xtask/kubernetes/render.py"))?;
                 run_command(&mut command("python3 -B xtask/kubernetes/values.py"))?;
                 run_command(&mut command(
-                    "kubernetes-validate --strict deploy/kubernetes.yml deploy/kubernetes.deployment.yml \
-                     deploy/kubernetes.backup.yml deploy/agent/kubernetes.yml",
+                    "kubernetes-validate --strict deploy/kubernetes.yml \
+                     deploy/kubernetes.deployment.yml deploy/kubernetes.backup.yml \
+                     deploy/agent/kubernetes.yml",
                 ))
             }
             Self::Systemd => {
@@ -347,7 +349,8 @@ pub(crate) fn run(args: &TestArgs, cli: &clap::Command) -> anyhow::Result<()> {
     if args.steps.is_empty() && !args.full {
         let count = summary::count_integration_tests()?;
         println!(
-            "This was the quick tier. It has left out about {count} integration tests, which this command runs:"
+            "This was the quick tier. It has left out about {count} integration tests, which this \
+             command runs:"
         );
         println!("    cargo xtask test --step integration");
     }

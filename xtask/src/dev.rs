@@ -84,7 +84,8 @@ pub(crate) fn run(args: &DevArgs) -> anyhow::Result<()> {
         Etcd::check_installed()?;
         ensure!(
             !options.iter().any(|option| option.starts_with("--keep")),
-            "--keep needs an etcd that outlives the cluster: set CLUSTERKIT_ETCD instead of --control-plane etcd"
+            "--keep needs an etcd that outlives the cluster: set CLUSTERKIT_ETCD instead of \
+             --control-plane etcd"
         );
     }
     let cli = build("clusterkit")?;

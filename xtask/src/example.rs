@@ -53,7 +53,11 @@ pub(crate) struct ExampleArgs {
     #[arg(long, default_value_t = 6, value_parser = clap::value_parser!(u8).range(4..=10))]
     nodes: u8,
     /// Number of writes.
-    #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(10..=1_000_000))]
+    #[arg(
+        long,
+        default_value_t = 1_000,
+        value_parser = clap::value_parser!(u32).range(10..=1_000_000)
+    )]
     operations: u32,
     /// Number of concurrent writes.
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..=1_000))]

@@ -45,7 +45,8 @@ mod tests {
     #[test]
     fn a_published_crate_is_built_bare_and_with_each_feature() {
         let metadata = json!({"packages": [
-            {"name": "node", "publish": null, "features": {"default": ["tower"], "planted": [], "tower": []}},
+            {"name": "node", "publish": null,
+                "features": {"default": ["tower"], "planted": [], "tower": []}},
             {"name": "xtask", "publish": [], "features": {}},
         ]});
         assert_eq!(

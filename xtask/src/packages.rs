@@ -111,9 +111,9 @@ fn use_from(
     let ours = DEPENDENCIES
         .map(|(name, features)| format!("{name} = {{ {source}, features = {features:?} }}\n"));
     let manifest = format!(
-        "[package]\nname = \"app\"\nedition = \"2024\"\n\n[dependencies]\n{}\
-         tokio = {{ version = \"1\", features = [\"macros\", \"rt-multi-thread\"] }}\n\
-         tracing-subscriber = {{ version = \"0.3\", default-features = false, features = [\"fmt\"] }}\n",
+        "[package]\nname = \"app\"\nedition = \"2024\"\n\n[dependencies]\n{}tokio = {{ version = \
+         \"1\", features = [\"macros\", \"rt-multi-thread\"] }}\ntracing-subscriber = {{ version \
+         = \"0.3\", default-features = false, features = [\"fmt\"] }}\n",
         ours.concat()
     );
     fs::create_dir_all(app.join("src"))?;

@@ -266,8 +266,8 @@ fn explain(line: usize, placement: &Placement) {
     let flags = &placement.flags;
     let stats = &placement.stats;
     eprintln!(
-        "line {line}: {} replicas move, at least {} by counting; {} primaries change, at least {} by counting; \
-         {} primaries above or below the share; {stats:?} {flags:?}",
+        "line {line}: {} replicas move, at least {} by counting; {} primaries change, at least {} \
+         by counting; {} primaries above or below the share; {stats:?} {flags:?}",
         placement.moves,
         stats.moves_bound,
         placement.primary_changes,

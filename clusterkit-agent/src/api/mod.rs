@@ -43,7 +43,12 @@ pub(crate) fn router(partitions: Arc<Partitions>, token: &str) -> Router {
         let given = header.and_then(|header| input::bearer(header.to_str().ok()?));
         let is_valid = given.is_some_and(|given| given.as_bytes().ct_eq(token.as_bytes()).into());
         if !is_valid {
-            REFUSED.call_once(|| tracing::warn!("a request to the local API has no valid CLUSTERKIT_AGENT_TOKEN; further ones are not logged"));
+            REFUSED.call_once(|| {
+                tracing::warn!(
+                    "a request to the local API has no valid CLUSTERKIT_AGENT_TOKEN; further ones \
+                     are not logged"
+                )
+            });
         }
         async move {
             let message =

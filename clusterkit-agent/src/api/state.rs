@@ -352,7 +352,8 @@ fn alarm(head: &Parts) -> Result<AlarmChange, Problem> {
         _ if given.eq_ignore_ascii_case("none") => Ok(AlarmChange::Cancel),
         _ => {
             let limit = format!(
-                "`+` and a delay in milliseconds, milliseconds since 1970 from {ALARM_MIN_MS} to {ALARM_MAX_MS}, or `none`"
+                "`+` and a delay in milliseconds, milliseconds since 1970 from {ALARM_MIN_MS} to \
+                 {ALARM_MAX_MS}, or `none`"
             );
             Err(invalid(ALARM.as_str(), given, &limit))
         }

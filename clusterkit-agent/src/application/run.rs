@@ -145,7 +145,8 @@ impl Run {
         {
             self.process.ended.cancel();
             return Err(Problem::unknown(format!(
-                "another process has responded at {address}: the application has restarted, or has several workers"
+                "another process has responded at {address}: the application has restarted, or \
+                 has several workers"
             )));
         }
         // A write for each request would make the workers contend.

@@ -136,11 +136,14 @@ async fn lock_alone(directory: &dyn Directory, upstream: &str) -> anyhow::Result
         };
         obstacle = match lock.try_lock() {
             Err(TryLockError::WouldBlock) => format!(
-                "the application of another agent still runs on this data directory (`fuser {path}` finds it): give each node its own directory, or stop the application if its agent is gone"
+                "the application of another agent still runs on this data directory (`fuser \
+                 {path}` finds it): give each node its own directory, or stop the application if \
+                 its agent is gone"
             ),
             Err(TryLockError::Error(error)) => bail!("cannot lock {path}: {error}"),
             Ok(()) if is_taken().await => format!(
-                "another process already listens at --upstream {upstream}: stop it, or leave out the command to run beside it"
+                "another process already listens at --upstream {upstream}: stop it, or leave out \
+                 the command to run beside it"
             ),
             Ok(()) => return Ok(lock),
         };

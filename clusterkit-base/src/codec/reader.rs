@@ -154,7 +154,8 @@ fn expected(what: &str) -> Error {
 
 /// Defines methods of `Deserializer` that accept one kind of token.
 macro_rules! expect {
-    ($what:literal: $($method:ident($($unused:ty),*))+, |$this:ident, $visitor:ident| $token:pat => $visit:expr) => {$(
+    ($what:literal: $($method:ident($($unused:ty),*))+, |$this:ident, $visitor:ident| $token:pat =>
+        $visit:expr) => {$(
         fn $method<V: Visitor<'de>>($this, $(_: $unused,)* $visitor: V) -> Result<V::Value> {
             match $this.token()? {
                 $token => $visit,
@@ -170,17 +171,22 @@ impl<'de> Deserializer<'de> for &mut Reader<'de> {
     expect!("a number": deserialize_u8() deserialize_u16() deserialize_u32() deserialize_u64(),
         |self, visitor| Token::Unsigned(content) => visitor.visit_u64(content));
     expect!("16 bytes": deserialize_u128(),
-        |self, visitor| Token::Bytes(content) => visitor.visit_u128(u128::from_be_bytes(Reader::new(content).array()?)));
+        |self, visitor| Token::Bytes(content) =>
+            visitor.visit_u128(u128::from_be_bytes(Reader::new(content).array()?)));
     expect!("16 bytes": deserialize_i128(),
-        |self, visitor| Token::Bytes(content) => visitor.visit_i128(i128::from_be_bytes(Reader::new(content).array()?)));
+        |self, visitor| Token::Bytes(content) =>
+            visitor.visit_i128(i128::from_be_bytes(Reader::new(content).array()?)));
     expect!("a text": deserialize_str() deserialize_string() deserialize_identifier(),
         |self, visitor| Token::Text(content) => visitor.visit_borrowed_str(content));
     expect!("a unit": deserialize_unit() deserialize_unit_struct(&str),
         |self, visitor| Token::Nil | Token::List(0) => visitor.visit_unit());
-    expect!("a list": deserialize_seq() deserialize_tuple(usize) deserialize_tuple_struct(&str, usize),
-        |self, visitor| Token::List(length) => self.within(length, |reader| visitor.visit_seq(reader)));
+    expect!("a list": deserialize_seq() deserialize_tuple(usize) deserialize_tuple_struct(&str,
+        usize),
+        |self, visitor| Token::List(length) =>
+            self.within(length, |reader| visitor.visit_seq(reader)));
     expect!("a map": deserialize_map() deserialize_struct(&str, &[&str]),
-        |self, visitor| Token::Map(length) => self.within(length, |reader| visitor.visit_map(reader)));
+        |self, visitor| Token::Map(length) =>
+            self.within(length, |reader| visitor.visit_map(reader)));
 
     serde::forward_to_deserialize_any!(bool i8 i16 i32 i64 f32 f64 char bytes byte_buf ignored_any);
 

@@ -123,7 +123,8 @@ struct VariantProbe<'a>(&'a Cell<&'static [&'static str]>);
 impl<'de> Deserializer<'de> for VariantProbe<'_> {
     type Error = Error;
 
-    serde::forward_to_deserialize_any!(bool i8 i16 i32 i64 i128 u8 u16 u32 u64 u128 f32 f64 char str string bytes byte_buf option
+    serde::forward_to_deserialize_any!(bool i8 i16 i32 i64 i128 u8 u16 u32 u64 u128 f32 f64 char str
+        string bytes byte_buf option
         unit unit_struct newtype_struct seq tuple tuple_struct map struct identifier ignored_any);
 
     fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Error> {
@@ -247,13 +248,19 @@ mod tests {
 
     proptest! {
         #[test]
-        fn other_values_have_the_bytes_of_earlier_releases(number: i64, shift in 0..64_u32, count in 0..40_usize, float: f32) {
+        fn other_values_have_the_bytes_of_earlier_releases(number: i64, shift in 0..64_u32,
+            count in 0..40_usize, float: f32) {
             let number = number >> shift;
-            let scalars = (number, number.unsigned_abs(), i128::from(number), float, f64::from(float), Some(true), ());
-            let rest = BTreeMap::from_iter((0..count).map(|key| (key.to_string(), vec![scalars; key % 3])));
-            let ops = [Op::Unit, Op::Wrapped(vec![scalars; count]), Op::Pair(200, Nothing), Op::Named { name: 'é', rest }];
-            let value = (ops, "a".repeat(count * count), Bytes::from(vec![0xc0; count * count]), Tagged::Patch { value: None });
-            prop_assert_eq!(encode("value", &value).unwrap(), crate::codec::encode("value", &value).unwrap());
+            let scalars = (number, number.unsigned_abs(), i128::from(number), float,
+                f64::from(float), Some(true), ());
+            let rest = BTreeMap::from_iter((0..count).map(|key|
+                (key.to_string(), vec![scalars; key % 3])));
+            let ops = [Op::Unit, Op::Wrapped(vec![scalars; count]), Op::Pair(200, Nothing),
+                Op::Named { name: 'é', rest }];
+            let value = (ops, "a".repeat(count * count), Bytes::from(vec![0xc0; count * count]),
+                Tagged::Patch { value: None });
+            prop_assert_eq!(encode("value", &value).unwrap(),
+                crate::codec::encode("value", &value).unwrap());
         }
     }
 }

@@ -370,7 +370,8 @@ macro_rules! collection {
             type Ok = ();
             type Error = Error;
 
-            $(fn $method<T: Serialize + ?Sized>(&mut self, $($key: &'static str,)? value: &T) -> Result {
+            $(fn $method<T: Serialize + ?Sized>(&mut self,
+                $($key: &'static str,)? value: &T) -> Result {
                 self.$write($($key,)? value)
             })+
 

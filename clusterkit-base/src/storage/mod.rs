@@ -233,7 +233,8 @@ pub enum StorageError {
     },
     /// The directory belongs to another node. Nothing was changed.
     #[error(
-        "data directory {} belongs to node {found}, expected node {expected}: name another directory, or start it \
+        "data directory {} belongs to node {found}, expected node {expected}: name another \
+         directory, or start it \
          as {found}",
         path.display()
     )]
@@ -273,8 +274,10 @@ pub enum StorageError {
     },
     /// An earlier release wrote the data, in a format that has to be migrated. Nothing was changed.
     #[error(
-        "data in {} has format {found}, this build reads format {known}: stop all nodes and convert their data \
-         directories with `cargo xtask migrate --out NEW_DIR DATA_DIR...` in ClusterKit's repository (see docs/guides/operations/migrate.md)",
+        "data in {} has format {found}, this build reads format {known}: stop all nodes and \
+         convert their data \
+         directories with `cargo xtask migrate --out NEW_DIR DATA_DIR...` in ClusterKit's \
+         repository (see docs/guides/operations/migrate.md)",
         path.display()
     )]
     OlderFormat {

@@ -32,7 +32,12 @@ pub(crate) struct Common {
     )]
     pub(crate) connect: Vec<Addresses>,
     /// Output format. `json` prints the node's response unchanged.
-    #[arg(long, global = true, value_parser = Lenient(EnumValueParser::<Format>::new()), default_value = "table")]
+    #[arg(
+        long,
+        global = true,
+        value_parser = Lenient(EnumValueParser::<Format>::new()),
+        default_value = "table"
+    )]
     pub(crate) format: Format,
     /// Timeout, such as `30s`. Default: 10 s per request, none with `--wait`, 60 s per step of a backup or restore.
     #[arg(long, global = true, value_parser = duration, value_name = "TIME")]
@@ -47,7 +52,13 @@ pub(crate) struct Common {
     )]
     pub(crate) token_file: Option<PathBuf>,
     /// Your name, recorded in cluster events. A secured cluster records the name of your token instead.
-    #[arg(long, global = true, env = "CLUSTERKIT_OPERATOR", value_name = "NAME", value_parser = name())]
+    #[arg(
+        long,
+        global = true,
+        env = "CLUSTERKIT_OPERATOR",
+        value_name = "NAME",
+        value_parser = name()
+    )]
     pub(crate) operator: Option<String>,
     /// Disable colours. The variable NO_COLOR does the same.
     #[arg(long, global = true)]

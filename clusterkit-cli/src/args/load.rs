@@ -44,10 +44,20 @@ pub(crate) struct MoveArgs {
     #[arg(value_parser = Lenient(clap::value_parser!(u32)))]
     pub(crate) partition: u32,
     /// The new primary. If it has no replica, it takes that of the current primary.
-    #[arg(long, value_name = "NODE", value_parser = node_id(), add = ArgValueCandidates::new(nodes))]
+    #[arg(
+        long,
+        value_name = "NODE",
+        value_parser = node_id(),
+        add = ArgValueCandidates::new(nodes)
+    )]
     pub(crate) to: String,
     /// Move the replica of this node instead, with the role that it has.
-    #[arg(long, value_name = "NODE", value_parser = node_id(), add = ArgValueCandidates::new(nodes))]
+    #[arg(
+        long,
+        value_name = "NODE",
+        value_parser = node_id(),
+        add = ArgValueCandidates::new(nodes)
+    )]
     pub(crate) from: Option<String>,
     /// Only show the step and its effect.
     #[arg(long)]

@@ -90,7 +90,12 @@ pub(crate) enum Command {
     /// Check whether nodes can safely be stopped together. Exits with 10 if not.
     MayStop {
         /// The node ids. Inside a node's container, NODE_ID supplies it.
-        #[arg(required = true, env = "NODE_ID", value_parser = node_id(), add = ArgValueCandidates::new(nodes))]
+        #[arg(
+            required = true,
+            env = "NODE_ID",
+            value_parser = node_id(),
+            add = ArgValueCandidates::new(nodes)
+        )]
         nodes: Vec<String>,
         /// Wait until it is safe, or until `--timeout` expires.
         #[arg(long)]
@@ -236,7 +241,11 @@ fn role(text: &str) -> Result<GrantName, String> {
 #[derive(Debug, Args)]
 pub(crate) struct StatusArgs {
     /// Wait until the cluster has this state.
-    #[arg(long, value_name = "STATE", value_parser = keyword(["healthy", "moving", "degraded", "unavailable"]))]
+    #[arg(
+        long,
+        value_name = "STATE",
+        value_parser = keyword(["healthy", "moving", "degraded", "unavailable"])
+    )]
     pub(crate) wait: Option<String>,
     /// With `--wait`: require the state to hold for this long.
     #[arg(long = "for", value_parser = duration, value_name = "TIME", requires = "wait")]
@@ -333,7 +342,12 @@ pub(crate) enum OperationsCommand {
 #[derive(Debug, Args)]
 pub(crate) struct PlanArgs {
     /// Show what a drain of this node would move.
-    #[arg(long, conflicts_with = "weight", value_parser = node_id(), add = ArgValueCandidates::new(nodes))]
+    #[arg(
+        long,
+        conflicts_with = "weight",
+        value_parser = node_id(),
+        add = ArgValueCandidates::new(nodes)
+    )]
     pub(crate) drain: Option<String>,
     /// Show what a new weight would move, written as `node-1=2`.
     #[arg(long, value_parser = node_weight, value_name = "NODE=WEIGHT")]
@@ -356,7 +370,12 @@ pub(crate) struct SetArgs {
     #[arg(value_parser = node_id(), add = ArgValueCandidates::new(nodes))]
     pub(crate) node: String,
     /// Its share of the data relative to other nodes; 0 means none.
-    #[arg(long, required_unless_present = "zone", allow_negative_numbers = true, value_parser = Lenient(clap::value_parser!(u32)))]
+    #[arg(
+        long,
+        required_unless_present = "zone",
+        allow_negative_numbers = true,
+        value_parser = Lenient(clap::value_parser!(u32))
+    )]
     pub(crate) weight: Option<u32>,
     /// Its failure domain; an empty string means none.
     #[arg(long, value_parser = name())]
@@ -497,13 +516,21 @@ pub(crate) enum AuthorityCommand {
 #[derive(Debug, Args)]
 pub(crate) struct DevArgs {
     /// Number of nodes.
-    #[arg(long, default_value_t = 3, value_parser = Lenient(clap::value_parser!(u16).range(1..=40)))]
+    #[arg(
+        long,
+        default_value_t = 3,
+        value_parser = Lenient(clap::value_parser!(u16).range(1..=40))
+    )]
     pub(crate) nodes: u16,
     /// Zones, separated by commas. They are assigned to the nodes round-robin.
     #[arg(long)]
     pub(crate) zones: Vec<String>,
     /// Node N gets the ports PORT + N for the cluster and PORT + 50 + N for the application.
-    #[arg(long, default_value_t = 28_000, value_parser = Lenient(clap::value_parser!(u16).range(1_024..=65_400)))]
+    #[arg(
+        long,
+        default_value_t = 28_000,
+        value_parser = Lenient(clap::value_parser!(u16).range(1_024..=65_400))
+    )]
     pub(crate) port: u16,
     /// Directory for the nodes' data and logs. Without it, the data is deleted on exit.
     #[arg(long, value_name = "DIR", value_parser = input::path)]

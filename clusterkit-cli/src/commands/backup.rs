@@ -161,7 +161,8 @@ pub(crate) async fn verify(cluster: &Cluster) -> Result<Answer, Failure> {
     for (node, count) in skipped {
         let node = escaped(node.as_str());
         say(format_args!(
-            "  not compared: {count} on {node}, which is down, slow, catching up or amid an upgrade"
+            "  not compared: {count} on {node}, which is down, slow, catching up or amid an \
+             upgrade"
         ));
     }
     Ok(Answer::is(faulty.is_empty()))
@@ -231,13 +232,15 @@ fn show(cluster: &Cluster, summary: &BackupSummary, headline: &str) {
     }
     let partitions = match summary.partitions {
         0 => String::from(
-            "none: the application does not use clusterkit-replica, so its own data is not included",
+            "none: the application does not use clusterkit-replica, so its own data is not \
+             included",
         ),
         count => format!("{count}, with {}", HumanBytes(summary.bytes)),
     };
     let keys = summary.data_keys;
     say(format_args!(
-        "{headline}\n  cluster     its settings, and keys of custom data: {keys}\n  partitions  {partitions}"
+        "{headline}\n  cluster     its settings, and keys of custom data: {keys}\n  partitions  \
+         {partitions}"
     ));
 }
 
@@ -254,7 +257,8 @@ fn failure(cluster: &Cluster, error: BackupError) -> Failure {
             "{text}. Restore into a new cluster, or delete this one's data with --overwrite"
         )),
         BackupError::NoApplicationData => Failure::Refused(format!(
-            "{text}. Back that data up with its own tools, and add --cluster-only for the settings and the custom data"
+            "{text}. Back that data up with its own tools, and add --cluster-only for the \
+             settings and the custom data"
         )),
         BackupError::OtherRestore => {
             Failure::Refused(format!("{text}. Finish that first. {give_up}"))

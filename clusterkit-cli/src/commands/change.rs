@@ -258,8 +258,8 @@ pub(crate) async fn recover(
     // A recovery on a copy of etcd would make a second cluster beside that node.
     if let Some((node, plane)) = cluster.node_without_outage().await {
         return Err(Failure::Refused(format!(
-            "the node at {node} has a working {plane}, and needs no recovery. If other nodes use a copy of it, \
-             correct their endpoints, or first stop the old {plane} for good"
+            "the node at {node} has a working {plane}, and needs no recovery. If other nodes use \
+             a copy of it, correct their endpoints, or first stop the old {plane} for good"
         )));
     }
     cluster.select_most_up_to_date().await?;
@@ -291,11 +291,13 @@ pub(crate) async fn recover(
         let known_at = local(&recovery.known_at);
         if names.is_empty() {
             return format!(
-                "the cluster continues from the state of {node}, which last heard from it at {known_at}: later writes may be lost"
+                "the cluster continues from the state of {node}, which last heard from it at \
+                 {known_at}: later writes may be lost"
             );
         }
         format!(
-            "without {names}, {left}. {node} last heard from the cluster at {known_at}: writes after that time may be lost"
+            "without {names}, {left}. {node} last heard from the cluster at {known_at}: writes \
+             after that time may be lost"
         )
     };
     if dry_run {
@@ -323,12 +325,14 @@ pub(crate) async fn recover(
         }
         if names.is_empty() {
             return format!(
-                "The process of {} exits: start it again, unless a supervisor does. The other nodes follow it by themselves.",
+                "The process of {} exits: start it again, unless a supervisor does. The other \
+                 nodes follow it by themselves.",
                 recovery.node
             );
         }
         format!(
-            "The process of {} still runs: stop it, and start it again. On Kubernetes it restarts by itself: do not delete its pod. The other survivors follow it by themselves.",
+            "The process of {} still runs: stop it, and start it again. On Kubernetes it restarts \
+             by itself: do not delete its pod. The other survivors follow it by themselves.",
             recovery.node
         )
     });
@@ -433,7 +437,8 @@ pub(crate) async fn remove(cluster: &Cluster, args: &RemoveArgs) -> Result<Answe
     done(cluster, Method::Post, &path, NONE, &text).await?;
     if cluster.has_token() {
         tell(
-            "If its disk was stolen, the cluster's keys are compromised: clusterkit authority rotate --distrust",
+            "If its disk was stolen, the cluster's keys are compromised: clusterkit authority \
+             rotate --distrust",
         );
     }
     Ok(Answer::Yes)

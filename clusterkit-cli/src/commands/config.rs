@@ -70,7 +70,8 @@ fn check_zones<'a>(
             zones.push(zone);
         } else if zone.contains(|c: char| c.is_whitespace() || c == ';') {
             return Err(format!(
-                "primary_zones has `{zone}`, but no node is in that zone: separate zones with commas"
+                "primary_zones has `{zone}`, but no node is in that zone: separate zones with \
+                 commas"
             ));
         } else if !input::is_keyword(zone, "none") {
             zones.push(zone);

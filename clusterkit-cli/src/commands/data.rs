@@ -211,15 +211,17 @@ pub(crate) async fn authority(
     };
     let path = "/v1/authority/rotate";
     let rotated = cluster.change(Method::Post, path, Some(&wanted)).await?;
-    cluster.show(&rotated, |rotation: &RotationDocument| match &rotation.former_until {
-        Some(end) => format!(
-            "the cluster has a new CA; clients trust the previous one until {}",
-            local(end)
-        ),
-        None => String::from(
-            "the cluster has a new CA, and the previous one is no longer trusted: create new tokens for joining and for Rust \
-             clients, and give clients the new ca.pem",
-        ),
+    cluster.show(&rotated, |rotation: &RotationDocument| {
+        match &rotation.former_until {
+            Some(end) => format!(
+                "the cluster has a new CA; clients trust the previous one until {}",
+                local(end)
+            ),
+            None => String::from(
+                "the cluster has a new CA, and the previous one is no longer trusted: create new \
+                 tokens for joining and for Rust clients, and give clients the new ca.pem",
+            ),
+        }
     });
     Ok(Answer::Yes)
 }

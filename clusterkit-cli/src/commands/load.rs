@@ -169,7 +169,8 @@ fn nodes(load: &LoadDocument) -> String {
     let balancing = load.balancing;
     let interval = Duration::from_millis(load.interval_ms);
     let mut shown = format!(
-        "{}\n{}\nbalancing: {}, by {}; a sample every {interval:?}; LOAD is that of a node's present primaries",
+        "{}\n{}\nbalancing: {}, by {}; a sample every {interval:?}; LOAD is that of a node's \
+         present primaries",
         escaped(&load.text),
         table(&heads.concat(), rows),
         balancing.mode,

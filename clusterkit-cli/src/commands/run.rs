@@ -83,7 +83,8 @@ pub(crate) async fn run(program: &[OsString]) -> Result<Answer, Failure> {
             },
             _ = polls.tick(), if supervisor.needs_polls() => {
                 supervisor.poll().await;
-                let is_searching = supervisor.locks.is_empty() && supervisor.startup_polls.is_none();
+                let is_searching = supervisor.locks.is_empty()
+                    && supervisor.startup_polls.is_none();
                 polls.reset_after(if is_searching { backoff } else { POLL_INTERVAL });
                 backoff = if is_searching {
                     (backoff * 9 / 8).min(SEARCH_BACKOFF.1)
@@ -173,7 +174,8 @@ impl Supervisor {
                 let pid = pid.as_raw_nonzero();
                 let orphan = orphan.as_raw_nonzero();
                 tell(format_args!(
-                    "clusterkit run: process {pid} has exited, and {orphan} still runs: waiting for it"
+                    "clusterkit run: process {pid} has exited, and {orphan} still runs: waiting \
+                     for it"
                 ));
             }
             if self.directories.is_empty() && unhandled.is_none() {

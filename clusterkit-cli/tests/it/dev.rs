@@ -218,7 +218,8 @@ fn a_local_cluster_starts_loses_a_node_and_gets_it_back() {
     let mut dev = Dev::start(0, 3, &["--zones", "a,b"], None);
     let told =
         ["node-1", "node-2", "node-3", "healthy", "after", "/ui/"].map(|text| dev.hear(text));
-    let keys = "k 2: kill node-2   t 2: stop it   s 2: start it   d 2: drain it   a: add a node   l 2: its log   q: quit";
+    let keys = "k 2: kill node-2   t 2: stop it   s 2: start it   d 2: drain it   a: add a node   \
+                l 2: its log   q: quit";
     check_sample("node-1  http", &format!("{}\n{keys}", told.join("\n")));
 
     wait_for_voters(|| dev.printed(&["status"]));

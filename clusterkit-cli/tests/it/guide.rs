@@ -148,7 +148,8 @@ fn check(page: &str, command: &str, printed: &[&str], actual: &str) {
             .all(|line| line == "..." || known.contains(line));
     assert!(
         is_alike,
-        "`{command}` prints something else than {page} shows. If it is right, run this test with BLESS=1.\n{actual}"
+        "`{command}` prints something else than {page} shows. If it is right, run this test with \
+         BLESS=1.\n{actual}"
     );
 }
 

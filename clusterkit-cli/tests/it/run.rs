@@ -344,8 +344,8 @@ struct Script {
 impl Script {
     /// `$NODE` is a script that opens a lock file as a node does. It prints its signals, and exits with 7 after SIGTERM.
     fn start(script: &str) -> Self {
-        let node = "exec 8>clusterkit.lock; trap 'echo usr1' USR1; trap 'exit 7' TERM; echo ready; \
-            while [ -e clusterkit.lock ]; do sleep 0.05; done";
+        let node = "exec 8>clusterkit.lock; trap 'echo usr1' USR1; trap 'exit 7' TERM; echo \
+                    ready; while [ -e clusterkit.lock ]; do sleep 0.05; done";
         let directory = tempfile::tempdir().unwrap();
         let mut run = Command::new(program());
         run.args(["run", "--", "sh", "-c", script])

@@ -17,7 +17,8 @@ pub enum BackupError {
     },
     /// The application keeps its own storage: see [`cluster_only`](crate::BackupClient::cluster_only).
     #[error(
-        "the backup would have none of the application's data, because the cluster has no replicated partitions"
+        "the backup would have none of the application's data, because the cluster has no \
+         replicated partitions"
     )]
     NoApplicationData,
     /// A file of the backup cannot be written or read.

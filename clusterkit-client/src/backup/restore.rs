@@ -153,11 +153,13 @@ fn check_compatible(
         };
         format!(
             "the backup has {expected}, the cluster has {found}: start a new cluster with \
-             CLUSTERKIT_PARTITIONS={count}, {hash} and CLUSTERKIT_KEY_GROUPS={has_groups}, or with these in `Options`; a multiple of {count} partitions works too"
+             CLUSTERKIT_PARTITIONS={count}, {hash} and CLUSTERKIT_KEY_GROUPS={has_groups}, or \
+             with these in `Options`; a multiple of {count} partitions works too"
         )
     } else if backup.replicated && !cluster.replicated {
         String::from(
-            "the backup has replicated partitions, but the cluster's application does not use clusterkit-replica",
+            "the backup has replicated partitions, but the cluster's application does not use \
+             clusterkit-replica",
         )
     } else if cluster.replicated && !backup.replicated {
         String::from(

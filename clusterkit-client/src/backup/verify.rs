@@ -19,7 +19,8 @@ pub(super) async fn verify(
     let (manifest, _) = nodes.manifest().await?;
     if !manifest.replicated {
         return Err(incompatible(
-            "the application does not use clusterkit-replica, so the cluster cannot read its replicas",
+            "the application does not use clusterkit-replica, so the cluster cannot read its \
+             replicas",
         ));
     }
     let partitions = manifest.snapshot_count();

@@ -46,6 +46,9 @@ pub struct TypedCall<'a> {
     max_age: Option<Duration>,
 }
 
+/// The result of a query in one partition.
+type PartitionAnswer<A> = (PartitionId, Result<A, TypedCallError>);
+
 impl Client {
     /// Sets what connects to a node whose proxy refuses upgrades. Only the first call has an effect.
     #[doc(hidden)] // for clusterkit-replica
@@ -98,8 +101,7 @@ impl Client {
     pub fn read_all<Q: TypedQuery>(
         &self,
         query: &Q,
-    ) -> impl Stream<Item = (PartitionId, Result<Q::Answer, TypedCallError>)> + Send + Unpin + use<'_, Q>
-    {
+    ) -> impl Stream<Item = PartitionAnswer<Q::Answer>> + Send + Unpin + use<'_, Q> {
         self.typed().read_all(query)
     }
 }
@@ -215,8 +217,7 @@ impl<'a> TypedCall<'a> {
     pub fn read_all<Q: TypedQuery>(
         self,
         query: &Q,
-    ) -> impl Stream<Item = (PartitionId, Result<Q::Answer, TypedCallError>)> + Send + Unpin + use<'a, Q>
-    {
+    ) -> impl Stream<Item = PartitionAnswer<Q::Answer>> + Send + Unpin + use<'a, Q> {
         let calls = match query.key() {
             Some(_) => Err(CallRefusal::new(
                 400,

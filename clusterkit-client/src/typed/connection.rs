@@ -321,7 +321,8 @@ impl Driver {
         self.failure = tokio::select! {
             biased;
             ended = state.exchange(channel) => {
-                let cause = ended.map_or_else(|error| error.to_string(), |()| String::from("it was closed"));
+                let cause = ended.map_or_else(|error| error.to_string(), |()|
+                    String::from("it was closed"));
                 Failure::unknown(format_args!("the connection to {} broke: {cause}", state.node.id))
             }
             failure = state.watch(&shared) => failure,

@@ -123,7 +123,8 @@ impl Failure {
             failure.refusal.status = *status;
             if *status == 404 {
                 failure.refusal.reason = format!(
-                    "the node at {address} has no typed calls: its application may have another build"
+                    "the node at {address} has no typed calls: its application may have another \
+                     build"
                 );
             }
         }

@@ -142,7 +142,8 @@ impl Request<'_> {
                 biased;
                 opened = connection.opened() => opened?,
                 () = self.client.rerouted(target.topology(), self.partition) => {
-                    return Err(Failure::unsent(format_args!("{target} did not accept a connection")));
+                    return Err(Failure::unsent(format_args!("{target} did not accept a \
+                        connection")));
                 }
             }
             // Until a reply says otherwise, because the deadline may drop this attempt.

@@ -53,8 +53,10 @@ fn members(message: &Value) -> Vec<Value> {
     let member = |node: &Value| {
         let status = text(&node["status"]).replace("NODE_STATUS_", "");
         json!({
-            "id": node["id"], "raft_id": node["raft_id"], "address": node["address"], "status": status.to_lowercase(),
-            "name": "", "weight": 1, "disk": "0".repeat(32), "incarnation": 1, "joined_at": 0, "status_since": 0,
+            "id": node["id"], "raft_id": node["raft_id"], "address": node["address"],
+            "status": status.to_lowercase(),
+            "name": "", "weight": 1, "disk": "0".repeat(32), "incarnation": 1, "joined_at": 0,
+            "status_since": 0,
         })
     };
     repeated(&message["nodes"]).iter().map(member).collect()
@@ -77,7 +79,8 @@ fn document(message: &Value) -> Value {
     hash["modulo"] = hash["partition_count"].clone();
     hash["format"] = json!("partition-%d");
     json!({
-        "cluster": message["cluster"], "generation": message["generation"], "epoch": message["epoch"],
+        "cluster": message["cluster"], "generation": message["generation"],
+        "epoch": message["epoch"],
         "name": "", "replication_factor": 3, "hash": hash, "nodes": members(message),
         "primaries": rows().map(|row| position(&row["primary"])).collect::<Value>(),
         "replicas": rows().map(|row| positions(&row["replicas"])).collect::<Value>(),

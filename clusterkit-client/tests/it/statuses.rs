@@ -53,7 +53,8 @@ async fn respond<T: Debug>(
             if head.starts_with("PUT /a ") {
                 let status = statuses.next().expect("one request too many");
                 let response = format!(
-                    "HTTP/1.1 {status} X\r\n{headers}connection: close\r\ncontent-length: 0\r\n\r\n"
+                    "HTTP/1.1 {status} X\r\n{headers}connection: close\r\ncontent-length: \
+                     0\r\n\r\n"
                 );
                 stream.write_all(response.as_bytes()).await.unwrap();
             }

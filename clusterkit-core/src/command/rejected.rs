@@ -92,7 +92,8 @@ pub enum Rejected {
     },
     /// The node runs an older build than the cluster allows. A newer build is accepted.
     #[error(
-        "node `{id}` supports feature level {given}, the cluster uses {current}: start it with a newer build, and without a lower CLUSTERKIT_FEATURE_LEVEL"
+        "node `{id}` supports feature level {given}, the cluster uses {current}: start it with a \
+         newer build, and without a lower CLUSTERKIT_FEATURE_LEVEL"
     )]
     OlderFeatureLevel {
         /// The node.
@@ -127,7 +128,8 @@ pub enum Rejected {
     /// The set of nodes that may become primary has changed since the plan was computed. The caller should
     /// compute a new plan.
     #[error(
-        "stale plan: primary eligibility changed at log index {current}, the plan used {eligibility_changed_at}"
+        "stale plan: primary eligibility changed at log index {current}, the plan used \
+         {eligibility_changed_at}"
     )]
     StaleRoles {
         /// The log index of the last change that the plan used.

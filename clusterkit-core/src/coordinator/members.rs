@@ -152,7 +152,10 @@ impl Coordinator {
     ) {
         let will_be_down = |node: RaftId| {
             let mut commands = decision.commands.iter();
-            commands.any(|command| matches!(command, Command::MarkDown { nodes, .. } if nodes.contains(&node)))
+            commands.any(|command| {
+                matches!(command, Command::MarkDown { nodes, .. }
+                if nodes.contains(&node))
+            })
         };
         let down = state.nodes().filter(|node| {
             let is_down = node.status == NodeStatus::Down || will_be_down(node.raft_id);

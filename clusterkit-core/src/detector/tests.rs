@@ -406,7 +406,8 @@ proptest! {
             match step {
                 Step::Wait(millis) => now += millis,
                 Step::Hear(node) => {
-                    let result = detector.handle_heartbeat(RaftId(node), Incarnation::first(0), at(now));
+                    let result =
+                        detector.handle_heartbeat(RaftId(node), Incarnation::first(0), at(now));
                     let _ = twin.handle_heartbeat(RaftId(node), Incarnation::first(0), at(now));
                     prop_assert_eq!(result == Heard::Counted, down.contains_key(&node));
                     heard.insert(node, now);

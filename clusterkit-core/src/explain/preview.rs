@@ -355,11 +355,12 @@ impl fmt::Display for Limit {
             ),
             Self::ZoneCap { zones, per_zone } => write!(
                 f,
-                "There are {zones} zones, so one zone holds up to {per_zone} replicas of a partition."
+                "There are {zones} zones, so one zone holds up to {per_zone} replicas of a \
+                 partition."
             ),
             Self::Overloaded => f.write_str(
-                "Some node holds more than its share by weight, because of zones or because a node \
-                 holds a partition at most once.",
+                "Some node holds more than its share by weight, because of zones or because a \
+                 node holds a partition at most once.",
             ),
             Self::WithoutPrimary { partitions } => {
                 write!(

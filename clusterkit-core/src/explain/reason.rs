@@ -280,8 +280,8 @@ impl fmt::Display for Reason {
                 holders,
             } => write!(
                 f,
-                "The shares are not whole numbers; {node} holds its floor of {floor}, and {holders} \
-                 other nodes hold one more than theirs."
+                "The shares are not whole numbers; {node} holds its floor of {floor}, and \
+                 {holders} other nodes hold one more than theirs."
             ),
             Self::BoundShare {
                 node,
@@ -360,12 +360,13 @@ impl fmt::Display for Reason {
             ),
             Self::MayNotBePrimary { node } => write!(
                 f,
-                "{node} may not be primary now: it is down, unhealthy, about to stop or outside the best of primary_zones."
+                "{node} may not be primary now: it is down, unhealthy, about to stop or outside \
+                 the best of primary_zones."
             ),
             Self::UnderReplicated { wanted, nodes } => write!(
                 f,
-                "The replication factor is {wanted}, but only {nodes} nodes take data, so \
-                 every partition has {nodes} replicas."
+                "The replication factor is {wanted}, but only {nodes} nodes take data, so every \
+                 partition has {nodes} replicas."
             ),
             Self::ZoneCap { zones, per_zone } => write!(
                 f,
@@ -385,8 +386,8 @@ impl fmt::Display for Reason {
             } => {
                 write!(
                     f,
-                    "{node} held partition {partition} already, and keeping a replica costs nothing; \
-                     holding {load} is within its share of "
+                    "{node} held partition {partition} already, and keeping a replica costs \
+                     nothing; holding {load} is within its share of "
                 )?;
                 range(f, *floor, *ceil)?;
                 f.write_str(".")
@@ -405,8 +406,8 @@ impl fmt::Display for Reason {
                 wanted,
             } => write!(
                 f,
-                "Partition {partition} had {had} replicas on nodes that take data, and should have \
-                 {wanted}."
+                "Partition {partition} had {had} replicas on nodes that take data, and should \
+                 have {wanted}."
             ),
             Self::SurplusCopy {
                 partition,
@@ -572,8 +573,8 @@ impl fmt::Display for Reason {
                 per_node_limit,
             } => write!(
                 f,
-                "The active plan will move partition {partition} later: {in_flight} moves are \
-                 in progress (at most {in_flight_limit}, and at most {per_node_limit} per node)."
+                "The active plan will move partition {partition} later: {in_flight} moves are in \
+                 progress (at most {in_flight_limit}, and at most {per_node_limit} per node)."
             ),
         }
     }

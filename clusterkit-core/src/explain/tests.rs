@@ -105,8 +105,8 @@ fn a_joining_node_is_given_its_share_and_the_others_keep_theirs() {
     let told = text(&record, None, Some("d"));
     assert!(
         told.starts_with(
-            "d holds 8 of 32 replicas (0 before); with weight 1 of 4 its share is 8.\n\
-             d is primary of 4 partitions (0 before); its share is 4."
+            "d holds 8 of 32 replicas (0 before); with weight 1 of 4 its share is 8.\nd is \
+             primary of 4 partitions (0 before); its share is 4."
         ),
         "{told}"
     );
@@ -236,7 +236,10 @@ fn zones_caps_and_replica_bounds_name_their_values() {
     let heavy = [("a", 20, "", ACTIVE), THREE[1], THREE[2]];
     let told = text(&record(8, 2, &heavy, Rows::new()), None, Some("a"));
     assert!(
-        told.contains("By weight alone a would hold 14 replicas, but a node holds a partition at most once, so its share is 8."),
+        told.contains(
+            "By weight alone a would hold 14 replicas, but a node holds a partition at most once, \
+             so its share is 8."
+        ),
         "{told}"
     );
     let few = record(8, 3, &THREE[..2], Rows::new());
@@ -296,7 +299,10 @@ fn a_lost_primary_is_replaced_and_the_others_stay() {
         .unwrap();
     let record = record(9, 2, &nodes, current);
     let told = reasons(&record, Some(led), None);
-    let orphaned = |reason: &Reason| matches!(reason, Reason::OrphanedPrimary { old: Some(old), in_sync: true, .. } if *old == "a");
+    let orphaned = |reason: &Reason| {
+        matches!(reason,
+        Reason::OrphanedPrimary { old: Some(old), in_sync: true, .. } if *old == "a")
+    };
     assert!(told.iter().any(orphaned), "{told:?}");
     let told = reasons(&record, None, Some("a"));
     assert!(told.contains(&Reason::AwaitsReturn { node: id("a") }));

@@ -108,7 +108,8 @@ impl CustomHash {
             Some(function) => function,
             // Any other hash would send the key to a node that does not have it.
             None => panic!(
-                "cannot map a key without the key hasher `{}`: use the topology of a node or client that has it",
+                "cannot map a key without the key hasher `{}`: use the topology of a node or \
+                 client that has it",
                 self.name()
             ),
         }

@@ -116,8 +116,8 @@ pub enum NoToken {
     /// The previous primary may still act, because the ownership changed recently. A retry can
     /// succeed.
     #[error(
-        "partition {partition} has a new primary since epoch {epoch}, but a process that knows only epoch {fence} \
-         may still act as the previous one"
+        "partition {partition} has a new primary since epoch {epoch}, but a process that knows \
+         only epoch {fence} may still act as the previous one"
     )]
     NotReleased {
         /// The partition.
@@ -204,7 +204,8 @@ impl Lease {
         for (id, _, was) in lost {
             // Other nodes may have been the primary between these two states.
             let last = known.epoch();
-            planted!(ReleaseByPresentEpoch => let last = Epoch(state.partitions()[id.index()].epoch.0.saturating_sub(1)));
+            planted!(ReleaseByPresentEpoch =>
+                let last = Epoch(state.partitions()[id.index()].epoch.0.saturating_sub(1)));
             debug_assert!(
                 was.epoch <= known.epoch(),
                 "an ownership is newer than its state"

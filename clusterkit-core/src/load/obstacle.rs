@@ -55,7 +55,8 @@ impl Obstacle {
         match self {
             Self::HotKey(_) => (
                 "hot_key",
-                "has one key with more load than a node's share: only the application can divide it",
+                "has one key with more load than a node's share: only the application can divide \
+                 it",
             ),
             Self::HotPartition(_) => (
                 "hot_partition",

@@ -288,7 +288,8 @@ impl<'a> Balancer<'a> {
     pub(super) fn gain(&self, load: &Series, margin: u64, from: usize, to: usize) -> Option<u128> {
         let source = &self.table.nodes[from].load;
         let target = &self.table.nodes[to].load;
-        planted!(BalancerOvershoots => return (source.mean > target.mean).then_some(u128::from(load.mean)));
+        planted!(BalancerOvershoots =>
+            return (source.mean > target.mean).then_some(u128::from(load.mean)));
         let half = load.mean / 2;
         let gap = self
             .relative(from, source.mean.saturating_sub(half))

@@ -409,7 +409,8 @@ impl Member {
 /// Returns the refusal when another process of the node answers at `address`.
 fn copied(spec: &NodeSpec, address: &str) -> JoinReply {
     let reason = format!(
-        "another process of node `{}` is running at {address}: one of the two runs on a copy of the data directory",
+        "another process of node `{}` is running at {address}: one of the two runs on a copy of \
+         the data directory",
         spec.id
     );
     refused(Refusal::NodeIdInUse, &reason)

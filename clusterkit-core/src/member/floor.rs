@@ -53,8 +53,8 @@ pub fn next_step(state: &ClusterState, me: RaftId, voters: &[RaftId], peers: &[&
         return Step::Raise;
     }
     Step::Wait(format!(
-        "the data of an older release opens when a quorum runs this build: start {}, or run `clusterkit recover` for \
-         nodes that are permanently lost",
+        "the data of an older release opens when a quorum runs this build: start {}, or run \
+         `clusterkit recover` for nodes that are permanently lost",
         missing.join(", ")
     ))
 }
@@ -62,8 +62,9 @@ pub fn next_step(state: &ClusterState, me: RaftId, voters: &[RaftId], peers: &[&
 /// Returns the error for a cluster below the floor, in which `peer` runs an older build.
 pub(super) fn too_old(state: &ClusterState, peer: &str) -> String {
     format!(
-        "{peer} runs an older release, and the cluster has feature level {}, but a rolling upgrade to this build needs \
-         level {FLOOR}: stop all nodes, and then start them with this build",
+        "{peer} runs an older release, and the cluster has feature level {}, but a rolling \
+         upgrade to this build needs level {FLOOR}: stop all nodes, and then start them with this \
+         build",
         state.feature_level()
     )
 }

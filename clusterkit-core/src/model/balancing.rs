@@ -70,7 +70,8 @@ impl Balancing {
 }
 
 macro_rules! keywords {
-    ($(#[$doc:meta])* $type:ident, $field:literal, $limit:literal { $($(#[$case_doc:meta])* $case:ident = $text:literal,)+ }) => {
+    ($(#[$doc:meta])* $type:ident, $field:literal,
+        $limit:literal { $($(#[$case_doc:meta])* $case:ident = $text:literal,)+ }) => {
         $(#[$doc])*
         #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

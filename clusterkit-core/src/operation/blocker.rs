@@ -149,8 +149,8 @@ impl fmt::Display for Blocker {
                 let left = waited(left_ms);
                 write!(
                     f,
-                    "{node} is down. If it does not return within {left:?}, its replicas are rebuilt on \
-                     other nodes."
+                    "{node} is down. If it does not return within {left:?}, its replicas are \
+                     rebuilt on other nodes."
                 )?;
                 match outages {
                     0 | 1 => Ok(()),
@@ -167,9 +167,10 @@ impl fmt::Display for Blocker {
                     reason => write!(f, ": {reason}."),
                 }
             }
-            Self::Protected => {
-                f.write_str("Too many nodes are down, so only partitions below min_in_sync get new replicas (protected mode).")
-            }
+            Self::Protected => f.write_str(
+                "Too many nodes are down, so only partitions below min_in_sync get new replicas \
+                 (protected mode).",
+            ),
             Self::MoveLimits {
                 waiting,
                 in_flight,
@@ -177,8 +178,8 @@ impl fmt::Display for Blocker {
                 per_node_limit,
             } => write!(
                 f,
-                "{waiting} partitions wait to move: {in_flight} of at most {in_flight_limit} moves \
-                 are running, with at most {per_node_limit} transfers per node."
+                "{waiting} partitions wait to move: {in_flight} of at most {in_flight_limit} \
+                 moves are running, with at most {per_node_limit} transfers per node."
             ),
             Self::NoLiveSource { partition } => write!(
                 f,
@@ -191,8 +192,8 @@ impl fmt::Display for Blocker {
             ),
             Self::WouldLoseCopies { partition } => write!(
                 f,
-                "The transfers of partition {partition} are complete, but a switch now would reduce \
-                 the number of live replicas, or leave only halted ones."
+                "The transfers of partition {partition} are complete, but a switch now would \
+                 reduce the number of live replicas, or leave only halted ones."
             ),
             Self::Retry {
                 partition,
@@ -201,8 +202,8 @@ impl fmt::Display for Blocker {
                 ..
             } => write!(
                 f,
-                "The move of partition {partition} was cancelled {times} times in a row and \
-                 is retried in {:?}.",
+                "The move of partition {partition} was cancelled {times} times in a row and is \
+                 retried in {:?}.",
                 waited(left_ms)
             ),
             Self::AwaitsPlan => f.write_str("A new plan has to be computed first."),

@@ -19,14 +19,16 @@ mod budget;
 mod certificate;
 #[allow(
     clippy::cast_possible_truncation,
-    reason = "`PlacementInput::validate` bounds nodes by u16 and partitions times row length by u32"
+    reason = "`PlacementInput::validate` bounds nodes by u16 and partitions times row length by \
+              u32"
 )]
 mod flow;
 mod hashed;
 mod input;
 #[allow(
     clippy::cast_possible_truncation,
-    reason = "`PlacementInput::validate` bounds nodes by u16 and partitions times row length by u32"
+    reason = "`PlacementInput::validate` bounds nodes by u16 and partitions times row length by \
+              u32"
 )]
 mod lists;
 mod minimal;
@@ -35,7 +37,8 @@ mod order;
 mod outcome;
 #[allow(
     clippy::cast_possible_truncation,
-    reason = "`PlacementInput::validate` bounds nodes by u16 and partitions times row length by u32"
+    reason = "`PlacementInput::validate` bounds nodes by u16 and partitions times row length by \
+              u32"
 )]
 mod primary;
 mod problem;

@@ -38,7 +38,8 @@ pub enum AuthError {
     Token(InvalidToken),
     /// No trusted key signed the certificate, or the certificate is outside its validity period.
     #[error(
-        "the certificate is from another cluster, or is expired or not yet valid by this machine's clock"
+        "the certificate is from another cluster, or is expired or not yet valid by this \
+         machine's clock"
     )]
     Unknown,
 }
@@ -110,7 +111,8 @@ impl Trust<'_> {
                 _ => Err(AuthError::Unknown),
             };
         }
-        planted!(AcceptRemovedKey if self.state.node(member).is_none() => return Ok(Principal::Member(member)));
+        planted!(AcceptRemovedKey if self.state.node(member).is_none() =>
+            return Ok(Principal::Member(member)));
         match self.state.node(member) {
             Some(node) if node.key == Some(proof.key) => Ok(Principal::Member(member)),
             Some(_) => Err(AuthError::OtherKey(member)),

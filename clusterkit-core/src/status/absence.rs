@@ -94,7 +94,8 @@ impl Facts<'_> {
             .any(|partition| partition.primary.is_some() && state.is_below_min_in_sync(partition));
         if is_protected && !is_urgent {
             return format!(
-                "no replicas are replaced while so many nodes are down (max_down_permille): {}, add nodes, or remove them",
+                "no replicas are replaced while so many nodes are down (max_down_permille): {}, \
+                 add nodes, or remove them",
                 self.start_again("them", down)
             );
         }
@@ -129,7 +130,8 @@ impl Facts<'_> {
             return advice;
         }
         let note = format!(
-            "{} failed repeatedly: a flapping node that runs is marked up by itself, after at most {} s of steady heartbeats",
+            "{} failed repeatedly: a flapping node that runs is marked up by itself, after at \
+             most {} s of steady heartbeats",
             names(&flapping),
             config.return_delay_max.as_secs()
         );
@@ -164,7 +166,8 @@ fn strikes(state: &ClusterState, node: RaftId, config: &DetectorConfig, now: Uni
             .saturating_sub(at.saturating_since(since).as_secs() / config.strike_memory.as_secs())
     };
     let failures = state.events().filter(|event| {
-        matches!(&event.kind, EventKind::NodeLeft(left) if left.node == node && left.reason == LeaveReason::Failed)
+        matches!(&event.kind, EventKind::NodeLeft(left)
+            if left.node == node && left.reason == LeaveReason::Failed)
     });
     let last = failures.fold((0, now), |known, event| {
         (left_at(known, event.at) + 1, event.at)

@@ -217,7 +217,8 @@ impl<'a> Facts<'a> {
         let stays = |node: &RaftId| state.is_live(*node) && state.should_run(*node);
         let spare_replicas = state.partitions_by_id().map(|(id, _)| {
             let writable = state.writable_replicas(id).filter(stays).count();
-            planted!(MayFailCountsFullDisks => let writable = writable.max(state.available_replicas(id).filter(stays).count()));
+            planted!(MayFailCountsFullDisks =>
+                let writable = writable.max(state.available_replicas(id).filter(stays).count()));
             let appliers = state.available_replicas(id).filter(stays);
             let appliers = appliers.filter(|node| !state.is_halted(*node, id)).count();
             let minimum = state.config().min_in_sync as usize;

@@ -65,8 +65,8 @@ fn no_primary(facts: &Facts<'_>, affected: &Affected<'_>) -> Option<Finding> {
         return Some(Finding::new("no_primary", Unavailable, cause));
     }
     let advice = format!(
-        "{}: no other node has their newest data. If a node is permanently lost, \
-         `clusterkit remove NODE --force` continues with older data",
+        "{}: no other node has their newest data. If a node is permanently lost, `clusterkit \
+         remove NODE --force` continues with older data",
         facts.start_again(&names(&newest), &newest)
     );
     let cause = format!("{cause}: {}", facts.are_down(&newest));

@@ -125,7 +125,8 @@ pub(super) fn late_final_copy(facts: &Facts<'_>) -> Vec<Finding> {
             }
         })
     };
-    let advice = "a move is cancelled and retried if `Releasing` takes three times `handover_deadline_ms`, which `clusterkit config` can raise";
+    let advice = "a move is cancelled and retried if `Releasing` takes three times \
+                  `handover_deadline_ms`, which `clusterkit config` can raise";
     let finding = late.or_else(cancelled);
     Vec::from_iter(finding.map(|finding| finding.advise(advice).listed_as("hook")))
 }
@@ -145,12 +146,16 @@ pub(super) fn last_applier(facts: &Facts<'_>) -> Vec<Finding> {
     });
     Vec::from_iter(leaver.map(|leaver| {
         let cause = format!(
-            "{} cannot leave, because the other nodes cannot read its data; if it is killed, its partitions are unavailable",
+            "{} cannot leave, because the other nodes cannot read its data; if it is killed, its \
+             partitions are unavailable",
             leaver.id
         );
         Finding::new("stop", Severity::Warning, cause)
             .about(&[leaver])
-            .advise("roll out a build that reads the data, overwrite the data, or give new fields up with CLUSTERKIT_REMOVED_FIELDS")
+            .advise(
+                "roll out a build that reads the data, overwrite the data, or give new fields up \
+                 with CLUSTERKIT_REMOVED_FIELDS",
+            )
             .listed_as("stop")
     }))
 }

@@ -84,6 +84,9 @@ fn recovery(facts: &Facts<'_>) -> Option<String> {
     let nodes = silent.iter().filter_map(|node| facts.state.node(*node));
     let words = Vec::from_iter(nodes.map(|node| shell_word(node.id.as_str()))).join(" ");
     (!words.is_empty() && !voters.is_empty() && silent_voters * 2 >= voters.len()).then(|| {
-        format!(". Only if those nodes and their disks are gone for good, run `clusterkit recover {words}` on this node")
+        format!(
+            ". Only if those nodes and their disks are gone for good, run `clusterkit recover \
+             {words}` on this node"
+        )
     })
 }

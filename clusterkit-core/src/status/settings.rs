@@ -38,7 +38,10 @@ pub(super) fn no_spare_replica(facts: &Facts<'_>) -> Vec<Finding> {
         };
         let fewer = replicas - 1;
         setting(
-            format!("writes fail while any node is down, because min_in_sync is {minimum} with {replicas} replicas"),
+            format!(
+                "writes fail while any node is down, because min_in_sync is {minimum} with \
+                 {replicas} replicas"
+            ),
             &format!("{more}, or accept fewer copies with `clusterkit config min_in_sync={fewer}`"),
         )
     }))
@@ -61,14 +64,20 @@ pub(super) fn empty_primary_zones(facts: &Facts<'_>) -> Vec<Finding> {
 
 pub(super) fn few_partitions(facts: &Facts<'_>) -> Vec<Finding> {
     let partitions = facts.state.partitions().len();
-    Vec::from_iter((partitions < facts.takers * PARTITIONS_PER_NODE_MIN).then(|| {
-        let cause = format!(
-            "{} on {}: below {PARTITIONS_PER_NODE_MIN} for each node, data and load spread unevenly",
-            counted(partitions, "partition"),
-            counted(facts.takers, "node")
-        );
-        setting(cause, "restore a backup into a cluster with a multiple of them")
-    }))
+    Vec::from_iter(
+        (partitions < facts.takers * PARTITIONS_PER_NODE_MIN).then(|| {
+            let cause = format!(
+                "{} on {}: below {PARTITIONS_PER_NODE_MIN} for each node, data and load spread \
+                 unevenly",
+                counted(partitions, "partition"),
+                counted(facts.takers, "node")
+            );
+            setting(
+                cause,
+                "restore a backup into a cluster with a multiple of them",
+            )
+        }),
+    )
 }
 
 /// Warns if a platform seems to replace nodes under new names, while the cluster waits for the old ones.
@@ -82,8 +91,12 @@ pub(super) fn replaced_names(facts: &Facts<'_>) -> Vec<Finding> {
         .any(|node| Some(node.joined_at) > since && state.has_new_name(node));
     Vec::from_iter((down.len() > 1 && has_successor).then(|| {
         setting(
-            format!("{}, and nodes with new names have joined", facts.are_down(&down)),
-            "if stopped nodes never return, as in a Deployment, set CLUSTERKIT_EPHEMERAL=true, so that they hand their data over",
+            format!(
+                "{}, and nodes with new names have joined",
+                facts.are_down(&down)
+            ),
+            "if stopped nodes never return, as in a Deployment, set CLUSTERKIT_EPHEMERAL=true, so \
+             that they hand their data over",
         )
     }))
 }

@@ -27,8 +27,8 @@ pub(super) fn join(facts: &Facts<'_>) -> Vec<Finding> {
     let tokens = usable(facts).filter(|token| token.grant == Grant::Join);
     let last = tokens.max_by_key(|token| token.expires_at.unwrap_or(UnixMillis(u64::MAX)));
     Vec::from_iter(last.and_then(|token| {
-        let advice = "no node can join without one, or replace a lost disk: \
-                      make another with `clusterkit token create --role join`";
+        let advice = "no node can join without one, or replace a lost disk: make another with \
+                      `clusterkit token create --role join`";
         Some(expiry(token, "the last join token", facts.now)?.advise(advice))
     }))
 }
@@ -40,10 +40,15 @@ pub(super) fn clients(facts: &Facts<'_>) -> Vec<Finding> {
         let end = token.expires_at?;
         let finding = expiry(token, "the token", facts.now);
         let advice = format!(
-            "give its clients a new one from `clusterkit token create`, and run `clusterkit token revoke {}`",
+            "give its clients a new one from `clusterkit token create`, and run `clusterkit token \
+             revoke {}`",
             shell_word(&escaped(&token.name))
         );
-        Some(finding.filter(|_| facts.now < end + notice(token, end))?.advise(advice))
+        Some(
+            finding
+                .filter(|_| facts.now < end + notice(token, end))?
+                .advise(advice),
+        )
     });
     findings.take(TOKENS_SHOWN_MAX).collect()
 }

@@ -306,7 +306,8 @@ proptest! {
                 Act::Drain(i, on) => {
                     if let Some(node) = pick(i).filter(|&node| world.state.node(node).is_some()) {
                         let at = world.wall();
-                        let _ = world.apply(&Command::Drain { node, on, leave: false, at, by: None });
+                        let _ = world.apply(&Command::Drain { node, on, leave: false, at,
+                            by: None });
                     }
                 }
                 Act::Wait(ticks) => world.run(Duration::from_millis(200 * ticks)),

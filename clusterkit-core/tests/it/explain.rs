@@ -98,7 +98,8 @@ proptest! {
             let told = record.explain(Some(partition), None).unwrap();
             let after = record.placement.rows.members(partition.index()).count();
             let there = |outcome| matches!(outcome, Outcome::Kept | Outcome::Added);
-            prop_assert_eq!(told.placed.iter().filter(|placed| there(placed.outcome)).count(), after);
+            prop_assert_eq!(told.placed.iter().filter(|placed| there(placed.outcome)).count(),
+                after);
             for node in &record.input.nodes {
                 let told = record.explain(Some(partition), Some(&node.id)).unwrap();
                 prop_assert!(!told.placed[0].reasons.is_empty(), "{:?}", told);

@@ -148,8 +148,8 @@ fn an_intent_without_a_successor_is_refused_unless_forced() {
     let named = NodeId::new("node-2").unwrap();
     assert_eq!(
         refused.to_string(),
-        "no node except `node-2` can be primary of 36 partitions (0, 1, 2, 3, 4, 5, 6, 7, ..): wait \
-         for replicas to sync, or force"
+        "no node except `node-2` can be primary of 36 partitions (0, 1, 2, 3, 4, 5, 6, 7, ..): \
+         wait for replicas to sync, or force"
     );
     let partitions = all.clone();
     assert_eq!(
@@ -382,8 +382,8 @@ fn rule_10_a_restart_that_would_leave_too_few_copies_is_refused_unless_forced() 
         (&[][..], &held(&world, two), 2)
     );
     let text = refused.to_string();
-    let begins = "node `node-2` may not stop now: fewer than 2 live in-sync replicas would be left of \
-                  24 partitions (";
+    let begins = "node `node-2` may not stop now: fewer than 2 live in-sync replicas would be \
+                  left of 24 partitions (";
     assert!(text.starts_with(begins), "{text}");
     assert!(
         text.ends_with("): wait for replicas to sync, or force"),

@@ -194,7 +194,8 @@ fn the_status_is_unavailable_while_writes_are_refused() {
         (status.verdict, status.read_only, status.unserved),
         (Verdict::Unavailable, 1, 0)
     );
-    let text = "1 partition cannot be written, with too few replicas in sync (min_in_sync is 2): n2, n3 are down";
+    let text = "1 partition cannot be written, with too few replicas in sync (min_in_sync is 2): \
+                n2, n3 are down";
     assert_eq!(status.text, text);
 }
 

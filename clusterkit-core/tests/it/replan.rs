@@ -293,12 +293,14 @@ proptest! {
                 }
                 Act::Join => {}
                 Act::Drain(i, on) => {
-                    let _ = cluster.apply(&Command::Drain { node: pick(i), on, leave: false, at, by: None });
+                    let _ = cluster.apply(&Command::Drain { node: pick(i), on, leave: false, at,
+                        by: None });
                 }
                 Act::Weigh(i, weight) => {
                     let weight = Some(weight);
                     let node = pick(i);
-                    let _ = cluster.apply(&Command::UpdateNode { node, weight, zone: None, at, by: None });
+                    let _ = cluster.apply(&Command::UpdateNode { node, weight, zone: None, at,
+                        by: None });
                 }
                 Act::Kill(i) if pick(i) != RaftId::BOOTSTRAP => {
                     cluster.processes.get_mut(&pick(i)).unwrap().up = false;

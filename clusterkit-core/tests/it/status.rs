@@ -108,12 +108,13 @@ fn the_verdict_names_the_worst_and_what_follows() {
     assert_eq!(
         lost.next.as_deref(),
         Some(
-            "start n3 again, or mend the network; a node that runs says in /v1/ready what it waits for"
+            "start n3 again, or mend the network; a node that runs says in /v1/ready what it \
+             waits for"
         )
     );
     world.down(&[1, 2]);
-    let next = "start n1, n2 again: no other node has their newest data. If a node is permanently lost, \
-                `clusterkit remove NODE --force` continues with older data";
+    let next = "start n1, n2 again: no other node has their newest data. If a node is permanently \
+                lost, `clusterkit remove NODE --force` continues with older data";
     check(
         &world,
         Verdict::Unavailable,
@@ -136,8 +137,9 @@ fn a_flapping_node_is_not_taken_for_one_that_needs_a_start() {
     };
     assert_eq!(
         next(false, 0),
-        "n3 failed repeatedly: a flapping node that runs is marked up by itself, after at most 30 s of steady \
-         heartbeats. If it does not run: start n3 again, or mend the network; a node that runs says in /v1/ready what it waits for"
+        "n3 failed repeatedly: a flapping node that runs is marked up by itself, after at most 30 \
+         s of steady heartbeats. If it does not run: start n3 again, or mend the network; a node \
+         that runs says in /v1/ready what it waits for"
     );
     assert!(next(true, 59).starts_with("n3 failed repeatedly"));
     assert!(!next(true, 60).contains("flapping"));
@@ -207,9 +209,11 @@ fn the_status_counts_the_copies_that_writes_need() {
     assert_eq!(Status::of(&world.state, &votes, AT).may_fail, 1);
     world.down(&[2, 3]);
     let status = Status::of(&world.state, &votes, AT);
-    let text = "n2, n3 are down, which leaves 4 partitions with too few in-sync replicas for writes (min_in_sync is 2)";
+    let text = "n2, n3 are down, which leaves 4 partitions with too few in-sync replicas for \
+                writes (min_in_sync is 2)";
     assert_eq!(status.text, text);
-    let next = "other nodes get replicas of the partitions below min_in_sync in 5 min, unless the node returns";
+    let next = "other nodes get replicas of the partitions below min_in_sync in 5 min, unless the \
+                node returns";
     assert_eq!(status.next.as_deref(), Some(next));
 }
 
@@ -240,8 +244,8 @@ fn the_status_says_that_too_few_nodes_acknowledge_below_min_in_sync() {
         voters: vec![RaftId(1)],
         has_quorum: true,
     };
-    let next = "replication factor 3 needs 2 more nodes; \
-                until then, 1 replica can acknowledge a write, although min_in_sync is 2";
+    let next = "replication factor 3 needs 2 more nodes; until then, 1 replica can acknowledge a \
+                write, although min_in_sync is 2";
     assert_eq!(
         Status::of(&world.state, &votes, AT).next.as_deref(),
         Some(next)

@@ -100,18 +100,18 @@ impl Follower {
         let found = self.log.root.as_ref().map(|root| root.value.cluster);
         if let Some(found) = found.filter(|found| *found != own) {
             return Err(ReadError::Fatal(format!(
-                "the data directory belongs to cluster {own}, but the prefix {prefix:?} in etcd holds \
-                 cluster {found}: check the endpoints, the prefix and the name of the cluster. If that \
-                 cluster was formed by mistake, stop its nodes, delete the prefix, start the nodes of this \
-                 one, and run `clusterkit recover`"
+                "the data directory belongs to cluster {own}, but the prefix {prefix:?} in etcd \
+                 holds cluster {found}: check the endpoints, the prefix and the name of the \
+                 cluster. If that cluster was formed by mistake, stop its nodes, delete the \
+                 prefix, start the nodes of this one, and run `clusterkit recover`"
             )));
         }
         match context.state.state().cluster() {
             Some(_) => Ok(()),
             None => Err(ReadError::Fatal(format!(
-                "the data directory belongs to cluster {own}, but the prefix {prefix:?} in etcd has no \
-                 log: check the endpoints and the prefix. If etcd has lost its data, run `clusterkit \
-                 recover` on another node of the cluster, then start this one"
+                "the data directory belongs to cluster {own}, but the prefix {prefix:?} in etcd \
+                 has no log: check the endpoints and the prefix. If etcd has lost its data, run \
+                 `clusterkit recover` on another node of the cluster, then start this one"
             ))),
         }
     }

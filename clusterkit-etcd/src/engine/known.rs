@@ -162,25 +162,33 @@ impl Known {
     pub(super) fn halt(&self, prefix: &str) -> Option<String> {
         if let Some(Divergence::Foreign(other)) = self.log.divergence {
             return Some(format!(
-                "etcd has lost this cluster, and holds cluster {other} below {prefix:?}: stop the nodes \
-                 of that cluster, delete the prefix, and run `clusterkit recover`"
+                "etcd has lost this cluster, and holds cluster {other} below {prefix:?}: stop the \
+                 nodes of that cluster, delete the prefix, and run `clusterkit recover`"
             ));
         }
         self.is_halted().then(|| {
             let node = self.witness().map_or_else(
                 || String::from("the node with the highest log index"),
-                |witness| format!("node `{}`, which has log index {}", witness.node, witness.index),
+                |witness| {
+                    format!(
+                        "node `{}`, which has log index {}",
+                        witness.node, witness.index
+                    )
+                },
             );
-            if let (Some(Divergence::Copied(home)), Some(found)) = (self.log.divergence, self.log.etcd) {
+            if let (Some(Divergence::Copied(home)), Some(found)) =
+                (self.log.divergence, self.log.etcd)
+            {
                 return format!(
-                    "etcd has the cluster id {found}, but the log below {prefix:?} belongs to the etcd with \
-                     id {home}: correct the endpoints. If etcd was moved or restored from a backup, stop \
-                     the old etcd for good, then run `clusterkit recover` on {node}"
+                    "etcd has the cluster id {found}, but the log below {prefix:?} belongs to the \
+                     etcd with id {home}: correct the endpoints. If etcd was moved or restored \
+                     from a backup, stop the old etcd for good, then run `clusterkit recover` on \
+                     {node}"
                 );
             }
             format!(
-                "etcd has lost committed entries, because it was restored from a backup or the prefix \
-                 {prefix:?} was deleted: if the endpoints and the prefix are right, run \
+                "etcd has lost committed entries, because it was restored from a backup or the \
+                 prefix {prefix:?} was deleted: if the endpoints and the prefix are right, run \
                  `clusterkit recover` on {node}"
             )
         })

@@ -139,7 +139,8 @@ async fn write(
     // A forwarded write is acknowledged already.
     if in_sync < needed && !params.passed {
         let message = format!(
-            "partition {partition} has {in_sync} in-sync replicas, must have {needed} (min_in_sync)\n"
+            "partition {partition} has {in_sync} in-sync replicas, must have {needed} \
+             (min_in_sync)\n"
         );
         return (StatusCode::SERVICE_UNAVAILABLE, [(NO_EFFECT, "1")], message).into_response();
     }

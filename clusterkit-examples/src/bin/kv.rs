@@ -36,7 +36,8 @@ const UNPREFIXED: [&str; 10] = [
     name = "kv",
     about = "A node of a replicated key-value service",
     version,
-    after_help = format!("These variables also work without the prefix CLUSTERKIT_: {}", UNPREFIXED.join(", ")),
+    after_help = format!("These variables also work without the prefix CLUSTERKIT_: \
+        {}", UNPREFIXED.join(", ")),
     mut_args = ignore_unset_variable
 )]
 struct Args {
@@ -59,16 +60,38 @@ struct Args {
     #[arg(long, env = "STORE", value_parser = parse_medium, default_value = "disk")]
     store: Medium,
     /// Whether the node stays a member when it stops. With `false`, it leaves the cluster first. Default: true.
-    #[arg(long, env = "NO_LEAVE", value_name = "true|false", num_args = 0..=1, default_missing_value = "true", value_parser = input::switch)]
+    #[arg(
+        long,
+        env = "NO_LEAVE",
+        value_name = "true|false",
+        num_args = 0..=1,
+        default_missing_value = "true",
+        value_parser = input::switch
+    )]
     no_leave: Option<bool>,
     /// Largest value in bytes, at most 8 MiB.
-    #[arg(long, env = "VALUE_MAX_BYTES", default_value_t = VALUE_MAX_BYTES, value_parser = parse_positive)]
+    #[arg(
+        long,
+        env = "VALUE_MAX_BYTES",
+        default_value_t = VALUE_MAX_BYTES,
+        value_parser = parse_positive
+    )]
     value_max_bytes: usize,
     /// Maximum number of open connections on the port for keys.
-    #[arg(long, env = "CONNECTIONS_MAX", default_value_t = KvLimits::default().connections_max, value_parser = parse_positive)]
+    #[arg(
+        long,
+        env = "CONNECTIONS_MAX",
+        default_value_t = KvLimits::default().connections_max,
+        value_parser = parse_positive
+    )]
     connections_max: usize,
     /// Memory in bytes for the changes that `/kv/watch` can resume from. 0 turns it off.
-    #[arg(long, env = "FEED_BYTES", default_value_t = KvLimits::default().feed_bytes, value_parser = parse_bytes)]
+    #[arg(
+        long,
+        env = "FEED_BYTES",
+        default_value_t = KvLimits::default().feed_bytes,
+        value_parser = parse_bytes
+    )]
     feed_bytes: usize,
 }
 

@@ -21,8 +21,9 @@ impl Socket {
     /// Joins the room, and tries again as the page does.
     async fn join(port: &ReservedPort, after: u64) -> Self {
         let request = format!(
-            "GET /rooms/lobby?after={after} HTTP/1.1\r\nhost: localhost\r\nconnection: Upgrade\r\nupgrade: websocket\r\n\
-             sec-websocket-version: 13\r\nsec-websocket-key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n"
+            "GET /rooms/lobby?after={after} HTTP/1.1\r\nhost: localhost\r\nconnection: \
+             Upgrade\r\nupgrade: websocket\r\nsec-websocket-version: 13\r\nsec-websocket-key: \
+             AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n"
         );
         eventually(2 * LIMIT, "an upgrade", async || {
             let mut stream = BufReader::new(TcpStream::connect(port.address()).await.ok()?);

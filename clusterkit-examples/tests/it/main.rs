@@ -213,7 +213,8 @@ async fn the_answers_have_the_shapes_of_earlier_releases() {
     };
     let written = set(&node, "user:1", "Jane").await;
     let written = String::from_utf8_lossy(written.body()).into_owned();
-    let ok = serde_json::json!({"status": "ok", "node_id": "node-1", "node": "node-1", "role": "primary"});
+    let ok = serde_json::json!({"status": "ok", "node_id": "node-1", "node": "node-1",
+        "role": "primary"});
     fields((200, written), ok);
     let found = serde_json::json!({"key": "user:1", "value": "Jane"});
     fields(get("/kv/get?key=user:1").await, found);

@@ -93,7 +93,8 @@ async fn the_variables_and_flags_of_the_first_release_take_effect() {
         &flags.split(' ').collect::<Vec<_>>(),
     );
     let config = kv.get("/v1/config").await;
-    let expected = json!({"cluster_name": "shop", "partition_count": 8, "replication_factor": 2, "repair_delay_ms": 7000});
+    let expected = json!({"cluster_name": "shop", "partition_count": 8, "replication_factor": 2,
+        "repair_delay_ms": 7000});
     for (field, value) in expected.as_object().unwrap() {
         assert_eq!(&config[field], value, "{field}");
     }

@@ -248,7 +248,8 @@ impl StepDocument {
         let why = match step.cause {
             StepCause::Operator => format!("{} asked for it", by.unwrap_or("an operator")),
             StepCause::Load if source > target => format!(
-                "{from} had a load of {source:.2} and {to} of {target:.2}; the partition is {moved:.2}"
+                "{from} had a load of {source:.2} and {to} of {target:.2}; the partition is \
+                 {moved:.2}"
             ),
             StepCause::Disk if source > target => format!(
                 "{from} was {} % full and {to} {} %",

@@ -50,7 +50,8 @@ impl HttpClient {
                     _ => HttpError::protocol(
                         address,
                         format!(
-                            "a proxy refuses the upgrade to `{}` with status {status}: let it pass upgrades or TCP, or use the JSON routes",
+                            "a proxy refuses the upgrade to `{}` with status {status}: let it \
+                             pass upgrades or TCP, or use the JSON routes",
                             calls::PROTOCOL
                         ),
                     ),

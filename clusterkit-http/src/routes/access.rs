@@ -39,7 +39,8 @@ impl ClusterApi {
         let mut response = tokio::select! {
             biased;
             response = application.handle(request) => response,
-            () = &mut revoked => return super::to_response(&Problem::new(ProblemCode::OutcomeUnknown, REVOKED)),
+            () = &mut revoked =>
+                return super::to_response(&Problem::new(ProblemCode::OutcomeUnknown, REVOKED)),
         };
         response.content = match response.content {
             Content::Stream(parts) => Content::Stream(parts.take_until(revoked).boxed()),

@@ -9,7 +9,8 @@ use clusterkit_base::input::escaped;
 
 use crate::headers::FROM_NODE;
 
-const ADVICE: &str = "to allow that, add the origin, such as http://NAME, to the option `allow_origin` (CLUSTERKIT_ALLOWED_ORIGINS)";
+const ADVICE: &str = "to allow that, add the origin, such as http://NAME, to the option \
+                      `allow_origin` (CLUSTERKIT_ALLOWED_ORIGINS)";
 
 /// The origins and host names that an unsecured port on loopback accepts.
 #[derive(Clone, Debug)]

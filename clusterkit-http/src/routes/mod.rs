@@ -384,7 +384,8 @@ impl ClusterApi {
         if !self.backend.is_in_second_cluster() {
             return Ok(());
         }
-        let message = "this node is in a second cluster, and the data is in the first one: run `clusterkit status`";
+        let message = "this node is in a second cluster, and the data is in the first one: run \
+                       `clusterkit status`";
         Err(Problem::new(ProblemCode::NotReady, message))
     }
 

@@ -75,7 +75,8 @@ pub fn openapi() -> Value {
             "securitySchemes": { "token": {
                 "type": "http",
                 "scheme": "bearer",
-                "description": "Only in a secured cluster: `clusterkit token create` creates a token.",
+                "description": "Only in a secured cluster: `clusterkit token create` creates a \
+                    token.",
             } },
         },
     });
@@ -143,7 +144,8 @@ fn operation(endpoint: &Endpoint, method: Method, schemas: &mut SchemaGenerator)
     if matches!(endpoint, Endpoint::Watch) {
         parameters.push(json!({
             "name": "prefer", "in": "header", "schema": { "type": "string" },
-            "description": "With `deltas`, the stream may send `delta` events: see docs/reference/http-api.md.",
+            "description": "With `deltas`, the stream may send `delta` events: see \
+                docs/reference/http-api.md.",
         }));
     }
     let mut responses = Map::new();

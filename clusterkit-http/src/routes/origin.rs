@@ -68,7 +68,8 @@ impl ClusterApi {
             return Ok(());
         }
         let message = format!(
-            "a web page of `{origin}` may not change the cluster; behind a reverse proxy, add it to the option `allow_origin` (CLUSTERKIT_ALLOWED_ORIGINS)"
+            "a web page of `{origin}` may not change the cluster; behind a reverse proxy, add it \
+             to the option `allow_origin` (CLUSTERKIT_ALLOWED_ORIGINS)"
         );
         Err(Problem::new(ProblemCode::Forbidden, message))
     }

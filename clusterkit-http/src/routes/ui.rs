@@ -13,7 +13,8 @@ pub(super) struct File {
 }
 
 /// The content security policy: nothing from other sites runs in the page, and no other site can frame it.
-const POLICY: &str = "default-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+const POLICY: &str = "default-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; \
+                      frame-ancestors 'none'";
 
 /// Redirects a browser from `/` to the dashboard.
 pub(super) fn redirect_root(path: &str) -> Option<Response> {

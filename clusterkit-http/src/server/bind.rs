@@ -11,7 +11,8 @@ use clusterkit_base::net::{Listener, Network};
 pub enum BindError {
     /// The address is not `host:port` or `:port`. A retry cannot help.
     #[error(
-        "http_addr is `{address}`, must be host:port or :port with a port of 0 to 65535 (for example 127.0.0.1:8080)"
+        "http_addr is `{address}`, must be host:port or :port with a port of 0 to 65535 (for \
+         example 127.0.0.1:8080)"
     )]
     Address {
         /// The configured address.
@@ -19,7 +20,8 @@ pub enum BindError {
     },
     /// Another process, or an earlier one that is still stopping, uses the address.
     #[error(
-        "http_addr `{address}` is in use by another process: stop it or choose another port (port 0 chooses a free one)"
+        "http_addr `{address}` is in use by another process: stop it or choose another port (port \
+         0 chooses a free one)"
     )]
     InUse {
         /// The configured address.
@@ -29,7 +31,8 @@ pub enum BindError {
     },
     /// The address does not belong to this machine.
     #[error(
-        "http_addr `{address}` is not an address of this machine: use one of its addresses, or `:port` for every interface, and set the address for peers with advertise_addr"
+        "http_addr `{address}` is not an address of this machine: use one of its addresses, or \
+         `:port` for every interface, and set the address for peers with advertise_addr"
     )]
     NotLocal {
         /// The configured address.
@@ -39,7 +42,8 @@ pub enum BindError {
     },
     /// The process has no permission to use the address.
     #[error(
-        "this user has no permission for http_addr `{address}`: ports below 1024 need a privilege, choose a higher port"
+        "this user has no permission for http_addr `{address}`: ports below 1024 need a \
+         privilege, choose a higher port"
     )]
     Denied {
         /// The configured address.

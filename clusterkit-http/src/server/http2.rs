@@ -66,7 +66,8 @@ where
         tokio::select! {
             ended = served.as_mut() => return ended,
             Some(request) = new.recv() => running.push(request),
-            Some(()) = running.next() => idle_timer.as_mut().reset(clock::deadline(SHUTDOWN_IDLE_TIMEOUT)),
+            Some(()) = running.next() =>
+                idle_timer.as_mut().reset(clock::deadline(SHUTDOWN_IDLE_TIMEOUT)),
             () = ending.cancelled(), if !is_closing => {
                 is_closing = true;
                 served.as_mut().graceful_shutdown();

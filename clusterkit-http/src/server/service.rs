@@ -50,7 +50,8 @@ pub(crate) use shared::mark_refusal;
 use shared::{BODY_TIMEOUT, REJECTED_BODY_TIMEOUT, Shared, overloaded};
 
 /// The response to a connection above the limit.
-const OVERLOADED: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nconnection: close\r\nretry-after: 1\r\nx-clusterkit-no-effect: 1\r\ncontent-length: 0\r\n\r\n";
+const OVERLOADED: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nconnection: close\r\n\
+    retry-after: 1\r\nx-clusterkit-no-effect: 1\r\ncontent-length: 0\r\n\r\n";
 
 /// Serves connections. Clones share the handler and the limits.
 #[derive(Clone)]
@@ -138,7 +139,8 @@ impl Service {
         let address = arrival.address;
         let handshake = tokio::select! {
             biased;
-            handshake = timeout(self.shared.limits.handshake_timeout, arrival.handshake) => handshake,
+            handshake = timeout(self.shared.limits.handshake_timeout, arrival.handshake) =>
+                handshake,
             () = ending.cancelled() => return,
         };
         let (stream, proof) = match handshake {

@@ -69,8 +69,8 @@ impl Slots {
             });
         }
         ProcessLimit::CONNECTIONS.report(format_args!(
-            "refusing clients at the connection limit of {size}, which is at most a quarter of the open-file limit \
-             (ulimit -n); one address gets half of it"
+            "refusing clients at the connection limit of {size}, which is at most a quarter of \
+             the open-file limit (ulimit -n); one address gets half of it"
         ));
         let permit = self.reserved.acquire_after_wait().await?;
         let usage = self.reserved.track(self.service.usage(site, true));

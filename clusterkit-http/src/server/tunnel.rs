@@ -81,7 +81,8 @@ impl Tunnel {
     pub async fn run(self) {
         tokio::select! {
             () = self.end => {}
-            ended = Self::relay(self.client, self.server) => tracing::trace!(?ended, "an upgraded connection ended"),
+            ended = Self::relay(self.client, self.server) =>
+                tracing::trace!(?ended, "an upgraded connection ended"),
         }
     }
 

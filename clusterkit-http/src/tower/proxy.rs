@@ -62,7 +62,8 @@ const STREAMS_MAX: usize = 8_192;
 /// The delay before a parked response is fetched again from an owner without a free connection slot.
 const FETCH_BACKOFF: Duration = Duration::from_millis(200);
 
-const NO_SLOT: &str = "this node forwards as many streams as it may: 8,192, and at most an eighth of its open-file limit (ulimit -n)";
+const NO_SLOT: &str = "this node forwards as many streams as it may: 8,192, and at most an eighth \
+                       of its open-file limit (ulimit -n)";
 
 /// A lookup by a string would parse the name for each request.
 static RELAY_NAME: HeaderName = HeaderName::from_static(headers::RELAY);

@@ -167,7 +167,8 @@ impl GrpcTransport {
         });
         let opened = opened.await?;
         if matches!(opened, Protocol::Http1) {
-            tracing::debug!(peer = %to, "the peer does not serve gRPC; using HTTP/1.1 for {FALLBACK_PERIOD:?}");
+            tracing::debug!(peer = %to, "the peer does not serve gRPC; using HTTP/1.1 for \
+                {FALLBACK_PERIOD:?}");
         }
         slot.confirm();
         Ok(protocol.insert(opened).clone())

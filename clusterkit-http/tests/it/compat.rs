@@ -171,7 +171,8 @@ async fn only_a_scraper_that_prefers_openmetrics_gets_it() {
             false,
         ),
         (
-            "application/openmetrics-text;version=1.0.0;q=0.5,text/plain;version=0.0.4;q=0.3,*/*;q=0.2",
+            "application/openmetrics-text;version=1.0.0;q=0.5,text/plain;version=0.0.4;q=0.3,*/*;\
+             q=0.2",
             true,
         ),
     ] {

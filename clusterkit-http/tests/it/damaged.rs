@@ -91,8 +91,8 @@ async fn no_damaged_request_breaks_a_node() {
 
 #[tokio::test]
 async fn no_damaged_event_stream_breaks_a_client() {
-    const NEWS: &str = "retry: 100\n\nid: 7\nevent: topology\ndata: {\"epoch\":7,\ndata: \"nodes\":[]}\n\n\
-        : keep-alive\n\nid: 8\nevent: topology\ndata: {}\n\n";
+    const NEWS: &str = "retry: 100\n\nid: 7\nevent: topology\ndata: {\"epoch\":7,\ndata: \
+                        \"nodes\":[]}\n\n: keep-alive\n\nid: 8\nevent: topology\ndata: {}\n\n";
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let http = HttpClient::default();

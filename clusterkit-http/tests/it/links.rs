@@ -212,8 +212,9 @@ async fn a_node_reads_the_documented_bytes_and_refuses_a_length_above_its_limit(
     let served = Cluster::default().serve().await;
     let mut stream = TcpStream::connect(&served.address).await.unwrap();
     let head = format!(
-        "POST /peer/v1/program HTTP/1.1\r\nconnection: upgrade\r\nupgrade: clusterkit-link-2\r\ncontent-length: 2\r\n\
-         x-clusterkit-wire: 1\r\nx-clusterkit-cluster: {CLUSTER}\r\nx-clusterkit-from: 2\r\n\r\nhi"
+        "POST /peer/v1/program HTTP/1.1\r\nconnection: upgrade\r\nupgrade: \
+         clusterkit-link-2\r\ncontent-length: 2\r\nx-clusterkit-wire: 1\r\nx-clusterkit-cluster: \
+         {CLUSTER}\r\nx-clusterkit-from: 2\r\n\r\nhi"
     );
     stream.write_all(head.as_bytes()).await.unwrap();
     let mut answer = Vec::new();

@@ -140,7 +140,8 @@ impl Pair {
     async fn upgrade(&self, headers: &str) -> (TcpStream, String) {
         let mut stream = TcpStream::connect(&self.address).await.unwrap();
         let head = format!(
-            "GET /health HTTP/1.1\r\nconnection: upgrade\r\nupgrade: clusterkit-link-2\r\n{headers}\r\n"
+            "GET /health HTTP/1.1\r\nconnection: upgrade\r\nupgrade: \
+             clusterkit-link-2\r\n{headers}\r\n"
         );
         stream.write_all(head.as_bytes()).await.unwrap();
         let mut head = Vec::new();

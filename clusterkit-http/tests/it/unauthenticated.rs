@@ -35,8 +35,9 @@ async fn a_web_page_of_another_site_changes_nothing() {
 #[tokio::test]
 async fn a_request_of_a_foreign_cluster_is_refused_before_its_body_is_sent() {
     let served = Cluster::default().serve().await;
-    let head = "POST /peer/v1/snapshot HTTP/1.1\r\nhost: x\r\nx-clusterkit-wire: 1\r\n\
-        x-clusterkit-cluster: 00000000000000000000000000000000\r\ncontent-length: 900000000\r\n\r\n";
+    let head = "POST /peer/v1/snapshot HTTP/1.1\r\nhost: x\r\nx-clusterkit-wire: \
+                1\r\nx-clusterkit-cluster: 00000000000000000000000000000000\r\ncontent-length: \
+                900000000\r\n\r\n";
     let answer = talk(served.server.local_addr(), head.as_bytes()).await;
     assert!(answer.starts_with("HTTP/1.1 409"), "{answer}");
     assert!(answer.contains("wrong_cluster"), "{answer}");

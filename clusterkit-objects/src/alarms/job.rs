@@ -125,7 +125,8 @@ impl Job {
             biased;
             (head, slot) = self.admit(&due), if !due.is_empty() => self.begin(head, slot).await?,
             () = alarms_changed.notified(), if !has_first_attempt => {}
-            () = sleep(ALARM_SCAN_INTERVAL).then(|()| self.owned.changed()), if !has_first_attempt => {}
+            () = sleep(ALARM_SCAN_INTERVAL).then(|()| self.owned.changed()),
+                if !has_first_attempt => {}
             () = self.sleep_past(later.iter().map(|head| head.due).min()) => {}
             () = sleep(CENSUS_INTERVAL), if !is_census_final => {}
         }

@@ -100,18 +100,21 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_width_of_a_value_is_read_back(number: i64, shift in 0..64_u32, power in 0..17_u32, float in -1e9..1e9_f32) {
+        fn every_width_of_a_value_is_read_back(number: i64, shift in 0..64_u32, power in 0..17_u32,
+            float in -1e9..1e9_f32) {
             let number = number >> shift;
             let length = 1_usize << power;
             let map = std::collections::BTreeMap::from_iter((0..length).map(|key| (key, ())));
-            let scalars = (number, number.unsigned_abs(), i128::from(number), float, f64::from(float), Ok::<_, ()>('é'));
+            let scalars = (number, number.unsigned_abs(), i128::from(number), float,
+                f64::from(float), Ok::<_, ()>('é'));
             let value = (scalars, "a".repeat(length), vec![true; length], map);
             let read = decode_own("sample", &encode("sample", &value).unwrap()).unwrap();
             prop_assert!(value == read);
         }
 
         #[test]
-        fn no_bytes_make_the_decoder_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn no_bytes_make_the_decoder_panic(bytes in proptest::collection::vec(any::<u8>(),
+            0..200)) {
             for version in [FRAME, RECORD] {
                 let mut versioned = vec![version];
                 versioned.extend(&bytes);

@@ -202,7 +202,8 @@ impl Batch {
             && let Err(error) = storage.write(&self.ops)
         {
             let text = describe(&error);
-            tracing::error!(error = %text, "Raft log write failed; no further writes are attempted");
+            tracing::error!(error = %text, "Raft log write failed; no further writes are \
+                attempted");
             self.failure = Some(text);
         }
         self.ops.clear();

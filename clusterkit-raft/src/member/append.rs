@@ -53,7 +53,8 @@ impl Local {
         let response = tokio::select! {
             biased;
             result = self.raft.append_entries(request) => {
-                let result = result.map_err(|error| PeerError::Unavailable { detail: error.to_string() })?;
+                let result =
+                    result.map_err(|error| PeerError::Unavailable { detail: error.to_string() })?;
                 AppendResponse::new(&result, last)
             }
             () = waited, if is_settled => AppendResponse::Success,

@@ -95,7 +95,8 @@ impl Follower {
                     heartbeat / ROUNDS_PER_HEARTBEAT
                 }
                 Err(error) => {
-                    tracing::debug!(from = %source.id, at = %source.address, %error, "switching to another source");
+                    tracing::debug!(from = %source.id, at = %source.address, %error, "switching \
+                        to another source");
                     lock(&self.sources).fail(&source, clock::now());
                     self.was_silent.store(true, Ordering::Relaxed);
                     heartbeat

@@ -113,8 +113,8 @@ impl Local {
 
     fn diverged(&self, detail: &str) {
         self.report_reversion(format!(
-            "the Raft log of this node has diverged from the leader's, probably because most nodes were restored from \
-             backups: {detail}"
+            "the Raft log of this node has diverged from the leader's, probably because most \
+             nodes were restored from backups: {detail}"
         ));
     }
 

@@ -146,7 +146,8 @@ impl Peers {
         let body = Q::from_frame(envelope.body).map_err(|error| malformed(error.to_string()))?;
         if let Err(leap) = terms::check(&body, self.known_term()) {
             let reason = format!("`{kind}` of member {}: {leap}", envelope.from);
-            tracing::warn!(%reason, "refused a request: its term would make further elections impossible");
+            tracing::warn!(%reason, "refused a request: its term would make further elections \
+                impossible");
             return Err(PeerError::Refused { reason });
         }
         Ok((envelope.from, body))

@@ -189,7 +189,8 @@ impl Wal {
         planted!(TrustRaftWalEnd => let durable = None);
         let is_own = |(named, _): &(u64, u64)| named >> COUNT_BITS == checkpoint >> COUNT_BITS;
         if durable.filter(is_own) > Some((checkpoint, self.tail.number)) {
-            tracing::error!(path = %directory.path().join(FILE).display(), "the WAL has lost records that were durable");
+            tracing::error!(path = %directory.path().join(FILE).display(), "the WAL has lost \
+                records that were durable");
             directory.rename(END_FILE, LOST_FILE)?;
             directory.sync()?;
         }

@@ -318,7 +318,8 @@ fn load_commands() -> Vec<Command> {
     let mut balancing = Balancing::from(BalanceMode::All).by(LoadMeasure::Units);
     balancing.threshold_percent = 15;
     let step = serde_json::json!({
-        "partition": 0, "from": 1, "to": 2, "is_copy": true, "cause": "disk", "figures": [40, 900, 300]
+        "partition": 0, "from": 1, "to": 2, "is_copy": true, "cause": "disk",
+        "figures": [40, 900, 300]
     });
     let steps = vec![serde_json::from_value(step).unwrap()];
     vec![

@@ -21,12 +21,16 @@ macro_rules! flaws {
 
 flaws! {
     LittleEndianOrder DecimalOrder Index32Bits IndexZeroMeansEmpty
-    TruncateKeepsItsIndex PurgeKeepsItsIndex PurgeNeedsItsIndex PurgeHasAPageLimit AppendNeverReplaces
+    TruncateKeepsItsIndex PurgeKeepsItsIndex PurgeNeedsItsIndex PurgeHasAPageLimit
+        AppendNeverReplaces
     DeletesComeFirst BatchHasALimit BatchIsVisibleInParts
-    RangeIncludesItsEnd ReadHasAPageLimit ReadIgnoresMaxBytes ReadStopsAtMaxBytes ReadStopsBeforeMaxBytes
+    RangeIncludesItsEnd ReadHasAPageLimit ReadIgnoresMaxBytes ReadStopsAtMaxBytes
+        ReadStopsBeforeMaxBytes
     TruncateIsNotPersisted PurgeIsNotPersisted SnapshotIsNotPersisted PersistsOnlyInClose
-    KeepsTheFirstSnapshot SnapshotKeepsALongerTail SnapshotHasALimit RecordLength16Bits RecordHasALimit
-    EmptyValueIsMissing ValuesAreText ValuesAreTrimmed KeysAreCut KeysLoseTheirExtension StaleValueCache
+    KeepsTheFirstSnapshot SnapshotKeepsALongerTail SnapshotHasALimit RecordLength16Bits
+        RecordHasALimit
+    EmptyValueIsMissing ValuesAreText ValuesAreTrimmed KeysAreCut KeysLoseTheirExtension
+        StaleValueCache
     CloseKeepsTheLock WritesAfterClose
 }
 

@@ -210,7 +210,8 @@ impl Backups {
         self.move_hold(partition, transfer, None);
         self.machine.drift.set_aligning(None);
         replaced?.ok_or("this build cannot read the snapshot")?;
-        tracing::warn!(%partition, "replaced a replica that differed after it had applied the operations of another build");
+        tracing::warn!(%partition, "replaced a replica that differed after it had applied the \
+            operations of another build");
         Ok(())
     }
 }

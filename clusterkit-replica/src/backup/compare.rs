@@ -290,7 +290,8 @@ impl Backups {
             .await
             .map_err(|error| try_again(partition, describe(&*error)))?;
         taken.flatten().ok_or_else(|| {
-            let message = "the application's data cannot be compared: `Store::canonical_snapshot` or `State::canonical` returns `None`";
+            let message = "the application's data cannot be compared: `Store::canonical_snapshot` \
+                           or `State::canonical` returns `None`";
             Problem::new(ProblemCode::Rejected, message)
         })
     }

@@ -295,7 +295,8 @@ impl Backups {
                     ignores_order: false,
                     ..
                 } if backups.has_state_in_memory() => {
-                    let message = "this node and release 0.1.6 hash a `State` in different ways: finish the upgrade";
+                    let message = "this node and release 0.1.6 hash a `State` in different ways: \
+                                   finish the upgrade";
                     Err(Problem::new(ProblemCode::Rejected, message))
                 }
                 Request::Digest {

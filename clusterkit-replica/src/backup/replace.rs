@@ -172,7 +172,8 @@ impl Backups {
                 Ok(Response::Done(false)) => {}
                 Ok(_) => return,
                 Err(problem) => {
-                    tracing::debug!(%partition, %follower, %problem, "replica has not installed a restored snapshot");
+                    tracing::debug!(%partition, %follower, %problem, "replica has not installed \
+                        a restored snapshot");
                     failures += 1;
                     tokio::time::sleep(RETRY_BACKOFF).await;
                 }

@@ -29,8 +29,10 @@ const REST_FACTOR: u32 = 300;
 /// A longer rest would follow a step that has waited for a timeout, or for a suspend.
 const REST_MAX: Duration = Duration::from_hours(1);
 
-const IS_OFF: &str = "the scrub is off, so damaged or diverged replicas can go unnoticed: set CLUSTERKIT_SCRUB_INTERVAL_MS above 0";
-const CANNOT_COMPARE: &str = "the scrub cannot compare replicas, so a divergence goes unnoticed: `Store::canonical_snapshot` or `State::canonical` returns `None`";
+const IS_OFF: &str = "the scrub is off, so damaged or diverged replicas can go unnoticed: set \
+                      CLUSTERKIT_SCRUB_INTERVAL_MS above 0";
+const CANNOT_COMPARE: &str = "the scrub cannot compare replicas, so a divergence goes unnoticed: \
+                              `Store::canonical_snapshot` or `State::canonical` returns `None`";
 
 impl Backups {
     pub(crate) async fn scrub(self: Arc<Self>, monitor: Arc<Monitor>, disk: Option<Arc<Disk>>) {

@@ -174,7 +174,8 @@ impl Backups {
         let (mut pages, is_checked) = checked.await.map_err(|error| {
             let error = describe(&*error);
             let message = format_args!(
-                "the backup is of another application or kind of store, or of a newer version: this one cannot read partition {partition}: {error}"
+                "the backup is of another application or kind of store, or of a newer version: \
+                 this one cannot read partition {partition}: {error}"
             );
             Problem::new(ProblemCode::Rejected, message)
         })?;

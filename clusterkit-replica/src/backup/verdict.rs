@@ -31,7 +31,8 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 const REST_FACTOR: u32 = 50;
 const REST: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(600));
 
-const CAUSES: &str = "`apply` may iterate over a `HashMap` or a `HashSet`, read a clock, draw a random number, or have changed without a new `VERSION`";
+const CAUSES: &str = "`apply` may iterate over a `HashMap` or a `HashSet`, read a clock, draw a \
+                      random number, or have changed without a new `VERSION`";
 
 impl Backups {
     pub(crate) async fn decide_suspects(self: Arc<Self>) {
@@ -117,7 +118,8 @@ impl Backups {
                     && divergence.strike(kind)
                 {
                     let reason = format!(
-                        "{} is refused, because it makes replicas differ, last in partition {partition} at {}; {CAUSES}",
+                        "{} is refused, because it makes replicas differ, last in partition \
+                         {partition} at {}; {CAUSES}",
                         self.describe_cause(suspect, &verdict),
                         suspect.first
                     );
@@ -244,7 +246,8 @@ impl Backups {
 
     fn raise_divergence(&self, partition: PartitionId, suspect: Mismatch, verdict: &Verdict) {
         let text = format!(
-            "{} differs from its primary in partition {partition}, {} {} at {}, and takes the primary's state; {CAUSES}",
+            "{} differs from its primary in partition {partition}, {} {} at {}, and takes the \
+             primary's state; {CAUSES}",
             self.host.node().node_id(),
             if suspect.is_cause {
                 "after"

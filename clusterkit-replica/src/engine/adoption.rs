@@ -34,7 +34,12 @@ impl Engine {
                 .observe_versions(self.host.view().state_versions());
         }
         let used = versions.cluster();
-        (version <= used).ok_or_else(|| Error::NotUpgraded { needs: format!("the operation needs version {version} of the state `{name}`, but the cluster uses version {used}") })
+        (version <= used).ok_or_else(|| Error::NotUpgraded {
+            needs: format!(
+                "the operation needs version {version} of the state `{name}`, but the cluster \
+                 uses version {used}"
+            ),
+        })
     }
 
     /// Lets a write to `state` pass.

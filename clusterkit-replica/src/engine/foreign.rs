@@ -87,7 +87,11 @@ impl Engine {
             if let Err(error) = self.move_to_epoch_zero(partition).await
                 && !self.machine.is_damaged(partition)
             {
-                return Err(format!("cannot set partition {partition} aside, whose writes the cluster may have lost: {error}").into());
+                return Err(format!(
+                    "cannot set partition {partition} aside, whose writes the cluster may have \
+                     lost: {error}"
+                )
+                .into());
             }
         }
         directory.remove(DIVERGED_FILE)?;

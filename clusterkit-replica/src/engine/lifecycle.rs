@@ -331,7 +331,8 @@ impl Engine {
             .run(move || disk.mark_clean_shutdown(unclean))
             .await
         {
-            tracing::warn!(%error, "could not record the clean shutdown: the next start compares its logs as after a crash");
+            tracing::warn!(%error, "could not record the clean shutdown: the next start compares \
+                its logs as after a crash");
         }
     }
 }

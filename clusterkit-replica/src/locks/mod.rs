@@ -45,7 +45,8 @@ const TTL_MS: RangeInclusive<u64> = 100..=24 * 3_600_000;
 /// A forwarded request must get its response within 30 s.
 const WAIT_MS: RangeInclusive<u64> = 0..=20_000;
 
-const OUTLIVES_GRACE: &str = "a lock has a longer time to live than CLUSTERKIT_LOCK_GRACE_MS, so it can have two holders after a loss of data: raise that setting";
+const OUTLIVES_GRACE: &str = "a lock has a longer time to live than CLUSTERKIT_LOCK_GRACE_MS, so \
+                              it can have two holders after a loss of data: raise that setting";
 
 struct Service {
     node: Replica<InMemory<Locks>>,
@@ -209,7 +210,8 @@ fn refusal(held_back: Duration) -> Response {
         String::from("the lock has another holder\n")
     } else {
         format!(
-            "the lock may have another holder for {} s: data was lost or restored, or the time has jumped\n",
+            "the lock may have another holder for {} s: data was lost or restored, or the time \
+             has jumped\n",
             held_back.as_secs() + 1
         )
     };

@@ -85,7 +85,8 @@ impl Cause {
 /// Returns what ends a [`Cause::Error`].
 pub(crate) fn cure(partition: PartitionId, position: Position) -> String {
     format!(
-        "repair the store or its build, or give the entry up by restarting each node with CLUSTERKIT_SKIP_ENTRIES={partition}:{position}"
+        "repair the store or its build, or give the entry up by restarting each node with \
+         CLUSTERKIT_SKIP_ENTRIES={partition}:{position}"
     )
 }
 
@@ -175,7 +176,8 @@ impl Halts {
         }
         let error = describe(&**source);
         let cure = cure(partition, *position);
-        tracing::error!(%partition, %position, error, "the store cannot apply an entry, so this replica halts: {cure}");
+        tracing::error!(%partition, %position, error, "the store cannot apply an entry, so this \
+            replica halts: {cure}");
         let cause = Cause::Error {
             is_undone: *is_undone,
         };

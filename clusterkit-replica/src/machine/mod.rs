@@ -157,7 +157,8 @@ pub(crate) fn fingerprint(entry: &[u8]) -> u64 {
 
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "this node lacks the state `{}`, which the cluster has: start it with that state; no data was deleted",
+    "this node lacks the state `{}`, which the cluster has: start it with that state; no data \
+     was deleted",
     .0.escape_debug()
 )]
 pub(crate) struct MissingState(String);
@@ -354,7 +355,8 @@ impl Machine {
             return Ok(Action::Apply(None));
         }
         if is_skipped {
-            tracing::warn!(%partition, position = %due.position, "skipping an entry, as the options say");
+            tracing::warn!(%partition, position = %due.position, "skipping an entry, as the \
+                options say");
             due.result = None;
             return Ok(Action::Nothing);
         }

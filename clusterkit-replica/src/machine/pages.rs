@@ -130,7 +130,8 @@ pub(crate) fn is_unlogged(page: &[u8]) -> bool {
 fn unknown_field(field: String) -> String {
     let setting = format!("CLUSTERKIT_REMOVED_FIELDS={}", field.escape_debug());
     format!(
-        "the stored state has the {}; give a renamed field `#[serde(alias)]`, or delete its values with {setting}",
+        "the stored state has the {}; give a renamed field `#[serde(alias)]`, or delete its \
+         values with {setting}",
         Unreadable::Field(field)
     )
 }

@@ -10,8 +10,9 @@ use serde::{Deserialize, Deserializer, Serialize, de};
 use crate::position::Write;
 use crate::store::{Snapshot, Store, StoreError};
 
-pub(crate) const HAS_DATA: &str = "a state that this build retires without its store still has data: \
-    first run a build with both `state` and `retire` on all nodes, and stop it gracefully";
+pub(crate) const HAS_DATA: &str = "a state that this build retires without its store still has \
+                                   data: first run a build with both `state` and `retire` on all \
+                                   nodes, and stop it gracefully";
 
 #[derive(Serialize)]
 pub(crate) struct Retired;

@@ -36,7 +36,8 @@ impl Monitor {
         let listed = numbers.map(PartitionId).collect_tree();
         for &partition in &listed {
             if let Err(error) = self.read_all(partition).await {
-                tracing::debug!(%partition, error = describe(&*error), "a listed partition is still unreadable");
+                tracing::debug!(%partition, error = describe(&*error), "a listed partition is \
+                    still unreadable");
             }
         }
         listed

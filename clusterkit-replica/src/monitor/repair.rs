@@ -54,7 +54,8 @@ impl Monitor {
                 is_synced == Some(false) && self.is_dispensable(*partition)
             });
             let Some(first) = lost.first() else { continue };
-            tracing::warn!(partitions = lost.len(), %first, "replicas on this node are unusable; fetching them again");
+            tracing::warn!(partitions = lost.len(), %first, "replicas on this node are unusable; \
+                fetching them again");
             if let Err(error) = node.report_lost(&lost).await {
                 tracing::debug!(%error, "could not report lost replicas yet");
             }

@@ -482,7 +482,8 @@ fn with_advice(name: &str, fault: Fault) -> StoreError {
     match fault {
         Fault::Io(_) | Fault::Failed(_) => fault.into(),
         Fault::Damaged(detail) => format!(
-            "{name} is damaged: {detail}; if other nodes have all partitions, move {name}, the stores of any other states and {} aside, and this node fetches them again",
+            "{name} is damaged: {detail}; if other nodes have all partitions, move {name}, the \
+             stores of any other states and {} aside, and this node fetches them again",
             wal::FILE
         )
         .into(),

@@ -88,7 +88,11 @@ pub trait DiskState: 'static {
     /// The page cannot be converted, which is the default. The restore is refused.
     #[doc(alias = "migrate")]
     fn import(_data: &mut Transaction<'_>, _page: &[u8]) -> Result<(), StoreError> {
-        Err("the snapshot is not from an OnDisk store, and the application does not implement `DiskState::import`".into())
+        Err(
+            "the snapshot is not from an OnDisk store, and the application does not implement \
+             `DiskState::import`"
+                .into(),
+        )
     }
 
     /// Returns whether `op` only removes data: see [`State::is_delete`](crate::State::is_delete). The default is false.
@@ -508,7 +512,11 @@ fn put_record(page: &mut Vec<u8>, key: &[u8], value: &[u8]) -> Result<(), StoreE
 
 fn decode_page(mut page: Bytes) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
     if page.try_get_u8() != Ok(PAGE_FORMAT) {
-        return Err("the snapshot is not from an OnDisk store; to change the store, restore a backup into a new cluster".into());
+        return Err(
+            "the snapshot is not from an OnDisk store; to change the store, restore a backup into \
+             a new cluster"
+                .into(),
+        );
     }
     let mut records = Vec::new();
     while !page.is_empty() {

@@ -60,7 +60,8 @@ impl<'a> Transaction<'a> {
             return None;
         }
         let answer = catch_unwind(AssertUnwindSafe(|| apply(self)));
-        planted!(StorePanicIsSkipped if self.failure.take().is_some() => resume_unwind(Box::new(())));
+        planted!(StorePanicIsSkipped if self.failure.take().is_some() =>
+            resume_unwind(Box::new(())));
         (!self.has_failed()).then(|| answer.unwrap_or_else(|panic| resume_unwind(panic)))
     }
 

@@ -125,7 +125,8 @@ impl Timing {
             repeats,
         };
         if repeats == REPEATS_MAX {
-            tracing::warn!(%partition, "the operation of a timer does not change what next_timer returns");
+            tracing::warn!(%partition, "the operation of a timer does not change what next_timer \
+                returns");
         }
     }
 }

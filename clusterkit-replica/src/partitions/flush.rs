@@ -132,7 +132,8 @@ impl Partitions {
                 "the disk has filled up, and the node lives on the space that it had reserved",
             )
             .with_next(format!(
-                "stop what fills the disk, and free or add space until {mebibytes} MiB are available"
+                "stop what fills the disk, and free or add space until {mebibytes} MiB are \
+                 available"
             ))
         });
         self.host

@@ -128,7 +128,8 @@ impl Partitions {
         });
         let restored = result.await?;
         if let Err(error) = &restored {
-            tracing::warn!(%partition, %error, "could not restore a snapshot; retrying in {RESTORE_BACKOFF:?}");
+            tracing::warn!(%partition, %error, "could not restore a snapshot; retrying in \
+                {RESTORE_BACKOFF:?}");
             tokio::time::sleep(RESTORE_BACKOFF).await;
         }
         restored

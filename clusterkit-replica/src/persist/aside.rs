@@ -10,7 +10,8 @@ use crate::position::Position;
 use crate::store::StoreError;
 
 /// Tells the operator where the data is.
-pub(crate) const ADVICE: &str = "see the files aside-* in its data directory, and docs/guides/operations/backups.md for how to restore them";
+pub(crate) const ADVICE: &str = "see the files aside-* in its data directory, and \
+                                 docs/guides/operations/backups.md for how to restore them";
 
 /// How many files a partition may have.
 const FILES_MAX: u32 = 3;

@@ -316,7 +316,8 @@ impl Replay {
         let expected = self.index.last();
         if found != expected {
             return Err(format!(
-                "{FILE} has changed while it was read: partition {partition} ends at {found}, not at {expected}"
+                "{FILE} has changed while it was read: partition {partition} ends at {found}, not \
+                 at {expected}"
             )
             .into());
         }
@@ -367,8 +368,9 @@ fn find_source(
             let after = index.position;
             let count = index.count;
             Err(format!(
-                "{store} has kept {has} of partition {partition}, but {FILE} has only the {count} entries after \
-                 operation {after}: {ADVICE}; if other nodes have all partitions, you can also move the stores of all states and {FILE} aside"
+                "{store} has kept {has} of partition {partition}, but {FILE} has only the {count} \
+                 entries after operation {after}: {ADVICE}; if other nodes have all partitions, \
+                 you can also move the stores of all states and {FILE} aside"
             )
             .into())
         }
@@ -400,11 +402,14 @@ pub(crate) fn expect_empty(
 ) -> Result<(), StoreError> {
     let mut replicas =
         partitions.flat_map(|partition| machine.states.iter().map(move |state| (state, partition)));
-    match replicas.find_map(|(state, partition)| Some((state, partition, state.store.kept(partition).transpose()?))) {
+    match replicas.find_map(|(state, partition)| {
+        Some((state, partition, state.store.kept(partition).transpose()?))
+    }) {
         Some((.., Err(error))) => Err(error),
         Some((state, partition, Ok(kept))) => Err(format!(
-            "{} has kept operation {kept} of partition {partition}, but {FILE} is missing, damaged or from \
-             another cluster: {ADVICE}; if other nodes have all partitions, you can also move the stores of all states aside",
+            "{} has kept operation {kept} of partition {partition}, but {FILE} is missing, \
+             damaged or from another cluster: {ADVICE}; if other nodes have all partitions, you \
+             can also move the stores of all states aside",
             describe(state)
         )
         .into()),

@@ -95,7 +95,8 @@ impl File {
             && wal.has_lost_end(text)
             && let Ok(label) = text.parse::<Label>()
         {
-            tracing::error!(path = %wal.path().display(), "the WAL has lost records that were durable");
+            tracing::error!(path = %wal.path().display(), "the WAL has lost records that were \
+                durable");
             // The next label derives from this one. It takes the replicas out of the ISR, even after a further restart.
             *text = label.after_lost_writes().to_string();
         }

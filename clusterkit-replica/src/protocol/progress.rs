@@ -30,7 +30,8 @@ impl ReplicaState {
         node: RaftId,
         max_bytes: usize,
     ) -> Option<Append> {
-        planted!(AckBeforeCopies if self.is_established() => self.primary.as_ref()?.followers.get(&node)?.stage?);
+        planted!(AckBeforeCopies if self.is_established() =>
+            self.primary.as_ref()?.followers.get(&node)?.stage?);
         let quorum = self.own_quorum();
         let last_hashed = self.last_hashed();
         let primary = self.primary.as_mut()?;
@@ -248,7 +249,8 @@ impl ReplicaState {
                 LAG_TIMEOUT
             };
             let has_expired = |since: Instant| now.saturating_since(since) >= timeout;
-            planted!(AckBeforeCopies if progress.match_seq < last => progress.rejecting_since.get_or_insert(now));
+            planted!(AckBeforeCopies if progress.match_seq < last =>
+                progress.rejecting_since.get_or_insert(now));
             let is_stuck = unresponsive_since
                 .get(node)
                 .copied()

@@ -209,7 +209,8 @@ impl<S: Store> OwnedPartition<S> {
         let seen = *self.seen.lock().unwrap_or_else(PoisonError::into_inner);
         tokio::select! {
             () = self.owned.releasing() => {}
-            _ = engine.partitions().wait_for(partition, Duration::MAX, |local| (local.replica.applied() > seen).then_some(())) => {}
+            _ = engine.partitions().wait_for(partition, Duration::MAX, |local|
+                (local.replica.applied() > seen).then_some(())) => {}
         }
     }
 

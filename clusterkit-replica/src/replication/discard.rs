@@ -161,12 +161,14 @@ impl Replication {
         let saved = self.partitions.set_aside_with_tail(partition).await;
         let outcome = match &saved {
             Ok(Some(file)) => {
-                tracing::error!(%partition, %position, file, "set a replica aside whose writes the cluster may have lost");
+                tracing::error!(%partition, %position, file, "set a replica aside whose writes \
+                    the cluster may have lost");
                 String::from(ADVICE)
             }
             Ok(None) => String::from("it has no WAL, and discards them"),
             Err(error) => format!(
-                "its replicas stay out of sync until it can set them aside ({}): add space, or move the files aside-* away",
+                "its replicas stay out of sync until it can set them aside ({}): add space, or \
+                 move the files aside-* away",
                 describe(&**error)
             ),
         };

@@ -206,7 +206,9 @@ impl Replication {
         };
         let node = self.host.node();
         let text = format!(
-            "{} has replayed its WAL with other results than the first time, first partition {partition} up to {position}: `apply` is not deterministic, or has changed without a new `VERSION`",
+            "{} has replayed its WAL with other results than the first time, first partition \
+             {partition} up to {position}: `apply` is not deterministic, or has changed without a \
+             new `VERSION`",
             node.node_id()
         );
         let alarm = LocalFinding::alarm(AlarmKind::Divergence, text, 1);
@@ -321,7 +323,9 @@ impl Replication {
         let replay = self.machine.halts.changed_replay.get();
         if replay.is_none() {
             let text = format!(
-                "{} has become the primary of partition {partition}, although its results have differed from its predecessor's since {}: acknowledged writes may have had another effect",
+                "{} has become the primary of partition {partition}, although its results have \
+                 differed from its predecessor's since {}: acknowledged writes may have had \
+                 another effect",
                 self.host.node().node_id(),
                 halt.position
             );

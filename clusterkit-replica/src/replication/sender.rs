@@ -42,7 +42,8 @@ impl Replication {
         loop {
             tokio::select! {
                 biased;
-                (index, outcome) = take_finished(&mut exchanges) => window.end(index, outcome, self.host.now()),
+                (index, outcome) = take_finished(&mut exchanges) =>
+                    window.end(index, outcome, self.host.now()),
                 Some(()) = self.wait_until_due(&outbox, window.opens_at()) => {
                     let (batch, size) = self.next_batch(node, &outbox, window.room());
                     if !batch.is_empty() {

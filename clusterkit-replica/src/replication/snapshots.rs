@@ -75,14 +75,17 @@ impl Replication {
                 .call_store(move |_| replication.next_chunk(key, stage, part))
                 .await
         };
-        sending.await.unwrap_or_else(|error| match error.downcast_ref() {
-            Some(reason) => Response::NotFollowed(*reason),
-            None if self.machine.is_damaged(key.0) => Response::Busy,
-            None => {
-                tracing::warn!(partition = %key.0, %error, "could not read a snapshot from the store");
-                Response::Busy
-            }
-        })
+        sending
+            .await
+            .unwrap_or_else(|error| match error.downcast_ref() {
+                Some(reason) => Response::NotFollowed(*reason),
+                None if self.machine.is_damaged(key.0) => Response::Busy,
+                None => {
+                    tracing::warn!(partition = %key.0, %error, "could not read a snapshot from the \
+                    store");
+                    Response::Busy
+                }
+            })
     }
 
     fn transfers(&self) -> MutexGuard<'_, BTreeMap<Key, SnapshotTransfer>> {

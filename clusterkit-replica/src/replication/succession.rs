@@ -84,7 +84,8 @@ impl Replication {
                 .query(successor, &Query::Outcomes(partition, None), QUERY_TIMEOUT)
                 .await;
             if self.machine.halts.get(partition).is_some()
-                || matches!(reply, Some(QueryReply::Outcomes(outcomes, _)) if Some(outcomes.applied) >= last)
+                || matches!(reply, Some(QueryReply::Outcomes(outcomes, _))
+                if Some(outcomes.applied) >= last)
             {
                 return;
             }

@@ -139,7 +139,8 @@ impl<T: State> Store for InMemory<T> {
         });
         if changes != Changes::Kept && self.policy.record_failure(time, changes) && answer.is_ok() {
             tracing::warn!(
-                "`apply` has returned a rejection, and each one costs a copy of its partition: reject in `State::check` instead"
+                "`apply` has returned a rejection, and each one costs a copy of its partition: \
+                 reject in `State::check` instead"
             );
         }
         answer.unwrap_or_else(|panic| resume_unwind(panic))

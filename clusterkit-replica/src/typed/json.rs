@@ -59,7 +59,8 @@ async fn join(mut answers: BoxStream<'_, (PartitionId, Json)>) -> Json {
         bytes += answer.len();
         if bytes > ANSWERS_MAX_BYTES {
             let message = format!(
-                "the answers have more than {ANSWERS_MAX_BYTES} bytes: read one partition at a time"
+                "the answers have more than {ANSWERS_MAX_BYTES} bytes: read one partition at a \
+                 time"
             );
             return Err(Problem::new(ProblemCode::InvalidArgument, message));
         }

@@ -48,7 +48,8 @@ impl Server {
                 || handlers[..index].iter().any(|other| other.name == *name)
             {
                 let limit = format_args!(
-                    "1 to {NAME_MAX_BYTES} ASCII letters, digits, `-`, `_` and `.` that no other call has"
+                    "1 to {NAME_MAX_BYTES} ASCII letters, digits, `-`, `_` and `.` that no other \
+                     call has"
                 );
                 return Err(StartError::Config(ConfigError::new(
                     "the name of a call",

@@ -137,8 +137,15 @@ impl Service {
         let answer = (handler.call_json)(call, &json.input, json.partition.is_some())?.await?;
         let limit = engine.machine().memory.share(Pool::Bodies);
         self.count_until_sent(answer, limit).ok_or_else(|| {
-            let code = if is_command { ProblemCode::OutcomeUnknown } else { ProblemCode::NotReady };
-            let message = format!("the answer was dropped, because the answers that clients have not read take their limit of {limit} bytes");
+            let code = if is_command {
+                ProblemCode::OutcomeUnknown
+            } else {
+                ProblemCode::NotReady
+            };
+            let message = format!(
+                "the answer was dropped, because the answers that clients have not read take \
+                 their limit of {limit} bytes"
+            );
             Problem::new(code, message)
         })
     }

@@ -148,7 +148,8 @@ async fn poison(node: &Replica<Counter>, database: &Database) -> Position {
 
 async fn expect_halt(node: &Replica<Counter>, database: &Database, position: Position) {
     let told = format!(
-        "malformed JSON; repair the store or its build, or give the entry up by restarting each node with CLUSTERKIT_SKIP_ENTRIES=0:{position}"
+        "malformed JSON; repair the store or its build, or give the entry up by restarting each \
+         node with CLUSTERKIT_SKIP_ENTRIES=0:{position}"
     );
     until("the status names the entry", async || {
         let findings = node.cluster().status().findings;

@@ -467,7 +467,8 @@ async fn json_answers_that_nobody_reads_stay_within_their_memory() {
     let status_of = async |zeros: usize| {
         let mut stream = TcpStream::connect(&address).await.unwrap();
         let request = format!(
-            "POST /v1/calls/zeros?partition=0 HTTP/1.1\r\nhost: {address}\r\ncontent-length: 8\r\n\r\n{zeros:8}"
+            "POST /v1/calls/zeros?partition=0 HTTP/1.1\r\nhost: {address}\r\ncontent-length: \
+             8\r\n\r\n{zeros:8}"
         );
         stream.write_all(request.as_bytes()).await.unwrap();
         let mut line = [0; 12];

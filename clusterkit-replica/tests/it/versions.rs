@@ -395,7 +395,8 @@ async fn a_version_takes_effect_when_it_is_no_longer_held() {
         held.write(P, Op::Deposit { cents: 101 }).await,
         Err(Error::NotUpgraded { .. })
     );
-    let rollout = "version 1 of the state `default` is on 1 of 1 nodes, and the cluster uses version 0; restart node-1";
+    let rollout = "version 1 of the state `default` is on 1 of 1 nodes, and the cluster uses \
+                   version 0; restart node-1";
     eventually(async || {
         Status::of(
             &held.cluster().log_view().state,

@@ -18,7 +18,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         ..
     } = simulation(Ownership::Token).check(1..=100)?;
     println!(
-        "with tokens: {seeds} seeds, {virtual_hours:.2} virtual hours, no job ran on two nodes at once"
+        "with tokens: {seeds} seeds, {virtual_hours:.2} virtual hours, no job ran on two nodes at \
+         once"
     );
     match simulation(Ownership::Topology).check(1..=100) {
         Ok(_) => Err("a hundred seeds did not show the bug of the program without tokens".into()),

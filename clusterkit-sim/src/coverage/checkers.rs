@@ -51,11 +51,14 @@ checkers! {
     ReplicasAgree = "replicas-agree" [800, 750, 750] "states-differ";
     FeatureLevelsNeverFall = "feature-levels-never-fall" [800, 800, 800] "feature-level-fell";
     OnePrimaryAnEpoch = "one-primary-an-epoch" [800, 800, 800] "two-primaries";
-    OneTokenAPartition = "one-token-a-partition" [750, 750, 750] "tokens-overlap" "token-of-the-past";
-    ReachedIsNotMarkedDown = "reached-is-not-marked-down" [80, 100, 100] "silence-counts-while-confirmed";
+    OneTokenAPartition =
+        "one-token-a-partition" [750, 750, 750] "tokens-overlap" "token-of-the-past";
+    ReachedIsNotMarkedDown =
+        "reached-is-not-marked-down" [80, 100, 100] "silence-counts-while-confirmed";
     CopiesAreRefused = "copies-are-refused" [6, 2, 2];
     QuietIsBalanced = "quiet-is-balanced" [800, 400, 0] "not-balanced";
-    NoWriteIsLost = "no-write-is-lost" [800, 400, 0] "record-lost" "record-stale" "value-from-nowhere";
+    NoWriteIsLost =
+        "no-write-is-lost" [800, 400, 0] "record-lost" "record-stale" "value-from-nowhere";
 
     // The core level.
     APlanIsMade = "a-plan-is-made" [800, 0, 0];
@@ -129,7 +132,8 @@ checkers! {
     OneLeaderATerm = "one-leader-a-term" [0, 800, 800] "two-leaders";
     OneCluster = "one-cluster" [0, 800, 800] "two-clusters";
     // Only on Raft: etcd tells every node of a commit, some before the leader.
-    AppliedIsCommitted = "applied-is-committed" [0, 500, 500] "applied-uncommitted" "applied-backwards";
+    AppliedIsCommitted =
+        "applied-is-committed" [0, 500, 500] "applied-uncommitted" "applied-backwards";
     DecisionsBelongToTheirTerm = "decisions-belong-to-their-term" [0, 200, 200];
     KeysCountAsTheLogSays = "keys-count-as-the-log-says" [0, 100, 100];
     MembersKeepTheirLog = "members-keep-their-log" [0, 300, 300] "member-lost-its-log";
@@ -138,7 +142,8 @@ checkers! {
     LastCopyStays = "last-copy-stays" [0, 400, 400];
     CallsEnd = "calls-end" [0, 750, 750] "call-hangs" "audit-hangs";
     ClusterRecovers = "cluster-recovers" [0, 750, 750] "not-converged" "no-topology";
-    HookDelivery = "hook-delivery" [0, 750, 750] "hook-lost" "hook-uncommitted" "hook-overlap" "hook-repeated" "hook-order" "rejoin-late";
+    HookDelivery = "hook-delivery" [0, 750, 750] "hook-lost" "hook-uncommitted" "hook-overlap"
+        "hook-repeated" "hook-order" "rejoin-late";
     Availability = "availability" [0, 50, 50] "stays-unavailable";
     QuorumServes = "quorum-serves" [0, 80, 0];
     FaultsStayLocal = "faults-stay-local" [0, 40, 0] "move-waits" "memory-exceeded";
@@ -156,7 +161,8 @@ checkers! {
 
     // The applications of the full level.
     Linearizable = "linearizable" [0, 400, 400];
-    ReplicasEndEqual = "replicas-end-equal" [0, 750, 750] "replicas-differ" "copy-unreadable" "divergence";
+    ReplicasEndEqual =
+        "replicas-end-equal" [0, 750, 750] "replicas-differ" "copy-unreadable" "divergence";
     RolloutsFailNoWrite = "rollouts-fail-no-write" [0, 30, 0] "write-fails";
     EntityTags = "entity-tags" [0, 400, 0] "etag-lies";
     PortsAreSecured = "ports-are-secured" [0, 100, 0] "plain-port";
@@ -165,19 +171,22 @@ checkers! {
     BuildsAgree = "builds-agree" [0, 30, 0];
     MistakesAreContained = "mistakes-are-contained" [0, 15, 0] "half-applied" "transfer-lost";
     RequestIds = "request-ids" [0, 400, 400] "applied-twice" "increment-lost";
-    TypedCommands = "typed-commands" [0, 200, 0] "command-applied-twice" "command-lost" "list-out-of-order" "command-refused";
+    TypedCommands = "typed-commands" [0, 200,
+        0] "command-applied-twice" "command-lost" "list-out-of-order" "command-refused";
     FinalCounters = "final-counters" [0, 300, 300] "counter-differs";
     FeedOrder = "feed-order" [0, 400, 0] "feed-has-gap" "feeds-differ";
     FeedCatchesUp = "feed-catches-up" [0, 250, 0] "feed-stalls";
     CursorsLast = "cursors-last" [0, 250, 0] "cursor-expires-early";
     Timestamps = "timestamps" [0, 400, 0] "wrong-clock-stamps";
-    TimersAreExact = "timers-are-exact" [0, 400, 400] "timer-fires-twice" "timer-fires-early" "alarm-rings-early";
+    TimersAreExact = "timers-are-exact" [0, 400,
+        400] "timer-fires-twice" "timer-fires-early" "alarm-rings-early";
     TimersFire = "timers-fire" [0, 250, 250] "timer-never-fires" "alarm-never-rings";
     CrashesAreCounted = "crashes-are-counted" [0, 0, 100] "alarm-never-parks";
     HandoversKeepLocks = "handovers-keep-locks" [0, 0, 100] "blocks-overlap";
     OneLockHolder = "one-lock-holder" [0, 400, 0] "holders-overlap" "token-does-not-rise";
     LocksSurviveLoss = "locks-survive-loss" [0, 20, 0];
-    LockWaiters = "lock-waiters" [0, 400, 0] "lock-never-ends" "waiter-overtakes" "waiters-stampede";
+    LockWaiters =
+        "lock-waiters" [0, 400, 0] "lock-never-ends" "waiter-overtakes" "waiters-stampede";
     WritesResume = "writes-resume" [0, 400, 400] "object-unserved";
 }
 

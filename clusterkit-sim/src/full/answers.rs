@@ -80,10 +80,12 @@ fn check_stops(cluster: &ClusterKit) -> Result<(), (Checker, String)> {
             ..StopFacts::default()
         };
         let step = prestop(state, node.raft_id, facts, cluster.wall());
-        let agrees = matches!(step, Prestop::Reserve { force, .. } if !force || !answer.full_disks.is_empty());
+        let agrees = matches!(step, Prestop::Reserve { force, .. }
+            if !force || !answer.full_disks.is_empty());
         if may_fail > 0 || agrees {
             let detail = format!(
-                "{name} may not stop ({answer}), but {may_fail} may fail, and `prestop` says {step:?}"
+                "{name} may not stop ({answer}), but {may_fail} may fail, and `prestop` says \
+                 {step:?}"
             );
             return Err((Checker::AnswersAgree, detail));
         }

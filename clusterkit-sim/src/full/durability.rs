@@ -194,7 +194,12 @@ impl Durability {
             );
             let is_unharmed = self.destroyed.is_empty() && self.given_up.is_empty();
             if self.is_known && is_unharmed && holders.kept() < kept {
-                self.deleted.get_or_insert_with(|| format!("partition {id} has dropped the last intact replica with its writes up to {kept:?}"));
+                self.deleted.get_or_insert_with(|| {
+                    format!(
+                        "partition {id} has dropped the last intact replica with its writes up to \
+                         {kept:?}"
+                    )
+                });
             }
             if partition.primary.is_some() && !(enforces && state.is_below_min_in_sync(partition)) {
                 holders.written = now;

@@ -83,7 +83,8 @@ impl World {
             .map(|(_, status)| wording(status))
             .unwrap_or_default();
         let detail = format!(
-            "node-{} is slow ({}), and {} of {} writes are delayed, the first with {:?}; the status is {told}",
+            "node-{} is slow ({}), and {} of {} writes are delayed, the first with {:?}; the \
+             status is {told}",
             slow.node,
             slow.resource.as_str(),
             delayed.len(),

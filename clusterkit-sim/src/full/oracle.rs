@@ -85,8 +85,8 @@ impl Oracle {
         };
         let early = since.0 - event.at.0;
         let detail = format!(
-            "node {node} was marked down at index {} by the leader of term {term}, whose leadership began \
-             {early} ms after the decision",
+            "node {node} was marked down at index {} by the leader of term {term}, whose \
+             leadership began {early} ms after the decision",
             event.index
         );
         Err(Violation::new("decisions-belong-to-their-term", detail, at))

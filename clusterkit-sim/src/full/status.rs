@@ -91,7 +91,8 @@ impl World {
             {
                 let number = self.nodes[index].number;
                 let detail = format!(
-                    "writes of `{subject}` have failed in {failures:?}, but node-{number} says {told}"
+                    "writes of `{subject}` have failed in {failures:?}, but node-{number} says \
+                     {told}"
                 );
                 return Err(Violation::new(
                     Checker::StatusShowsFailures.name(),

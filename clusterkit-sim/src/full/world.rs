@@ -200,7 +200,8 @@ impl World {
         let seeding = Seeding::of(&faults);
         let fabric = Arc::new(Fabric::new(root.split("network")));
         let clocks_are_kept = faults.faults().iter().all(|scheduled| {
-            !matches!(scheduled.fault, Fault::Drift { ppm, .. } if ppm.unsigned_abs() > LeaseTerms::SLEW_PPM)
+            !matches!(scheduled.fault, Fault::Drift { ppm, .. }
+                if ppm.unsigned_abs() > LeaseTerms::SLEW_PPM)
         });
         let shared = Arc::new(Shared {
             fabric: Arc::clone(&fabric),

@@ -114,7 +114,8 @@ impl FaultSchedule {
         };
         let during = |scheduled: &ScheduledFault| {
             // These come at an unknown time, such as a later disk operation.
-            let comes_later = matches!(scheduled.fault, Fault::Crash { operation, .. } if operation > 0)
+            let comes_later = matches!(scheduled.fault, Fault::Crash { operation, .. }
+                if operation > 0)
                 || matches!(
                     scheduled.fault,
                     Fault::Reset { waits: true, .. } | Fault::TaskDies { .. }

@@ -63,15 +63,18 @@ fn first_migration(rng: &mut Rng) -> String {
         );
         let generated = pick(rng, &["AS (a || id)", "AS (date(a)) STORED", "DEFAULT 7"]);
         text += &format!(
-            "CREATE TABLE t{table} ({id}, a {a}, j, parent REFERENCES t0 (id) {parent}, g {generated}) {options};"
+            "CREATE TABLE t{table} ({id}, a {a}, j, parent REFERENCES t0 (id) {parent}, g \
+             {generated}) {options};"
         );
         let extras = [
             "CREATE INDEX T_json ON T (json_extract(j, '$.k') DESC)",
             "CREATE INDEX T_day ON T (date(a, '+1 day'), id) WHERE j IS NOT NULL",
-            "CREATE TRIGGER T_veto BEFORE UPDATE ON T WHEN NEW.a = 2 BEGIN SELECT RAISE(ROLLBACK, 'no twos'); END",
+            "CREATE TRIGGER T_veto BEFORE UPDATE ON T WHEN NEW.a = 2 BEGIN SELECT RAISE(ROLLBACK, \
+             'no twos'); END",
             "CREATE TRIGGER T_first AFTER INSERT ON T BEGIN INSERT INTO audit VALUES (NEW.id); END",
             "CREATE TRIGGER T_second AFTER INSERT ON T BEGIN INSERT INTO audit VALUES (NEW.a); END",
-            "CREATE TRIGGER T_words AFTER INSERT ON T BEGIN INSERT INTO words VALUES (NEW.a || ' word'); END",
+            "CREATE TRIGGER T_words AFTER INSERT ON T BEGIN INSERT INTO words VALUES (NEW.a || ' \
+             word'); END",
             "CREATE VIEW T_view AS SELECT id, a FROM T",
         ];
         for extra in extras.iter().filter(|_| rng.bool()) {
@@ -91,7 +94,8 @@ fn later_migration(rng: &mut Rng, number: usize) -> String {
         "UPDATE t# SET parent = 5",
         "CREATE TABLE copy@ AS SELECT id, a FROM t#; DELETE FROM copy@ WHERE rowid % 2",
         "ALTER TABLE words RENAME TO old; ALTER TABLE old RENAME TO words",
-        "CREATE TEMP TABLE kept AS SELECT * FROM audit; DELETE FROM audit; INSERT INTO audit SELECT * FROM kept",
+        "CREATE TEMP TABLE kept AS SELECT * FROM audit; DELETE FROM audit; INSERT INTO audit \
+         SELECT * FROM kept",
     ];
     let table = rng.usize(..TABLES).to_string();
     pick(rng, &choices)

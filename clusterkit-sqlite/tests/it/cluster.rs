@@ -17,7 +17,8 @@ use serde::{Deserialize, Serialize};
 use crate::rows::{Run, rows};
 use crate::shelf::schema;
 
-const ENTRIES: &str = "CREATE TABLE entries (id INTEGER PRIMARY KEY AUTOINCREMENT, account, cents CHECK (cents > 0), at DEFAULT CURRENT_TIMESTAMP);
+const ENTRIES: &str = "CREATE TABLE entries (id INTEGER PRIMARY KEY AUTOINCREMENT, account, cents \
+                       CHECK (cents > 0), at DEFAULT CURRENT_TIMESTAMP);
     CREATE TABLE founded AS SELECT unixepoch() AS at";
 const KEYS: [(&str, Option<&str>); 2] = [("entries", Some("account")), ("founded", None)];
 
@@ -289,7 +290,10 @@ async fn callers_get_the_errors_of_their_sql_and_the_status_has_that_of_a_migrat
     let results = client
         .write_all(&[deposit(1, 5), deposit(1, -5), deposit(1, 5)])
         .await;
-    let is_rejected = |result: &Result<_, _>, part: &str| matches!(result, Err(TypedCallError::Refused { status: 409, reason, .. }) if reason.contains(part));
+    let is_rejected = |result: &Result<_, _>, part: &str| {
+        matches!(result,
+        Err(TypedCallError::Refused { status: 409, reason, .. }) if reason.contains(part))
+    };
     assert!(
         is_rejected(&results[1], "CHECK constraint failed") && results[2].is_ok(),
         "{results:?}"

@@ -14,8 +14,10 @@ const NOTES: &str = "
     CREATE TABLE colours (name);
     CREATE VIRTUAL TABLE search USING fts5(text, content = notes, content_rowid = id);";
 
-const FILL: &str = "INSERT INTO notes (user, text) VALUES ('ada', 'red fox'), (17, 'red hen'), ('bob', 'red ant');
-INSERT INTO colours VALUES ('red'), (1.5), (x'00'), (NULL); INSERT INTO search (search) VALUES ('rebuild')";
+const FILL: &str = "INSERT INTO notes (user, text) VALUES ('ada', 'red fox'), (17, 'red hen'), \
+                    ('bob', 'red ant');
+INSERT INTO colours VALUES ('red'), (1.5), (x'00'), (NULL); INSERT INTO search (search) VALUES \
+                    ('rebuild')";
 
 schema!(
     Notes = [NOTES],

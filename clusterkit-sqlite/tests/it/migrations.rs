@@ -46,7 +46,8 @@ fn an_edited_migration_is_refused_but_other_line_breaks_are_not() {
     schema!(Edited = ["CREATE TABLE users (id INTEGER PRIMARY KEY, email, name)"]);
     schema!(
         Windows = [
-            "\u{feff}CREATE TABLE users (id INTEGER PRIMARY KEY, email);\r\nCREATE TABLE posts (user REFERENCES users ON DELETE CASCADE);\r\n"
+            "\u{feff}CREATE TABLE users (id INTEGER PRIMARY KEY, email);\r\nCREATE TABLE posts \
+             (user REFERENCES users ON DELETE CASCADE);\r\n"
         ]
     );
     let shelf = Shelf::<First>::new().reopen::<Windows>();
@@ -70,24 +71,32 @@ fn a_migration_that_cannot_work_is_refused_before_the_start() {
     let error = Sqlite::<Misspelt>::open(&options).unwrap_err();
     assert_eq!(
         error.to_string(),
-        "in a trial on an empty database, which has changed no data, migration 2 has failed: no such table: usres"
+        "in a trial on an empty database, which has changed no data, migration 2 has failed: no \
+         such table: usres"
     );
     assert!(Sqlite::<Attaching>::open(&options).is_err());
 }
 
 #[test]
 fn a_generated_migration_rebuilds_a_table_without_losing_the_rows_that_refer_to_it() {
-    schema!(Rebuilt = [USERS, "
+    schema!(
+        Rebuilt = [
+            USERS,
+            "
         PRAGMA foreign_keys = OFF;
         BEGIN TRANSACTION;
-        CREATE TABLE new_users (id INTEGER PRIMARY KEY, email TEXT NOT NULL, since TEXT DEFAULT CURRENT_DATE) STRICT;
+        CREATE TABLE new_users (id INTEGER PRIMARY KEY, email TEXT NOT NULL, since TEXT DEFAULT \
+             CURRENT_DATE) STRICT;
         INSERT INTO new_users (id, email) SELECT id, email FROM users;
         DROP TABLE users;
         ALTER TABLE new_users RENAME TO users;
         PRAGMA foreign_key_check;
         COMMIT;
         PRAGMA foreign_keys = ON;
-        ANALYZE;", "DELETE FROM users"]);
+        ANALYZE;",
+            "DELETE FROM users"
+        ]
+    );
     let shelf = Shelf::<First>::new();
     shelf
         .run("INSERT INTO users VALUES (1, 'a'); INSERT INTO posts VALUES (1)")

@@ -59,10 +59,12 @@ struct Ledger;
 
 impl Schema for Ledger {
     const MIGRATIONS: &[&str] = &[
-        "CREATE TABLE entries (id INTEGER PRIMARY KEY AUTOINCREMENT, account TEXT NOT NULL, cents INTEGER, note TEXT,
+        "CREATE TABLE entries (id INTEGER PRIMARY KEY AUTOINCREMENT, account TEXT NOT NULL, cents \
+         INTEGER, note TEXT,
             at TEXT DEFAULT CURRENT_TIMESTAMP, token TEXT DEFAULT (hex(randomblob(16))))",
         "CREATE VIRTUAL TABLE notes USING fts5(account, note);
-         CREATE TRIGGER noted AFTER INSERT ON entries BEGIN INSERT INTO notes VALUES (new.account, new.note); END",
+         CREATE TRIGGER noted AFTER INSERT ON entries BEGIN INSERT INTO notes VALUES (new.account, \
+         new.note); END",
     ];
     const ROUTING_KEYS: &[(&str, Option<&str>)] =
         &[("entries", Some("account")), ("notes_content", Some("c0"))];
@@ -82,7 +84,8 @@ impl Schema for Ledger {
 fn statement(sql: &Connection, Statement { account }: Statement) -> Result<String> {
     let select = "SELECT json_object(
         'entries', json_group_array(json_array(id, cents, note, at, token) ORDER BY id),
-        'rent', (SELECT count(*) FROM notes WHERE notes MATCH 'rent' AND account = ?1)) FROM entries WHERE account = ?1";
+        'rent', (SELECT count(*) FROM notes WHERE notes MATCH 'rent' AND account = ?1)) FROM \
+                  entries WHERE account = ?1";
     sql.query_row(select, [account], |row| row.get(0))
 }
 

@@ -53,8 +53,10 @@ pub(crate) fn rows(sql: &Connection, statements: &str) -> Result<Vec<String>> {
 
 /// Returns the rows of all tables and views of the application, with their rowids.
 pub(crate) fn dump(sql: &Connection) -> Result<Vec<String>> {
-    let selects = "SELECT printf('SELECT %Q, %s * FROM [%s]', name, iif(wr OR type = 'view', '', 'rowid,'), name)
-        FROM pragma_table_list WHERE schema = 'main' AND type != 'shadow' AND name NOT GLOB '_clusterkit*' AND name != 'sqlite_schema'
+    let selects = "SELECT printf('SELECT %Q, %s * FROM [%s]', name, iif(wr OR type = 'view', '', \
+                   'rowid,'), name)
+        FROM pragma_table_list WHERE schema = 'main' AND type != 'shadow' AND name NOT GLOB \
+                   '_clusterkit*' AND name != 'sqlite_schema'
         ORDER BY name";
     let mut selects = sql.prepare(selects)?;
     let selects = selects.query_map([], |row| row.get::<_, String>(0))?;

@@ -10,7 +10,8 @@ use rusqlite::Connection;
 use crate::rows::{Run, dump};
 use crate::shelf::{P, Shelf, expect_error, options, schema};
 
-schema!(Shop = ["
+schema!(
+    Shop = ["
     CREATE TABLE owners (id INTEGER PRIMARY KEY AUTOINCREMENT, name TEXT UNIQUE);
     CREATE TABLE items (
         owner REFERENCES owners DEFERRABLE INITIALLY DEFERRED,
@@ -23,11 +24,14 @@ schema!(Shop = ["
     );
     CREATE INDEX colours ON items (json_extract(value, '$.colour'));
     CREATE INDEX days ON items (datetime(day) DESC) WHERE day != 'never';
-    CREATE TRIGGER veto BEFORE INSERT ON owners WHEN NEW.name = 'root' BEGIN SELECT RAISE(ROLLBACK, 'not root'); END;
+    CREATE TRIGGER veto BEFORE INSERT ON owners WHEN NEW.name = 'root' BEGIN SELECT \
+             RAISE(ROLLBACK, 'not root'); END;
     CREATE VIRTUAL TABLE notes USING fts5(text);
     CREATE VIRTUAL TABLE places USING rtree(id, low, high);
-    CREATE TABLE odd (\"_rowid_\", \"a \"\" b\" TEXT COLLATE NOCASE, PRIMARY KEY (\"a \"\" b\" COLLATE BINARY DESC)) WITHOUT ROWID;
-"]);
+    CREATE TABLE odd (\"_rowid_\", \"a \"\" b\" TEXT COLLATE NOCASE, PRIMARY KEY (\"a \"\" b\" \
+             COLLATE BINARY DESC)) WITHOUT ROWID;
+"]
+);
 
 const ENDLESS: &str =
     "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n";
@@ -106,7 +110,8 @@ fn an_error_is_the_answer_of_its_command_and_harms_no_neighbour() {
 #[test]
 fn an_exhausted_autoincrement_is_no_full_disk() {
     let shelf = Shelf::<Shop>::new();
-    let exhaust = "INSERT INTO owners VALUES (1, 'a'); INSERT OR IGNORE INTO owners VALUES (9223372036854775807, 'a')";
+    let exhaust = "INSERT INTO owners VALUES (1, 'a'); INSERT OR IGNORE INTO owners VALUES \
+                   (9223372036854775807, 'a')";
     shelf.run(exhaust).unwrap();
     expect_error(
         shelf.run("INSERT INTO owners (name) VALUES ('b')"),
@@ -116,7 +121,8 @@ fn an_exhausted_autoincrement_is_no_full_disk() {
 
 #[test]
 fn a_command_that_needs_most_of_its_steps_succeeds() {
-    let count = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 20000) SELECT count(*) FROM n";
+    let count = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 20000) \
+                 SELECT count(*) FROM n";
     assert_eq!(Shelf::<Shop>::new().run(count).unwrap(), "20000");
 }
 
@@ -220,12 +226,15 @@ fn no_result_depends_on_the_past_of_a_connection() {
 fn the_store_keeps_the_rules_with_tables_of_every_kind() {
     let directory = tempfile::tempdir().unwrap();
     let samples = [
-        "INSERT INTO owners (name) VALUES ('a'), ('b'), ('c'); DELETE FROM owners WHERE name != 'b'",
+        "INSERT INTO owners (name) VALUES ('a'), ('b'), ('c'); DELETE FROM owners WHERE name != \
+         'b'",
         "INSERT INTO items (rowid, owner, value) VALUES (7, 2, '{\"day\":\"2020-01-01\"}')",
-        "INSERT INTO notes VALUES ('quick fox'), ('lazy dog'); INSERT INTO places VALUES (4, 1.5, 2.5)",
+        "INSERT INTO notes VALUES ('quick fox'), ('lazy dog'); INSERT INTO places VALUES (4, 1.5, \
+         2.5)",
         "INSERT INTO odd VALUES (1, 'a'), (2, 'A'), (x'00', 'b')",
         "INSERT INTO owners (name) VALUES ('d') RETURNING id",
-        "INSERT INTO notes VALUES ('red fox'); SELECT rowid, rank FROM notes('fox'); SELECT id FROM places WHERE low < 2",
+        "INSERT INTO notes VALUES ('red fox'); SELECT rowid, rank FROM notes('fox'); SELECT id \
+         FROM places WHERE low < 2",
         "PRAGMA integrity_check",
     ];
     let open = |name: &str| Sqlite::<Shop>::open_named(&options(&directory), name);

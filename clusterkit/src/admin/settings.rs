@@ -46,7 +46,8 @@ impl Inner {
             return false;
         };
         let was_changed = state.events().any(|event| {
-            matches!(&event.kind, EventKind::NodeChanged(changed) if changed.node == me.raft_id && changed.zone.is_some())
+            matches!(&event.kind, EventKind::NodeChanged(changed)
+                if changed.node == me.raft_id && changed.zone.is_some())
         });
         me.zone.is_empty() && !self.local.spec.zone.is_empty() && !was_changed
     }
@@ -132,7 +133,9 @@ impl Inner {
         }
         if self.has_unknown_token(state) {
             warnings.push(String::from(
-                "the cluster does not know the configured TOKEN, so no new node can join with it: put the earlier one back, or one from `clusterkit token create --role join --name next --for 8760h`",
+                "the cluster does not know the configured TOKEN, so no new node can join with it: \
+                 put the earlier one back, or one from `clusterkit token create --role join \
+                 --name next --for 8760h`",
             ));
         }
         warnings

@@ -84,7 +84,8 @@ impl Discovery {
             && let Some(raft) = self.raft.control().raft()
         {
             raft.report_reversion(format!(
-                "the data directory is stale: the cluster knows the later incarnation {known} of this node"
+                "the data directory is stale: the cluster knows the later incarnation {known} of \
+                 this node"
             ));
         }
     }
@@ -128,7 +129,8 @@ impl Discovery {
             && !self.local.is_over()
         {
             let reason = format!(
-                "the cluster was recovered or restored without this member, says node `{}`: start this node again",
+                "the cluster was recovered or restored without this member, says node `{}`: start \
+                 this node again",
                 peer.node
             );
             tracing::error!("{reason}");
@@ -194,18 +196,20 @@ impl Discovery {
     /// Reports what this node waits for, and pauses. `running` has the addresses of the running members.
     async fn wait_for_quorum(&self, running: &[String]) -> Result<(), StartError> {
         let mut why = String::from(
-            "the data directory is stale, and the cluster has no quorum without this node: start all other nodes",
+            "the data directory is stale, and the cluster has no quorum without this node: start \
+             all other nodes",
         );
         if self.local.storage.has_lost_writes().unwrap_or_default() {
             why = String::from(
-                "clusterkit.wal has lost its end, so this node does not vote: start all other nodes. Only if none of them \
-                 has an intact directory, delete the file clusterkit.wal.lost to go on without the last changes",
+                "clusterkit.wal has lost its end, so this node does not vote: start all other \
+                 nodes. Only if none of them has an intact directory, delete the file \
+                 clusterkit.wal.lost to go on without the last changes",
             );
         }
         if !running.is_empty() {
             why = format!(
-                "{why}. If most voters were restored from backups or are damaged, then continue from the newest data with \
-                 `clusterkit recover --connect {}`",
+                "{why}. If most voters were restored from backups or are damaged, then continue \
+                 from the newest data with `clusterkit recover --connect {}`",
                 clusterkit_core::text::shell_word(&running.join(","))
             );
         }

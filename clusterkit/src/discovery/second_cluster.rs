@@ -84,11 +84,13 @@ impl Discovery {
             .is_some_and(|other| Some(other) < self.oldest_join());
         let shared = shared.join(", ");
         let Peer { node, address, .. } = &greeting.from;
-        let way_back = "stop the nodes of the second cluster, and start them on their original data directories. If those are \
-                        lost, start them on empty ones, after `clusterkit recover` if the first cluster has no quorum";
+        let way_back = "stop the nodes of the second cluster, and start them on their original \
+                        data directories. If those are lost, start them on empty ones, after \
+                        `clusterkit recover` if the first cluster has no quorum";
         let notice = if is_younger {
             let text = format!(
-                "this is a second cluster: {node} at {address} is in an older one with the members {shared}"
+                "this is a second cluster: {node} at {address} is in an older one with the \
+                 members {shared}"
             );
             Notice::new("second_cluster", text)
                 .with_impact(Impact::Unready)

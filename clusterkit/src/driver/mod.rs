@@ -74,7 +74,8 @@ pub(crate) async fn run(inner: Arc<Inner>, member: Member, inbox: mpsc::Receiver
         () = inner.deaths.keep_process_record() => {}
         () = inner.watch_raft_disk() => {}
         () = Box::pin(inner.clocks.compare_clocks()) => {}
-        () = Box::pin(inner.alarms.publish(&inner.raft, inner.local.spec.incarnation, inner.settings.application.clone(), &*inner.clock)) => {}
+        () = Box::pin(inner.alarms.publish(&inner.raft, inner.local.spec.incarnation,
+            inner.settings.application.clone(), &*inner.clock)) => {}
         () = Box::pin(inner.release_notices()) => {}
         () = Box::pin(inner.contact.check_while_silent()) => {}
         () = Box::pin(inner.relays.maintain_routes()) => {}
@@ -176,7 +177,8 @@ impl<'a> Driver<'a> {
                 {
                     self.note_reply(answer, time.now);
                 }
-                if matches!(&input, Input::Proposed { correlation_id, result: Ok(_) } if self.failover == Some(*correlation_id))
+                if matches!(&input, Input::Proposed { correlation_id, result: Ok(_) }
+                    if self.failover == Some(*correlation_id))
                 {
                     self.confirm_leadership();
                 }
@@ -218,8 +220,8 @@ impl<'a> Driver<'a> {
             self.warns_from = now + STARVED_WARN_INTERVAL;
             tracing::warn!(
                 ?grace,
-                "this node is starved of CPU: its threads are scheduled late, so requests are slow \
-                 and its lease may lapse; it waits for other nodes longer by the grace"
+                "this node is starved of CPU: its threads are scheduled late, so requests are \
+                 slow and its lease may lapse; it waits for other nodes longer by the grace"
             );
         }
     }
@@ -500,12 +502,15 @@ fn show_unheard(nodes: &[RaftId], view: &View, inner: &Inner) {
             .detector
             .seen_by_others_limit
             .as_secs();
-        Some(Notice::new("link", text)
-            .with_impact(Impact::Degraded)
-            .since(inner.clock.wall())
-            .with_next(format!(
-                "repair the link; meanwhile another node takes the leadership, or the primaries fail over after {limit} s"
-            )))
+        Some(
+            Notice::new("link", text)
+                .with_impact(Impact::Degraded)
+                .since(inner.clock.wall())
+                .with_next(format!(
+                    "repair the link; meanwhile another node takes the leadership, or the \
+                     primaries fail over after {limit} s"
+                )),
+        )
     } else {
         None
     };

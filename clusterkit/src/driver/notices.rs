@@ -76,15 +76,20 @@ impl Inner {
                 && let Some(since) = elections.observe(view.leadership.term, now)
                 && view.leadership.is_leader
             {
-                let notice = Notice::new("elections", "the leader keeps changing")
-                    .with_next("check the network, the disks and the CPU of the voters, or set CLUSTERKIT_PROFILE=wan");
+                let notice = Notice::new("elections", "the leader keeps changing").with_next(
+                    "check the network, the disks and the CPU of the voters, or set \
+                     CLUSTERKIT_PROFILE=wan",
+                );
                 self.notices.show(notice, since..now + STABLE_AFTER);
             }
             if let Some(message) = limits.newly_reached() {
                 let notice = Notice::new("limit", "clients keep reaching a limit")
                     .with_impact(Impact::Degraded)
                     .with_error(&message)
-                    .with_next("raise the limit (for connections, ulimit -n), or spread the clients over more nodes");
+                    .with_next(
+                        "raise the limit (for connections, ulimit -n), or spread the clients over \
+                         more nodes",
+                    );
                 self.notices
                     .record_failure(notice, now..now, Duration::ZERO);
             }

@@ -79,7 +79,8 @@ pub(crate) async fn run(inner: Arc<Inner>, stop: impl FnOnce()) {
             tracing::warn!(
                 ?blocked_for,
                 "the application's async runtime was blocked: no hook and no request of the \
-                application ran during that time; run blocking code with tokio::task::spawn_blocking"
+                 application ran during that time; run blocking code with \
+                 tokio::task::spawn_blocking"
             );
         }
         note_blocked(&inner, blocked_for >= inner.settings.blocked_limit);
@@ -98,8 +99,8 @@ fn note_blocked(inner: &Inner, blocked: bool) {
         let blocked_for = inner.settings.blocked_limit;
         tracing::error!(
             ?blocked_for,
-            "the application's async runtime is blocked: this node \
-                reports itself as unhealthy, so that its primaries move to other nodes"
+            "the application's async runtime is blocked: this node reports itself as unhealthy, \
+             so that its primaries move to other nodes"
         );
     }
 }

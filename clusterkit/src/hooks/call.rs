@@ -158,7 +158,8 @@ impl HookCall {
                 Ok(Ok(None)) => Called::Ok,
                 Ok(Ok(Some(epoch))) => Called::Admitted(epoch),
                 Ok(Err(reason)) => Called::Err(reason),
-                Err(_) => Called::Err(String::from("the copy was dropped without an acknowledgement")),
+                Err(_) => Called::Err(String::from("the copy was dropped without an \
+                    acknowledgement")),
             },
         }
     }

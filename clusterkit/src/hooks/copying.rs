@@ -57,7 +57,8 @@ pub enum CopyError {
     },
     /// The node shut down before it knew whether the acknowledgement was committed.
     #[error(
-        "partition {partition}: the node stopped, and it is unknown whether stage {stage} is synced"
+        "partition {partition}: the node stopped, and it is unknown whether stage {stage} is \
+         synced"
     )]
     Unknown {
         /// The partition.

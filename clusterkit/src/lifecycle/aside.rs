@@ -51,7 +51,8 @@ pub(super) async fn report_aside(inner: &Inner, directory: &dyn Directory) -> st
         return Ok(());
     };
     let text = format!(
-        "{} had writes that the cluster has lost: see {} and the other files aside-* in its data directory, and docs/guides/operations/backups.md for how to restore them",
+        "{} had writes that the cluster has lost: see {} and the other files aside-* in its data \
+         directory, and docs/guides/operations/backups.md for how to restore them",
         inner.local.spec.id,
         String::from_utf8_lossy(&file)
     );

@@ -47,7 +47,8 @@ impl Settings {
             let path = self.directory.path();
             let original = original.trim().escape_debug();
             let source = format!(
-                "it is a copy: an earlier start found {original}. If the original is permanently gone, delete {} to adopt this copy",
+                "it is a copy: an earlier start found {original}. If the original is permanently \
+                 gone, delete {} to adopt this copy",
                 path.join(COPY_FILE).display()
             );
             return Err(StartError::Storage {
@@ -154,14 +155,22 @@ impl Defect {
     fn notice(&self) -> Notice {
         let notice = |text: &str| Notice::new("data_directory", text).with_impact(Impact::Degraded);
         match self {
-            Self::Lost => notice("the files of the data directory were deleted or replaced, so its data ends with the process")
-                .with_next(
-                    "do not stop these nodes together: take a backup with `clusterkit backup`, then restart them one at a time, \
-                     each when the previous one has all its replicas again",
-                ),
-            Self::Unwritable(error) => notice("the data directory cannot be written, so its logs are not compacted")
-                .with_error(error)
-                .with_next("restore the owner and the permissions of the directory and its files, or mount it writable"),
+            Self::Lost => notice(
+                "the files of the data directory were deleted or replaced, so its data ends with \
+                 the process",
+            )
+            .with_next(
+                "do not stop these nodes together: take a backup with `clusterkit backup`, then \
+                 restart them one at a time, each when the previous one has all its replicas again",
+            ),
+            Self::Unwritable(error) => {
+                notice("the data directory cannot be written, so its logs are not compacted")
+                    .with_error(error)
+                    .with_next(
+                        "restore the owner and the permissions of the directory and its files, or \
+                         mount it writable",
+                    )
+            }
         }
     }
 }

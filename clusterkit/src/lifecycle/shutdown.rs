@@ -275,7 +275,8 @@ impl Inner {
         }
         if phase == Phase::Left && self.was_forgotten().await {
             // A supervisor does not restart a process that has left on purpose.
-            let error = "the cluster has forgotten this node while it was unreachable: start it again, and it joins as a new member";
+            let error = "the cluster has forgotten this node while it was unreachable: start it \
+                         again, and it joins as a new member";
             let _ = self.local.fatal.set(error.into());
         }
         self.ownership.end_lease().await;

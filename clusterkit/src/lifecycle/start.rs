@@ -243,7 +243,10 @@ async fn open(
 fn warn_of_unsafe_settings(inner: &Inner) {
     let settings = &inner.settings;
     if settings.engine.is_some() && settings.timing.leases == Profile::Fast.timing().leases {
-        inner.notices.warn("the profile `fast` has leases that are shorter than an election of the control plane, so each election stops all primaries: set CLUSTERKIT_PROFILE=lan");
+        inner.notices.warn(
+            "the profile `fast` has leases that are shorter than an election of the control \
+             plane, so each election stops all primaries: set CLUSTERKIT_PROFILE=lan",
+        );
     }
 }
 

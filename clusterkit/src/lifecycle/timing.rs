@@ -83,7 +83,8 @@ mod tests {
         steps.ended("opening the Raft log");
         assert_eq!(steps.slow(), None);
         steps.ended("receiving the Raft log");
-        let expected = "looking for a cluster 0.40 s, opening the Raft log 0.40 s, receiving the Raft log 0.40 s";
+        let expected = "looking for a cluster 0.40 s, opening the Raft log 0.40 s, receiving the \
+                        Raft log 0.40 s";
         assert_eq!(steps.slow(), Some(expected));
     }
 }

@@ -139,7 +139,8 @@ impl OwnAlarms {
                     _ = halted.changed() => {}
                     _ = stop_request.changed() => {}
                     _ = notices.changed() => {}
-                    () = tokio::time::sleep(STOP_CHECK_INTERVAL), if report.stop_request.is_some() => {}
+                    () = tokio::time::sleep(STOP_CHECK_INTERVAL),
+                        if report.stop_request.is_some() => {}
                 }
                 continue;
             }

@@ -66,8 +66,8 @@ impl RoundTrips {
                 && now < slow.until + FORGOTTEN_AFTER
         })?;
         Some(format!(
-            "a round trip to {} takes {} ms, and the profile needs well below {} ms, or the leader keeps changing: \
-             CLUSTERKIT_PROFILE=lan tolerates 50 ms, and wan 250 ms",
+            "a round trip to {} takes {} ms, and the profile needs well below {} ms, or the \
+             leader keeps changing: CLUSTERKIT_PROFILE=lan tolerates 50 ms, and wan 250 ms",
             state.name_of(*node),
             slow.latest.as_millis(),
             self.limit.as_millis()

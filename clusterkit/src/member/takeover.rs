@@ -24,9 +24,10 @@ pub(crate) fn forbids_adoption(state: &ClusterState) -> Option<String> {
     let names = Vec::from_iter(holders.take(NAMED_MAX).map(|node| node.id.as_str()));
     (!names.is_empty()).then(|| {
         format!(
-            "no member has admitted this new node, and it does not take over the cluster `{}`, which has data on \
-             other directories ({}). Start the members on their directories, or give a second cluster another \
-             name. If all their disks are lost, delete the cluster's keys in the control plane",
+            "no member has admitted this new node, and it does not take over the cluster `{}`, \
+             which has data on other directories ({}). Start the members on their directories, or \
+             give a second cluster another name. If all their disks are lost, delete the \
+             cluster's keys in the control plane",
             state.config().name,
             names.join(", ")
         )
@@ -59,8 +60,9 @@ pub(crate) fn forbids_replacement(state: &ClusterState, member: RaftId) -> Optio
     let count = state.partitions_by_id().filter(is_last_holder).count();
     (count > 0).then(|| {
         format!(
-            "node `{id}` had another data directory, with {count} partitions whose last writes the live nodes may lack: \
-             start it on that directory. If its disk is lost, or the node has found it stale, run `clusterkit remove {} --force`",
+            "node `{id}` had another data directory, with {count} partitions whose last writes \
+             the live nodes may lack: start it on that directory. If its disk is lost, or the \
+             node has found it stale, run `clusterkit remove {} --force`",
             shell_word(id.as_str())
         )
     })
@@ -80,8 +82,9 @@ pub(crate) fn forbids_return(
         has_data && state.was_replaced(member) && !has_lost_nothing_since(state, member);
     is_needed.then(|| {
         format!(
-            "{} is no longer a member: a node with another data directory has replaced it, and this directory may have \
-             writes that the cluster has lost since. Keep it, and start the node on an empty one",
+            "{} is no longer a member: a node with another data directory has replaced it, and \
+             this directory may have writes that the cluster has lost since. Keep it, and start \
+             the node on an empty one",
             node.id
         )
     })
@@ -89,7 +92,10 @@ pub(crate) fn forbids_return(
 
 /// Returns whether the cluster is known to have lost no data since it replaced the former member `member`.
 fn has_lost_nothing_since(state: &ClusterState, member: RaftId) -> bool {
-    let is_removal = |event: &Event| matches!(&event.kind, EventKind::NodeLeft(left) if (left.node, left.reason) == (member, LeaveReason::Removed));
+    let is_removal = |event: &Event| {
+        matches!(&event.kind, EventKind::NodeLeft(left)
+        if (left.node, left.reason) == (member, LeaveReason::Removed))
+    };
     let mut events = state.events();
     events.any(is_removal) && !events.any(|event| matches!(event.kind, EventKind::PartitionLost(_)))
 }

@@ -137,7 +137,8 @@ impl ClusterKit {
             *warned_at = Some(self.now());
             tracing::warn!(
                 %partition,
-                "job was cancelled because the lease of this node expired; it restarts with the same \
+                "job was cancelled because the lease of this node expired; it restarts with the \
+                 same \
                  fencing token if this node is still the owner"
             );
         }

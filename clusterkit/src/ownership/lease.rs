@@ -214,7 +214,8 @@ impl OwnershipManager {
                 continue;
             }
             let member = member.as_ref().ok_or(NoToken::LeaseExpired)?;
-            planted!(CheckTokenBeforeRead => return proof(&member.lease, &view.state, self.last_contact()));
+            planted!(CheckTokenBeforeRead =>
+                return proof(&member.lease, &view.state, self.last_contact()));
             // The clock last: the lease must be live after everything was read.
             let now = self.lease_clock(&member.lease);
             let proven = proof(&member.lease, &view.state, now)?;

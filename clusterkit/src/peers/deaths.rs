@@ -152,7 +152,8 @@ impl Deaths {
             return Err(Problem::new(ProblemCode::PeerRefused, message));
         };
         if node.status.is_live() {
-            tracing::info!(node = %node.id, "the supervisor of the node reports that its process has died");
+            tracing::info!(node = %node.id, "the supervisor of the node reports that its process \
+                has died");
             let death = Message::Death(notice.node, notice.incarnation);
             return self.member.post(death).ok_or_else(not_ready);
         }

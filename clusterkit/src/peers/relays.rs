@@ -193,7 +193,8 @@ impl Relays {
         tokio::select! {
             biased;
             response = send(relay) => response.inspect_err(|_| self.suspect(to)),
-            () = self.bypassed(to, relay) => Err(RpcError::Unanswered("the route has changed".into())),
+            () = self.bypassed(to, relay) => Err(RpcError::Unanswered("the route has \
+                changed".into())),
         }
     }
 

@@ -168,7 +168,8 @@ impl StopPreparation {
             } => Adjustment::ReserveStop { node, ttl_ms },
             Prestop::Reserve { ttl_ms, force } => {
                 tracing::warn!(
-                    "the cluster cannot spare this node, and neither waiting nor moving its data would help"
+                    "the cluster cannot spare this node, and neither waiting nor moving its data \
+                     would help"
                 );
                 let intent = Some(Intent::Restart { ttl_ms });
                 Adjustment::Intent {

@@ -181,7 +181,8 @@ impl Guards {
         if tokio::time::timeout(limit, finished).await.is_err() {
             tracing::warn!(
                 running,
-                "stopped waiting for guarded work that did not finish in time: a job must return when `is_releasing` is true"
+                "stopped waiting for guarded work that did not finish in time: a job must return \
+                 when `is_releasing` is true"
             );
         }
     }

@@ -38,8 +38,9 @@ const ROTATE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The leader warns below this number of key holders, provided that the cluster has as many voters and standbys.
 const HOLDERS_WANTED: usize = 3;
 
-const KEY_LOST: &str = "no reachable node holds the CA key, so no certificate is renewed and no node can join: start a node \
-    that has the key, or create a new CA with `clusterkit authority rotate`";
+const KEY_LOST: &str = "no reachable node holds the CA key, so no certificate is renewed and no \
+                        node can join: start a node that has the key, or create a new CA with \
+                        `clusterkit authority rotate`";
 
 /// How long the previous CA stays trusted after a rotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -264,7 +265,8 @@ impl SecurityManager {
         };
         match responses.iter().find(may_hold) {
             Some((node, _)) => Err(refused(format!(
-                "no reachable node holds the current CA key, but {} may: start that node, or distrust the current CA",
+                "no reachable node holds the current CA key, but {} may: start that node, or \
+                 distrust the current CA",
                 node.id
             ))),
             None => Ok(credentials.authority()),

@@ -174,7 +174,10 @@ impl Credentials {
                 return Err(StartError::OtherSecurity {
                     path: path(),
                     is_secured: false,
-                    advice: "a running cluster cannot be secured, so start it as before, run `clusterkit backup`, start a new cluster with a TOKEN from `clusterkit token generate` on empty directories, and run `clusterkit restore` there",
+                    advice: "a running cluster cannot be secured, so start it as before, run \
+                             `clusterkit backup`, start a new cluster with a TOKEN from \
+                             `clusterkit token generate` on empty directories, and run \
+                             `clusterkit restore` there",
                 });
             }
             Protection::Secured(token) => token.as_ref(),

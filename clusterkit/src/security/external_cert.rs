@@ -120,7 +120,8 @@ pub(crate) async fn run(manager: Arc<SecurityManager>) {
             }
             Some(Err(reason)) => {
                 let file = files.certificate.display();
-                tracing::warn!(%file, reason, "certificate reload failed; still serving the last valid certificate");
+                tracing::warn!(%file, reason, "certificate reload failed; still serving the last \
+                    valid certificate");
             }
             None => {}
         }

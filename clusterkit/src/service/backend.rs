@@ -258,17 +258,25 @@ impl Backend for NodeBackend {
         let credentials = self.inner.security.credentials.as_ref();
         let has_key = credentials.is_some_and(|credentials| credentials.authority().is_some());
         let ends = credentials
-            .and_then(|credentials| credentials.certificate_expiry().into_iter().chain(credentials.keyring().external_expiry()).min())
+            .and_then(|credentials| {
+                credentials
+                    .certificate_expiry()
+                    .into_iter()
+                    .chain(credentials.keyring().external_expiry())
+                    .min()
+            })
             .map(|at| MetricValue {
                 name: "certificate_ends_timestamp_seconds",
-                help: "When the first of the certificates that this node serves expires, unless it is renewed",
+                help: "When the first of the certificates that this node serves expires, unless \
+                       it is renewed",
                 value: MetricData::Gauge(at.0 / 1_000),
             });
         let clock_error = self.inner.cluster_clock.error_ms().unwrap_or(0);
         let mut figures = vec![
             MetricValue {
                 name: "clock_error_seconds",
-                help: "By how much the wall clock of this machine is off, if the other nodes disagree with it",
+                help: "By how much the wall clock of this machine is off, if the other nodes \
+                       disagree with it",
                 value: MetricData::Gauge(clock_error.unsigned_abs() / 1_000),
             },
             counter(
@@ -294,7 +302,8 @@ impl Backend for NodeBackend {
             ),
             counter(
                 "hooks_recalled",
-                "Partitions reported to hooks from the current state because their events were dropped",
+                "Partitions reported to hooks from the current state because their events were \
+                 dropped",
                 hooks.recalled,
             ),
             counter(

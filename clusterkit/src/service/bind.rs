@@ -51,8 +51,8 @@ async fn check_reachable(settings: &Settings, server: &Server) -> Result<(), Sta
         return Ok(());
     };
     let limit = format_args!(
-        "an address that the seed {seed} can reach, but this name is the loopback address {bound} here: \
-         set HTTP_ADDR=:{} and ADVERTISE_ADDR={listen}",
+        "an address that the seed {seed} can reach, but this name is the loopback address {bound} \
+         here: set HTTP_ADDR=:{} and ADVERTISE_ADDR={listen}",
         listen.port
     );
     Err(StartError::Config(ConfigError::new(
@@ -81,13 +81,14 @@ pub(crate) async fn add_peer_port(server: Server, settings: &Settings, is_secure
             return server.merge(second);
         }
         Ok(_) => tracing::warn!(
-            "not listening on raft_addr {peer}: other machines could reach it, and the node has neither a token nor \
-             INSECURE_NETWORK; a proxy must forward it to {own}"
+            "not listening on raft_addr {peer}: other machines could reach it, and the node has \
+             neither a token nor INSECURE_NETWORK; a proxy must forward it to {own}"
         ),
         Err(error) => {
             let cause = error.source().map_or_else(|| error.to_string(), describe);
             tracing::info!(
-                "not listening on raft_addr {peer} ({cause}): a proxy or NAT must forward it to {own}"
+                "not listening on raft_addr {peer} ({cause}): a proxy or NAT must forward it to \
+                 {own}"
             );
         }
     }

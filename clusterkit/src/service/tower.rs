@@ -37,7 +37,8 @@ pub use by_owner::ByOwner;
 pub use key::OwnedKey;
 use key::Streams;
 
-const PORT_IS_OPEN: &str = "the port of `OwnerLayer::service` is not secured: a client can forge the forwarding headers there";
+const PORT_IS_OPEN: &str = "the port of `OwnerLayer::service` is not secured: a client can forge \
+                            the forwarding headers there";
 
 /// The maximum body of a request to the service of [`ClusterKit::serve`].
 const BODY_MAX_BYTES: usize = 16 << 20;

@@ -115,7 +115,8 @@ pub(crate) fn tell(events: &[Arc<ClusterEvent>], state: &ClusterState, now: Unix
             several => tracing::error!(
                 partitions = several.len(),
                 ago = ago(&several[0], now),
-                "the last in-sync replicas of partitions are lost: `clusterkit events --format json` names them"
+                "the last in-sync replicas of partitions are lost: `clusterkit events --format \
+                 json` names them"
             ),
         }
     }
@@ -259,7 +260,8 @@ mod tests {
         let log = tracing_subscriber::fmt().with_writer(move || writer.clone());
         let log = tracing::subscriber::with_default(log.finish(), for_node);
         dispatcher::with_default(&log, || {
-            tracing::error!(target: "openraft::raft::api::management", "has to forward request to: None");
+            tracing::error!(target: "openraft::raft::api::management",
+                "has to forward request to: None");
             tracing::error!(target: "openraft::core::raft_core", "storage error");
         });
         let text = String::from_utf8(lines.0.lock().unwrap().clone()).unwrap();

@@ -48,7 +48,8 @@ impl Default for Measured {
     fn default() -> Self {
         let hooks = DurationHistogram::new(
             "hook_duration",
-            "Time until a hook call completed, including the copy or the end of work that it requested",
+            "Time until a hook call completed, including the copy or the end of work that it \
+             requested",
             HOOK_BOUNDS,
         );
         let all = HookKind::ALL.into_iter();
@@ -73,7 +74,8 @@ impl Default for Measured {
             ),
             failovers: DurationHistogram::new(
                 "failover",
-                "Time from the last heartbeat of a failed node to the new primaries of its partitions, as the leader saw it",
+                "Time from the last heartbeat of a failed node to the new primaries of its \
+                 partitions, as the leader saw it",
                 FAILOVER_BOUNDS,
             )
             .with(&[]),

@@ -310,10 +310,26 @@ where
 
     async fn in_time<T>(&self, work: impl Future<Output = T>) -> Outcome<T> {
         timeout(LIMIT, work).await.map_err(|_| {
-            let status = self.instances.borrow().get(&OPERATOR).map(|(instance, _)| instance.node().status_document());
-            let status = Vec::from_iter(status.into_iter().flat_map(|status| [status.text].into_iter().chain(status.warnings)));
-            let error = self.last_error.take().unwrap_or_else(|| String::from("none"));
-            format!("it did not end within {LIMIT:?}. The status: {}. The last error of a request: {error}", status.join("; ")).into()
+            let status = self
+                .instances
+                .borrow()
+                .get(&OPERATOR)
+                .map(|(instance, _)| instance.node().status_document());
+            let status = Vec::from_iter(
+                status
+                    .into_iter()
+                    .flat_map(|status| [status.text].into_iter().chain(status.warnings)),
+            );
+            let error = self
+                .last_error
+                .take()
+                .unwrap_or_else(|| String::from("none"));
+            format!(
+                "it did not end within {LIMIT:?}. The status: {}. The last error of a request: \
+                 {error}",
+                status.join("; ")
+            )
+            .into()
         })
     }
 

@@ -63,8 +63,8 @@ const WRONG: [(Option<&FirstByte>, &str); 3] = [
     ),
     (
         Some(&NAMESAKE),
-        "key_hasher is `first_byte`, must be the same function as in the cluster: it has that name, but maps keys \
-         differently",
+        "key_hasher is `first_byte`, must be the same function as in the cluster: it has that \
+         name, but maps keys differently",
     ),
 ];
 

@@ -26,8 +26,10 @@ async fn the_dashboard_and_event_streams_work_under_a_prefix() {
         .concat();
     let config = format!(
         "daemon off; master_process off; pid nginx.pid; events {{}}
-         http {{ access_log off; {temporary}
-             server {{ listen {address}; location /cluster/ {{ proxy_pass http://{upstream}/; }} }} }}"
+         http {{ access_log off; \
+         {temporary}
+             server {{ listen {address}; location /cluster/ {{ proxy_pass http://{upstream}/; \
+         }} }} }}"
     );
     std::fs::write(dir.path().join("nginx.conf"), config).unwrap();
     let mut nginx = Command::new("nginx");

@@ -21,7 +21,8 @@ fn the_openapi_document_is_that_of_the_types() {
     let kept = std::fs::read_to_string(&path).unwrap_or_default();
     assert!(
         kept == written,
-        "the endpoints or their documents have changed: run this test with BLESS=1, and look at the difference"
+        "the endpoints or their documents have changed: run this test with BLESS=1, and look at \
+         the difference"
     );
 }
 

@@ -55,8 +55,9 @@ const IN_FLIGHT_MAX: usize = 32 << 20;
 
 const CONCURRENT: usize = 8;
 
-const UPGRADE: &str = "connection: keep-alive, Upgrade\r\nupgrade: websocket\r\nsec-websocket-version: 13\r\n\
-    sec-websocket-key: AAAAAAAAAAAAAAAAAAAAAA==\r\n";
+const UPGRADE: &str = "connection: keep-alive, Upgrade\r\nupgrade: \
+                       websocket\r\nsec-websocket-version: 13\r\nsec-websocket-key: \
+                       AAAAAAAAAAAAAAAAAAAAAA==\r\n";
 
 /// What the handlers share with the test.
 struct Probe {
@@ -590,7 +591,8 @@ async fn the_handler_and_the_client_see_the_same_on_every_node() {
             }
             assert_eq!(responses[0], responses[1], "{request}");
         }
-        let headers = "connection: x-hop, forwarded\r\nx-hop: 1\r\nkeep-alive: timeout=5\r\nforwarded: for=192.0.2.1\r\n";
+        let headers = "connection: x-hop, forwarded\r\nx-hop: 1\r\nkeep-alive: \
+                       timeout=5\r\nforwarded: for=192.0.2.1\r\n";
         let head = pair.open(ports[1], "GET echo", headers).await.head().await;
         let forwarded = format!(
             "seen-forwarded: for=192.0.2.1, for=127.0.0.1;host=\"shop.example\"{proto}\r\n"

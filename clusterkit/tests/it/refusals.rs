@@ -180,7 +180,8 @@ async fn an_older_build_is_refused_naming_both_levels_and_returns_as_a_newer_one
     let dir = tempfile::tempdir().unwrap();
     let third = || options("node-3", dir.path()).join(seed);
     let expected = format!(
-        "node `node-3` supports feature level {FLOOR}, the cluster uses {FEATURE_LEVEL}: start it with a newer build, and without a lower CLUSTERKIT_FEATURE_LEVEL"
+        "node `node-3` supports feature level {FLOOR}, the cluster uses {FEATURE_LEVEL}: start it \
+         with a newer build, and without a lower CLUSTERKIT_FEATURE_LEVEL"
     );
     assert_eq!(refused(third().feature_level(FLOOR)).await, expected);
     assert_eq!(cluster.nodes[0].nodes().len(), 2);
@@ -197,7 +198,8 @@ async fn an_older_build_is_refused_naming_both_levels_and_returns_as_a_newer_one
         assert_eq!(
             refused(third().feature_level(level)).await,
             format!(
-                "feature_level is `{level}`, must be {FLOOR} to {FEATURE_LEVEL}, the levels of the previous release and of this build"
+                "feature_level is `{level}`, must be {FLOOR} to {FEATURE_LEVEL}, the levels of \
+                 the previous release and of this build"
             )
         );
     }

@@ -66,7 +66,8 @@ impl fmt::Display for Regression {
         writeln!(f, "  in the regression: {note}")?;
         writeln!(
             f,
-            "  repeat with: cargo xtask sim --level {level}{log}{objects}{nodes} --seed {seed} --trace --faults"
+            "  repeat with: cargo xtask sim --level {level}{log}{objects}{nodes} --seed {seed} \
+             --trace --faults"
         )?;
         write!(f, "  and on standard input:\n{faults}")
     }

@@ -198,7 +198,8 @@ fn run_level(cli: &Cli, level: Level, tally: &mut Tally) -> Result<(), String> {
     }
     let share = 100.0 * f64::from(excused_runs) / f64::from(runs.max(1));
     println!(
-        "{level}: checks: {open_checks}; {excused_runs} of {runs} runs ({share:.1}%) have an excused loss"
+        "{level}: checks: {open_checks}; {excused_runs} of {runs} runs ({share:.1}%) have an \
+         excused loss"
     );
     tally.violations += found.len();
     Ok(())
@@ -260,7 +261,8 @@ fn explain(cli: &Cli, outcome: &SeedOutcome) -> Result<(), String> {
         ""
     };
     println!(
-        "  repeat with: cargo xtask sim --level {level}{nodes}{hours}{log}{objects}{store} --seed {seed} --trace"
+        "  repeat with: cargo xtask sim --level {level}{nodes}{hours}{log}{objects}{store} --seed \
+         {seed} --trace"
     );
     let Some(whole) = faults_of(cli, seed) else {
         return Ok(());
@@ -280,7 +282,8 @@ fn explain(cli: &Cli, outcome: &SeedOutcome) -> Result<(), String> {
     let left = shrunk.schedule.faults().len();
     let all = whole.faults().len();
     println!(
-        "  {left} of {all} faults still cause this violation ({} runs). Pass them on standard input with --faults:",
+        "  {left} of {all} faults still cause this violation ({} runs). Pass them on standard \
+         input with --faults:",
         shrunk.tries
     );
     for fault in shrunk.schedule.faults() {

@@ -7,8 +7,8 @@ use anyhow::{bail, ensure};
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// HPACK: `POST` and `http` from the static table, then four headers that enter the dynamic table.
-const FIRST_HEADERS: &[u8] =
-    b"\x83\x86\x44\x14/etcdserverpb.KV/Put\x41\x09localhost\x5f\x10application/grpc\x40\x02te\x08trailers";
+const FIRST_HEADERS: &[u8] = b"\x83\x86\x44\x14/etcdserverpb.KV/Put\x41\x09localhost\
+      \x5f\x10application/grpc\x40\x02te\x08trailers";
 /// The same headers by their indexes.
 const LATER_HEADERS: &[u8] = b"\x83\x86\xc1\xc0\xbf\xbe";
 

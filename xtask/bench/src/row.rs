@@ -9,8 +9,8 @@ use xtask::skipped::Skipped;
 
 use super::figures::{median, ratios};
 
-pub(crate) const HEADER: &str = "| what | ClusterKit | compared with | ratio | target | result |\n\
-                                 | --- | ---: | --- | ---: | --- | --- |";
+pub(crate) const HEADER: &str = "| what | ClusterKit | compared with | ratio | target | result \
+                                 |\n| --- | ---: | --- | ---: | --- | --- |";
 
 /// A measurement, or the reason why there is none.
 pub(crate) type Outcome<T> = Result<T, Missing>;
@@ -288,7 +288,8 @@ mod tests {
         commits.add_run(row(Ok(2000.0), Ok(2000.0)));
         assert_eq!(
             commits.to_string(),
-            "| commits | 1500 (1100 to 2000) | etcd: 1000 (1000 to 2000) | 1.10 (1 to 1.50) | at least 1.2 | missed |"
+            "| commits | 1500 (1100 to 2000) | etcd: 1000 (1000 to 2000) | 1.10 (1 to 1.50) | at \
+             least 1.2 | missed |"
         );
     }
 

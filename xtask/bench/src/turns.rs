@@ -145,8 +145,8 @@ impl Turns {
             return String::new();
         }
         let mut table = String::from(
-            "\n| load | operations per second | CPU of the servers, µs each | CPU of the generator, µs each |\n\
-             | --- | ---: | ---: | ---: |\n",
+            "\n| load | operations per second | CPU of the servers, µs each | CPU of the \
+             generator, µs each |\n| --- | ---: | ---: | ---: |\n",
         );
         for (name, samples) in &self.samples {
             let load = medians(samples);

@@ -105,7 +105,8 @@ mod tests {
     fn traffic_counts_old_and_new_connections_of_the_chosen_processes() {
         let socket = |port: u16, pid: u32, sent: u64| {
             format!(
-                "ESTAB 0 0 127.0.0.1:{port} 127.0.0.1:9 users:((\"kv\",pid={pid},fd=9)) cubic bytes_sent:{sent} bytes_acked:1\n"
+                "ESTAB 0 0 127.0.0.1:{port} 127.0.0.1:9 users:((\"kv\",pid={pid},fd=9)) cubic \
+                 bytes_sent:{sent} bytes_acked:1\n"
             )
         };
         let before = Traffic::parse(&(socket(1, 7, 100) + &socket(2, 77, 5)), &[7]);

@@ -15,7 +15,8 @@ use tokio::task::JoinSet;
 
 type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 
-const TABLE: &str = "CREATE TABLE items (key TEXT PRIMARY KEY, value TEXT NOT NULL CHECK (length(value) <= 100000)) WITHOUT ROWID";
+const TABLE: &str = "CREATE TABLE items (key TEXT PRIMARY KEY, value TEXT NOT NULL CHECK \
+    (length(value) <= 100000)) WITHOUT ROWID";
 
 /// The number of rows.
 static INSERTED: AtomicU64 = AtomicU64::new(0);

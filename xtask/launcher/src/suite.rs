@@ -88,7 +88,8 @@ pub fn run(tests: Tests<'_>, filters: &[&str]) -> io::Result<Vec<&'static str>> 
     }
     if !cfg!(target_os = "linux") {
         eprintln!(
-            "skipping the tests that need Linux, or on Windows a shell and signals: see docs/install.md"
+            "skipping the tests that need Linux, or on Windows a shell and signals: see \
+             docs/install.md"
         );
     }
     skips.extend(UNIX_TESTS.iter().filter(|_| cfg!(windows)));

@@ -34,7 +34,8 @@ impl Cluster {
     pub(crate) fn assemble(sources: Vec<Source>, without: &[String]) -> anyhow::Result<Self> {
         let logs = sources.iter().filter_map(|source| Some((source, source.log.as_ref()?)));
         let (newest, log) = logs.clone().max_by_key(|(_, log)| log.last()).context(
-            "no directory has clusterkit.redb: kv.redb is converted together with the Raft log of its cluster",
+            "no directory has clusterkit.redb: kv.redb is converted together with the Raft log \
+             of its cluster",
         )?;
         let shown = newest.path.display();
         let replayed = log.replay();
@@ -44,7 +45,8 @@ impl Cluster {
         for source in &sources {
             if let Some(other) = source.cluster().filter(|other| *other != id) {
                 bail!(
-                    "{} belongs to cluster {other}, but {shown} to cluster {id}: convert one cluster at a time",
+                    "{} belongs to cluster {other}, but {shown} to cluster {id}: convert one \
+                     cluster at a time",
                     source.path.display()
                 );
             }
@@ -86,14 +88,16 @@ impl Cluster {
         let known = node.incarnation.count;
         if let Some(starts) = source.starts().filter(|starts| *starts < known) {
             bail!(
-                "{shown} is an old copy: it has seen {starts} starts of `{name}`, the cluster {known}. Give the current \
+                "{shown} is an old copy: it has seen {starts} starts of `{name}`, the cluster \
+                 {known}. Give the current \
                  directory, or pass `--without {name}`"
             );
         }
         if let Some(kv) = source.kv.as_ref().filter(|kv| kv.owner != (self.id, id)) {
             let (cluster, member) = kv.owner;
             bail!(
-                "kv.redb in {shown} belongs to member {member} of cluster {cluster}, expected member {id} of cluster {}: \
+                "kv.redb in {shown} belongs to member {member} of cluster {cluster}, expected \
+                 member {id} of cluster {}: \
                  move it aside",
                 self.id
             );
@@ -117,7 +121,8 @@ impl Cluster {
         missing.retain(|name| !without.iter().any(|lost| lost == name));
         ensure!(
             missing.is_empty(),
-            "the data directory of {} is missing: give those of all members, or pass `--without NODE` for each that is lost",
+            "the data directory of {} is missing: give those of all members, or pass `--without \
+             NODE` for each that is lost",
             missing.join(", ")
         );
         Ok(())
@@ -134,7 +139,8 @@ impl Cluster {
             let quorum = voters.len() / 2 + 1;
             ensure!(
                 present >= quorum,
-                "the Raft logs of {present} of {total} voters are given, must be at least {quorum}: committed entries may be \
+                "the Raft logs of {present} of {total} voters are given, must be at least \
+                 {quorum}: committed entries may be \
                  missing"
             );
         }
@@ -157,10 +163,12 @@ impl Cluster {
             // The cluster would serve the partition from such a node as if nothing were lost.
             ensure!(
                 !partition.in_sync().any(|node| self.members.contains_key(&node)),
-                "no in-sync replica of partition {id} ({names}) has kv.redb: restore the file, or pass `--without NODE`"
+                "no in-sync replica of partition {id} ({names}) has kv.redb: restore the file, \
+                 or pass `--without NODE`"
             );
             eprintln!(
-                "warning: partition {id} has lost its in-sync replicas ({names}): it keeps only older records, if any"
+                "warning: partition {id} has lost its in-sync replicas ({names}): it keeps only \
+                 older records, if any"
             );
             files = partition.members().filter_map(file).collect();
         }
@@ -177,7 +185,8 @@ impl Cluster {
         let last = versions.max().unwrap_or_default();
         ensure!(
             last.epoch <= partition.epoch.0,
-            "partition {id} has records of epoch {}, must be at most {}: the Raft logs are older than kv.redb",
+            "partition {id} has records of epoch {}, must be at most {}: the Raft logs are older \
+             than kv.redb",
             last.epoch,
             partition.epoch
         );

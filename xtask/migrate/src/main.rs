@@ -110,7 +110,8 @@ fn migrate(directories: &[PathBuf], without: &[String], out: &Path) -> anyhow::R
     let state = &cluster.state;
     let index = cluster.head.last.map_or(0, |id| id.index);
     println!(
-        "cluster {}: epoch {}, log index {index}, {} partitions, {} keys of custom data, {keys} records",
+        "cluster {}: epoch {}, log index {index}, {} partitions, {} keys of custom data, {keys} \
+         records",
         cluster.id,
         state.epoch(),
         state.partitions().len(),
@@ -149,7 +150,8 @@ fn write(cluster: &Cluster, result: &Path) -> anyhow::Result<usize> {
         keys += records.len();
         let snapshot = format2::partition_snapshot(id, version, &records)?;
         for (node, wal) in &mut wals {
-            if partition.is_member(*node) || partition.joining().iter().any(|joiner| joiner.node == *node) {
+            if partition.is_member(*node)
+                || partition.joining().iter().any(|joiner| joiner.node == *node) {
                 wal.append(&snapshot)?;
             }
         }

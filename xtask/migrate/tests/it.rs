@@ -17,7 +17,8 @@ use tempfile::TempDir;
 
 const SAMPLES: &str = "../../clusterkit-examples/tests/releases";
 const PLAIN: &str = "plain/node-1 plain/node-2 plain/node-3";
-const LAGGING: &str = "lagging/node-1 lagging/node-2 lagging/node-3 lagging/node-4 lagging/node-5 lagging/node-6 \
+const LAGGING: &str = "lagging/node-1 lagging/node-2 lagging/node-3 lagging/node-4 \
+    lagging/node-5 lagging/node-6 \
                        lagging/node-7";
 
 /// A temporary directory with unpacked samples, in which the converter runs.
@@ -142,7 +143,8 @@ fn every_node_gets_the_placement_and_epochs_of_the_longest_log() {
     assert_eq!(json!(state.cluster()), old["cluster"]);
     assert_eq!(json!(state.epoch()), old["epoch"]);
     let nodes = state.nodes();
-    let nodes = nodes.map(|node| json!({"id": node.id, "raft_id": node.raft_id, "status": node.status}));
+    let nodes =
+        nodes.map(|node| json!({"id": node.id, "raft_id": node.raft_id, "status": node.status}));
     assert_eq!(Value::from_iter(nodes), old["nodes"]);
     let position = |id: RaftId| state.nodes().position(|node| node.raft_id == id).unwrap();
     assert_eq!(state.partitions().len(), 16);

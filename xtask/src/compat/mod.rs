@@ -34,7 +34,8 @@ pub(crate) fn run() -> anyhow::Result<()> {
     promised.retain(|name| manual.values().any(|page| name.is_shown_in(page)));
     names::check(&promised, &names::defined(&root)?, &steps)?;
     println!(
-        "the {} variables, flags, routes and metrics of release {PREVIOUS_RELEASE} exist, or have an upgrade step",
+        "the {} variables, flags, routes and metrics of release {PREVIOUS_RELEASE} exist, or have \
+         an upgrade step",
         promised.len()
     );
     programs::run(&root, &release, manual, &steps)

@@ -81,8 +81,8 @@ pub(super) fn check(
     let gone = BTreeSet::from_iter(gone.map(|name| format!("\n  `{}`", name.text)));
     ensure!(
         gone.is_empty(),
-        "this build lacks what the manual of the previous release shows:{}\n\
-         If that is deliberate, begin a bullet under `{HEADING}` in CHANGELOG.md with each name",
+        "this build lacks what the manual of the previous release shows:{}\nIf that is \
+         deliberate, begin a bullet under `{HEADING}` in CHANGELOG.md with each name",
         String::from_iter(gone)
     );
     Ok(())

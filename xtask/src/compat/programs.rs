@@ -41,8 +41,9 @@ pub(super) fn run(
     mirror(&folder, &edited.collect())?;
     let advice = || {
         format!(
-            "a program of the previous release, in {}, fails with this build. If that is deliberate, add the edit \
-             that it needs as a `diff` block under `{HEADING}` in CHANGELOG.md",
+            "a program of the previous release, in {}, fails with this build. If that is \
+             deliberate, add the edit that it needs as a `diff` block under `{HEADING}` in \
+             CHANGELOG.md",
             folder.display()
         )
     };

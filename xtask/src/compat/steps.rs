@@ -136,7 +136,8 @@ mod tests {
     #[test]
     fn a_diff_replaces_whole_words_and_excuses_no_name() {
         let steps = steps(
-            "- Rename it:\n  ```diff\n  -.zone\n  +.zone_name\n  @@\n  -Old\n  +New\n  ```\n```diff\n- `A`\n```\n",
+            "- Rename it:\n  ```diff\n  -.zone\n  +.zone_name\n  @@\n  -Old\n  +New\n  \
+             ```\n```diff\n- `A`\n```\n",
         );
         let edited = steps.apply("a.zone(Old).zones(Older, Old)".to_owned());
         assert_eq!(edited, "a.zone_name(New).zones(Older, New)");

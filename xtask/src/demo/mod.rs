@@ -133,7 +133,8 @@ impl Demo {
         }
         match outcome {
             Ok(()) => println!(
-                "  {} the cluster recovered from every step with the minimum data movement; every record is verified",
+                "  {} the cluster recovered from every step with the minimum data movement; every \
+                 record is verified",
                 style("ok:").green().bold()
             ),
             Err(error) => {

@@ -175,7 +175,8 @@ impl Demo {
         wait.finish_and_clear();
         let first = first.context("the leader is not the primary of any key")?;
         self.note(format!(
-            "writes are accepted again {} after kill -9 of {leader} (all {} probed partitions after {})",
+            "writes are accepted again {} after kill -9 of {leader} (all {} probed partitions \
+             after {})",
             style(human(first)).green(),
             probes.len(),
             human(last)

@@ -254,7 +254,8 @@ fn flow(input: &PlacementInput, placement: &Placement) -> anyhow::Result<String>
         12,
         42,
         FAINT,
-        "each line is one replica: blue costs 0 (existing copy), green costs 1 (new copy), grey is removed",
+        "each line is one replica: blue costs 0 (existing copy), green costs 1 (new copy), grey \
+         is removed",
     );
     let row_y = |at: usize| 80 + u32::try_from(at).unwrap_or(0) * 52;
     let node_y = |node: u16| 95 + u32::from(node) * 78;

@@ -70,7 +70,8 @@ impl Svg {
         } = self;
         format!(
             "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{width}\" height=\"{height}\" \
-             viewBox=\"0 0 {width} {height}\" font-family=\"monospace\" font-size=\"12\">\n{body}</svg>\n"
+             viewBox=\"0 0 {width} {height}\" font-family=\"monospace\" \
+             font-size=\"12\">\n{body}</svg>\n"
         )
     }
 

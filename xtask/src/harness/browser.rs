@@ -120,7 +120,8 @@ impl Browser {
 
     /// Returns the width of the page, and the colour of its background.
     pub async fn look(&self) -> anyhow::Result<(u64, String)> {
-        let script = "return [document.documentElement.scrollWidth, getComputedStyle(document.documentElement).backgroundColor]";
+        let script = "return [document.documentElement.scrollWidth, \
+                      getComputedStyle(document.documentElement).backgroundColor]";
         let seen = self.run(script, &[]).await?;
         let colour = seen[1].as_str().unwrap_or_default().to_owned();
         Ok((seen[0].as_u64().context("no width")?, colour))

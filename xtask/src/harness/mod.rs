@@ -581,7 +581,8 @@ impl Cluster {
         let clusters = self.clusters.lock().unwrap_or_else(PoisonError::into_inner);
         if clusters.len() > 1 {
             bail!(
-                "the nodes have formed a second cluster; each cluster with a node that showed it: {clusters:?}"
+                "the nodes have formed a second cluster; each cluster with a node that showed it: \
+                 {clusters:?}"
             );
         }
         Ok(())

@@ -38,7 +38,8 @@ impl Nginx {
     pub fn proxy(upstream: &str) -> anyhow::Result<Self> {
         Self::prepare(
             &format!(
-                "upstream app {{ server {upstream}; keepalive 256; keepalive_requests 100000000; }}"
+                "upstream app {{ server {upstream}; keepalive 256; keepalive_requests 100000000; \
+                 }}"
             ),
             r#"proxy_pass http://app; proxy_http_version 1.1; proxy_set_header Connection "";"#,
         )
@@ -53,9 +54,9 @@ impl Nginx {
             .map(|kind| format!("{kind}_temp_path {kind};"))
             .join(" ");
         let config = format!(
-            "daemon off; master_process off; pid pid; error_log stderr; events {{}}\n\
-             http {{ access_log off; keepalive_requests 100000000; {temporary} {upstream}\n\
-             server {{ listen {address}; location / {{ {location} }} }} }}\n"
+            "daemon off; master_process off; pid pid; error_log stderr; events {{}}\nhttp {{ \
+             access_log off; keepalive_requests 100000000; {temporary} {upstream}\nserver {{ \
+             listen {address}; location / {{ {location} }} }} }}\n"
         );
         std::fs::write(directory.path().join("nginx.conf"), config)?;
         Ok(Self {

@@ -166,7 +166,8 @@ mod tests {
         };
         assert_eq!(
             other.shown(),
-            " --store memory --profile fast --partitions 64 --control-plane etcd --peer-transport grpc"
+            " --store memory --profile fast --partitions 64 --control-plane etcd --peer-transport \
+             grpc"
         );
         assert_eq!(other.args(), ["--store", "memory", "--profile", "fast"]);
         assert_eq!(NodeArgs::default().args()[..2], ["--store", "redb"]);

@@ -59,8 +59,8 @@ pub fn check_history(repository: &Path, commit: &str) -> anyhow::Result<()> {
     let found = find.stderr(Stdio::null()).status();
     if !found.context("cannot run git")?.success() {
         bail!(Skipped(format!(
-            "this clone lacks the commit {commit} of a release: a shallow clone \
-             has only the newest commits, and `git fetch --unshallow` gets the others"
+            "this clone lacks the commit {commit} of a release: a shallow clone has only the \
+             newest commits, and `git fetch --unshallow` gets the others"
         )));
     }
     Ok(())

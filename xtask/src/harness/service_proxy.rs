@@ -34,7 +34,8 @@ async fn serve(listener: TcpListener, port: u16) {
             accepted = listener.accept() => {
                 let Ok((mut outside, _)) = accepted else { return };
                 connections.spawn(async move {
-                    let Ok(mut inside) = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await else {
+                    let Ok(mut inside) =
+                        TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await else {
                         return;
                     };
                     // The two ends handle errors of the connection.

@@ -110,8 +110,8 @@ pub(crate) fn run(args: &DistArgs) -> anyhow::Result<PathBuf> {
     copy_into(&info.join("licenses"), &licences)?;
     // No `License-Expression`: the bundled crates have other licences than ours.
     let metadata = format!(
-        "Metadata-Version: 2.4\nName: clusterkit-agent\nVersion: {VERSION}\n\
-         Summary: The commands `clusterkit` and `clusterkit-agent`\nLicense-File: {LICENCE}\nLicense-File: {NOTICES}\n"
+        "Metadata-Version: 2.4\nName: clusterkit-agent\nVersion: {VERSION}\nSummary: The commands \
+         `clusterkit` and `clusterkit-agent`\nLicense-File: {LICENCE}\nLicense-File: {NOTICES}\n"
     );
     fs::write(info.join("METADATA"), metadata)?;
     let format = format!(

@@ -30,8 +30,8 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 const ARM64_ROOT: &str = "/usr/aarch64-linux-gnu";
 
 /// Wine 8 lacks `bcryptprimitives.dll`, the source of Rust's random numbers. This forwards to the older function.
-const RANDOM_SHIM: &str = "char SystemFunction036(void *, unsigned);\n\
-    int ProcessPrng(void *to, unsigned long long bytes) { return SystemFunction036(to, bytes); }\n";
+const RANDOM_SHIM: &str = "char SystemFunction036(void *, unsigned);\nint ProcessPrng(void *to, \
+                           unsigned long long bytes) { return SystemFunction036(to, bytes); }\n";
 
 /// Checks that `clusterkit dev` runs three nodes of `kv` under Wine, which take writes through WAL compactions, a kill
 /// and a restart. Also runs the tests of `OsDirectory`, which the simulator replaces.
@@ -109,7 +109,8 @@ pub(crate) fn arm64() -> anyhow::Result<()> {
     let native = ProgramArgs::of(false, None).prepare()?;
     runtime::run(Box::pin(join(&native, &emulated)))?;
     let mut tests = command(
-        "cargo test --locked -p clusterkit-examples -p workspace-features --test it -- --test-threads 1",
+        "cargo test --locked -p clusterkit-examples -p workspace-features --test it -- \
+         --test-threads 1",
     );
     tests.args([
         "releases::the_data_of_every_release",

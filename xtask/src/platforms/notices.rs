@@ -10,8 +10,9 @@ use xtask::workspace::{cargo_output, walk};
 
 use super::target::Target;
 
-const INTRODUCTION: &str = "These binaries contain the standard library of Rust (MIT OR Apache-2.0, Copyright The Rust Project \
-    Contributors) and the following crates. Their licence files follow the list.\n\n";
+const INTRODUCTION: &str = "These binaries contain the standard library of Rust (MIT OR \
+                            Apache-2.0, Copyright The Rust Project Contributors) and the \
+                            following crates. Their licence files follow the list.\n\n";
 
 /// How the files with licences and notices begin, in lower case.
 const PREFIXES: [&str; 5] = ["license", "licence", "copying", "copyright", "notice"];

@@ -83,7 +83,8 @@ impl Target {
         ensure!(
             has_std || sources.is_some(),
             Skipped(format!(
-                "the standard library is missing: run `rustup target add {triple}`, or set {RUST_SOURCES}"
+                "the standard library is missing: run `rustup target add {triple}`, or set \
+                 {RUST_SOURCES}"
             ))
         );
         if !is_host && triple == "x86_64-pc-windows-gnu" {

@@ -139,7 +139,8 @@ fn start(cluster: &mut Cluster, store: Store, token: Option<&str>) -> anyhow::Re
     for (id, zone) in NODES {
         let member = cluster.member(id)?;
         let mut command = format!(
-            "NODE_ID={id} HTTP_ADDR={} KV_PORT={} DATA_DIR={id} {discovery} STORE={} CLUSTERKIT_PARTITIONS={PARTITIONS}",
+            "NODE_ID={id} HTTP_ADDR={} KV_PORT={} DATA_DIR={id} {discovery} STORE={} \
+             CLUSTERKIT_PARTITIONS={PARTITIONS}",
             member.address(),
             member.kv_port,
             store.name()

@@ -216,7 +216,8 @@ fn one_primary_an_epoch(
         let first = *primaries.entry(epoch(&write.by)).or_insert(write);
         ensure!(
             first.by.node == write.by.node,
-            "two nodes accepted writes to partition {} for the same epoch {}: {first:?} and {write:?}",
+            "two nodes accepted writes to partition {} for the same epoch {}: {first:?} and \
+             {write:?}",
             write.by.partition,
             epoch(&write.by)
         );
@@ -236,10 +237,13 @@ fn tokens_never_overlap(partition: u64, accepted: &[&Accepted]) -> anyhow::Resul
     }
     let claims = claims(PartitionId(u32::try_from(partition)?), &by_token);
     owners::check_tokens(&claims).map_err(|violation| {
-        let holders = by_token.iter().map(|(token, writes)| (token, &writes[0].by.node));
+        let holders = by_token
+            .iter()
+            .map(|(token, writes)| (token, &writes[0].by.node));
         let holders = BTreeMap::from_iter(holders);
         anyhow!(
-            "two tokens of partition {partition} overlapped: {violation}; nodes are numbered by their token: {holders:?}"
+            "two tokens of partition {partition} overlapped: {violation}; nodes are numbered by \
+             their token: {holders:?}"
         )
     })
 }

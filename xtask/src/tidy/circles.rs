@@ -138,10 +138,10 @@ mod tests {
         assert_eq!(
             found,
             [
-                "x/src/a.rs: [circles] 3 files use each other: x/src/a.rs, x/src/b.rs, x/src/c.rs. \
-              Shortest chain: x/src/a.rs:1 uses `crate::b::B` of x/src/b.rs, \
-              x/src/b.rs:1 uses `crate::c::C` of x/src/c.rs, \
-              x/src/c.rs:2 uses `crate::a::A` of x/src/a.rs"
+                "x/src/a.rs: [circles] 3 files use each other: x/src/a.rs, x/src/b.rs, \
+                 x/src/c.rs. Shortest chain: x/src/a.rs:1 uses `crate::b::B` of x/src/b.rs, \
+                 x/src/b.rs:1 uses `crate::c::C` of x/src/c.rs, x/src/c.rs:2 uses `crate::a::A` \
+                 of x/src/a.rs"
             ]
         );
     }

@@ -11,13 +11,13 @@ const LAYERS: [(&str, &str); 4] = [
         "clusterkit-core/src/",
         "bytes collections planted level time row text limits id model alarm notice merge hash \
          config pause intent health store placement node departure event topology partition \
-         command state security copying hooks adjust voting lease detector platform coordinator slowness \
-         operation load explain status control member schema lib",
+         command state security copying hooks adjust voting lease detector platform coordinator \
+         slowness operation load explain status control member schema lib",
     ),
     (
         "clusterkit-raft/src/",
-        "options runtime types messages frames storage log rpc member membership observer recovery \
-         supervise handler control_plane channel testing lib",
+        "options runtime types messages frames storage log rpc member membership observer \
+         recovery supervise handler control_plane channel testing lib",
     ),
     (
         "clusterkit/src/",

@@ -54,7 +54,8 @@ const WALLS: &[(&str, &[&str])] = &[
     ("openraft", &["clusterkit-raft"]),
     ("bincode", &["clusterkit-raft"]),
     ("rmp", &["clusterkit-base"]),
-    ("rmp-serde", &["clusterkit-base"]), // and tests of the core, which check that its types suit it
+    // The tests of core use it too, to check that core's types suit it.
+    ("rmp-serde", &["clusterkit-base"]),
     ("redb", &["clusterkit-raft", "clusterkit-replica"]),
     (
         "anyhow",
@@ -196,7 +197,10 @@ mod tests {
 
     #[test]
     fn client_takes_only_the_client_half_of_http() {
-        let with = |features: &[&str], default: bool| json!({"name": "clusterkit-http", "features": features, "uses_default_features": default});
+        let with = |features: &[&str], default: bool| {
+            json!({"name": "clusterkit-http",
+            "features": features, "uses_default_features": default})
+        };
         assert!(check_one("clusterkit-client", &with(&[], false)).is_empty());
         assert_eq!(
             check_one("clusterkit-client", &with(&["server"], false)).len(),

@@ -518,15 +518,17 @@ mod tests {
 
     #[test]
     fn a_crate_for_users_reexports_the_types_of_its_signatures() {
-        let lib = "pub use clusterkit_core::placement; pub mod a { pub use clusterkit_core::id::Epoch; } \
-            use clusterkit_core::id::NodeId; mod b { pub use clusterkit_core::id::NodeId; } pub mod c;";
+        let lib = "pub use clusterkit_core::placement; pub mod a { pub use \
+                   clusterkit_core::id::Epoch; } use clusterkit_core::id::NodeId; mod b { pub use \
+                   clusterkit_core::id::NodeId; } pub mod c;";
         let reexported = reexported(|file| match file {
             "lib.rs" => Some(lib.to_owned()),
             "c/mod.rs" => Some("pub use clusterkit_core::id::PlanId;".to_owned()),
             _ => None,
         });
         let check = |code: &str| check("clusterkit/src/a.rs", code, &reexported).len();
-        let imports = "use clusterkit_core::id::{Epoch, NodeId, PlanId}; use clusterkit_core::placement::Rows;";
+        let imports = "use clusterkit_core::id::{Epoch, NodeId, PlanId}; use \
+                       clusterkit_core::placement::Rows;";
         assert_eq!(
             check(&format!(
                 "{imports} pub fn a(_: Epoch, _: Rows, _: PlanId) {{}}"

@@ -43,7 +43,8 @@ const APP_PORT_OFFSET: u16 = 50;
 const NODES_MAX: u16 = APP_PORT_OFFSET - 1;
 /// More input than this is not commands, but a wrong file or pipe.
 const INPUT_MAX_BYTES: u64 = 1 << 20;
-const HELP: &str = "k 2: kill node-2   t 2: stop it   s 2: start it   d 2: drain it   a: add a node   l 2: its log   q: quit";
+const HELP: &str = "k 2: kill node-2   t 2: stop it   s 2: start it   d 2: drain it   a: add a \
+                    node   l 2: its log   q: quit";
 
 pub(crate) async fn run(args: DevArgs) -> Result<Answer, Failure> {
     // A signal may arrive while the nodes start.
@@ -327,7 +328,8 @@ impl Dev {
             remove(&self.directory)?;
             if let Some(prefix) = &self.etcd_prefix {
                 note(format!(
-                    "the cluster's keys stay in etcd; to delete them:  etcdctl del --prefix {prefix}"
+                    "the cluster's keys stay in etcd; to delete them:  etcdctl del --prefix \
+                     {prefix}"
                 ));
             }
         }

@@ -123,11 +123,8 @@ pub(crate) fn run(args: NewArgs) -> Result<Answer, Failure> {
     )?;
     let [put, get] = template.requests;
     output::say(output::escaped_lines(&format!(
-        "Created {}, with ClusterKit from {source}. In that directory, run:\n  \
-         cargo test\n  \
-         cargo build && clusterkit dev -- target/debug/{name}\n  \
-         curl {put}\n  \
-         curl {get}",
+        "Created {}, with ClusterKit from {source}. In that directory, run:\n  cargo test\n  \
+         cargo build && clusterkit dev -- target/debug/{name}\n  curl {put}\n  curl {get}",
         directory.display()
     )));
     Ok(Answer::Yes)
@@ -146,13 +143,11 @@ fn create_python(directory: &Path) -> Result<Answer, Failure> {
     let directory = directory.display().to_string();
     let quoted = directory.replace('\'', r"'\''");
     output::say(output::escaped_lines(&format!(
-        "Created {directory}. This command runs it on three nodes:\n  \
-         cd '{quoted}' && pip install -qr requirements.txt && \
-         clusterkit dev --keep clusterkit-data -- clusterkit-agent --state --key segment:1 --hooks /clusterkit -- python app.py\n\
-         Then, in another terminal in that directory:\n  \
-         curl -X POST 127.0.0.1:28051/rooms/lobby/moves/ann\n  \
-         curl 127.0.0.1:28052/rooms/lobby\n  \
-         pytest"
+        "Created {directory}. This command runs it on three nodes:\n  cd '{quoted}' && pip \
+         install -qr requirements.txt && clusterkit dev --keep clusterkit-data -- \
+         clusterkit-agent --state --key segment:1 --hooks /clusterkit -- python app.py\nThen, in \
+         another terminal in that directory:\n  curl -X POST \
+         127.0.0.1:28051/rooms/lobby/moves/ann\n  curl 127.0.0.1:28052/rooms/lobby\n  pytest"
     )));
     Ok(Answer::Yes)
 }

@@ -22,7 +22,8 @@ impl Source {
     pub(super) fn git(url: String) -> Result<Self, Failure> {
         if !url.contains("://") || url.contains(char::is_control) {
             return Err(Failure::Usage(format!(
-                "--git is `{url}`, must be a URL such as file:///path/to/clusterkit or ssh://git@host/clusterkit"
+                "--git is `{url}`, must be a URL such as file:///path/to/clusterkit or \
+                 ssh://git@host/clusterkit"
             )));
         }
         Ok(Self::Git { url, rev: None })
@@ -34,7 +35,8 @@ impl Source {
         match root.as_deref().and_then(Path::to_str) {
             Some(root) => Ok(Self::Clone(root.to_owned())),
             None => Err(Failure::Usage(format!(
-                "--path is `{}`, must be a clone of ClusterKit: the directory that has `clusterkit-replica`",
+                "--path is `{}`, must be a clone of ClusterKit: the directory that has \
+                 `clusterkit-replica`",
                 path.display()
             ))),
         }
@@ -46,7 +48,8 @@ impl Source {
         let found = Self::installed_from().or_else(|| Self::clone_at(&built_in).ok());
         found.ok_or_else(|| {
             Failure::Usage(String::from(
-                "cannot find the source of ClusterKit: name its repository with --git URL, or a clone with --path DIR",
+                "cannot find the source of ClusterKit: name its repository with --git URL, or a \
+                 clone with --path DIR",
             ))
         })
     }

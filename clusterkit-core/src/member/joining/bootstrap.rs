@@ -40,7 +40,8 @@ impl ClusterSearch {
         }
         if let Some(node) = self.member_of_stopped() {
             return Next::Wait(format!(
-                "the cluster of node `{node}` has stopped; if it is permanently gone, restart this node"
+                "the cluster of node `{node}` has stopped; if it is permanently gone, restart \
+                 this node"
             ));
         }
         let silent = || {
@@ -52,7 +53,8 @@ impl ClusterSearch {
         planted!(BootstrapsWithoutSeed => let needs_all_seeds = false);
         if needs_all_seeds && silent().next().is_some() {
             return Next::Wait(format!(
-                "the seeds {} are unreachable and may have the cluster's data: start them, or set EXPECT to go on without them",
+                "the seeds {} are unreachable and may have the cluster's data: start them, or set \
+                 EXPECT to go on without them",
                 Vec::from_iter(silent()).join(", ")
             ));
         }
@@ -102,7 +104,8 @@ impl ClusterSearch {
         if here < needed {
             let expect = self.rules.expect;
             return Next::Wait(format!(
-                "{here} of {expect} expected nodes agree on the bootstrap node, {needed} are needed"
+                "{here} of {expect} expected nodes agree on the bootstrap node, {needed} are \
+                 needed"
             ));
         }
         if needed > 1 && silent().count() >= needed {
@@ -148,7 +151,8 @@ impl ClusterSearch {
             // A node that backs another node forms no cluster itself, so this node need not back
             // it.
             let backs_another = self.contacts.get(&disk).is_some_and(|contact| {
-                matches!(contact.greeting.standing, SearchState::Looking { backs, .. } if backs != disk)
+                matches!(contact.greeting.standing, SearchState::Looking { backs, .. }
+                    if backs != disk)
             });
             if !backs_another {
                 return disk;

@@ -17,7 +17,8 @@ impl ClusterState {
         change: &mut Change,
     ) {
         for &(id, stage) in stages {
-            planted!(AcceptLateAnswer => let stage = self.partition(id).and_then(|partition| partition.stage_of(node)).unwrap_or(stage));
+            planted!(AcceptLateAnswer => let stage = self.partition(id).and_then(|partition|
+                partition.stage_of(node)).unwrap_or(stage));
             let open = self
                 .partition(id)
                 .is_some_and(|partition| partition.is_syncing(node, stage));

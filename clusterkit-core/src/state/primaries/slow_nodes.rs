@@ -53,7 +53,8 @@ impl ClusterState {
         let partition = self.partition(id)?;
         planted!(SlowNodeIsAwaited => return None);
         let follows = partition.is_member(slow) && partition.primary? != slow;
-        planted!(BypassIgnoresFailures if partition.is_behind(slow) => return follows.then_some(slow));
+        planted!(BypassIgnoresFailures if partition.is_behind(slow) =>
+            return follows.then_some(slow));
         let is_sound = |node: &RaftId| {
             *node != slow
                 && self.is_live(*node)

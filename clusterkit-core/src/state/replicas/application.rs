@@ -176,11 +176,13 @@ impl ClusterState {
         let all = self.nodes().len();
         if newest == RETIRED {
             return Some(format!(
-                "{upgraded} of {all} nodes retire the state `{name}`, which keeps its data until all do; {obstacle}"
+                "{upgraded} of {all} nodes retire the state `{name}`, which keeps its data until \
+                 all do; {obstacle}"
             ));
         }
         Some(format!(
-            "version {newest} of the state `{name}` is on {upgraded} of {all} nodes, and the cluster uses version {current}; {obstacle}"
+            "version {newest} of the state `{name}` is on {upgraded} of {all} nodes, and the \
+             cluster uses version {current}; {obstacle}"
         ))
     }
 

@@ -127,7 +127,8 @@ fn unbalanced_home_primaries_are_refused() {
     placement.rows = with_row(&placement.rows, 0, |row| row.swap(0, 1));
     input.home = placement.rows.clone();
     let refused = verify(&input, &placement).unwrap_err();
-    assert_matches!(refused, VerifyError::NotMinimal { what, .. } if what == "primaries", "{refused}");
+    assert_matches!(refused, VerifyError::NotMinimal { what, .. }
+        if what == "primaries", "{refused}");
 }
 
 #[test]
@@ -222,7 +223,8 @@ proptest! {
             placement.rows.iter().flatten().for_each(|&node| loads[usize::from(node)] += 1);
             loads.into_iter().max().unwrap()
         };
-        let live = input.nodes.iter().filter(|node| node.availability == Availability::Eligible).count();
+        let live =
+            input.nodes.iter().filter(|node| node.availability == Availability::Eligible).count();
         let fair = 48 * 3u32 / u32::try_from(live).unwrap();
         if !limited.flags.overloaded {
             prop_assert!(count(&limited) <= (fair + 1) * limit / 1_000 + 1);

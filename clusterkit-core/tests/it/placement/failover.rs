@@ -27,7 +27,8 @@ proptest! {
         let answer = MinimalMove::new().failover(&input, &live).unwrap();
         let can_be_primary = |node: u16| {
             let record = &input.nodes[usize::from(node)];
-            live[usize::from(node)] && record.may_be_primary && record.availability != Availability::Excluded
+            live[usize::from(node)] && record.may_be_primary
+                && record.availability != Availability::Excluded
         };
         let mut without_primary = 0;
         for p in 0..answer.rows.len() {

@@ -73,7 +73,8 @@ proptest! {
             row.dedup();
             prop_assert_eq!(row.len(), bounds.width);
             for (zone, &(least, most)) in bounds.zone_range.iter().enumerate() {
-                let there = row.iter().filter(|&&node| bounds.zone[usize::from(node)] == Some(zone));
+                let there =
+                    row.iter().filter(|&&node| bounds.zone[usize::from(node)] == Some(zone));
                 prop_assert!((least..=most).contains(&there.count()));
             }
         }
@@ -81,14 +82,16 @@ proptest! {
             prop_assert!((bounds.floor[node]..=bounds.ceil[node]).contains(&load));
         }
         if placement.flags.fallback {
-            let refused = matches!(verify(&input, &placement), Err(VerifyError::NoCertificate { .. }));
+            let refused =
+                matches!(verify(&input, &placement), Err(VerifyError::NoCertificate { .. }));
             prop_assert!(refused);
         }
     }
 
     #[test]
     fn group_14_invalid_rows(
-        rows in prop::collection::vec(prop::collection::vec(prop_oneof![0u16..9, Just(u16::MAX), any::<u16>()], 0..12), 0..20),
+        rows in prop::collection::vec(prop::collection::vec(prop_oneof![0u16..9, Just(u16::MAX),
+            any::<u16>()], 0..12), 0..20),
         home in prop::collection::vec(prop::collection::vec(0u16..12, 0..6), 0..20),
         seed: u64,
     ) {

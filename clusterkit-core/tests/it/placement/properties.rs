@@ -143,7 +143,8 @@ proptest! {
     fn groups_1_to_5_policies(seed: u64) {
         let mut dice = Dice::new(seed);
         let mut input = random(&mut dice, 12, 24);
-        input.policy.max_per_zone = dice.chance(50).then(|| 1 + u32::try_from(dice.roll(4)).unwrap());
+        input.policy.max_per_zone =
+            dice.chance(50).then(|| 1 + u32::try_from(dice.roll(4)).unwrap());
         input.policy.tolerance_permille = [0, 50, 300, 1_000][dice.roll(4)];
         input.policy.ignore_zones = dice.chance(10);
         for node in &mut input.nodes {

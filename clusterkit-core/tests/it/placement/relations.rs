@@ -171,7 +171,8 @@ proptest! {
             permuted.nodes[usize::from(new)] = input.nodes[usize::from(old)].clone();
         }
         let renumber = |rows: &Rows| -> Rows {
-            rows.iter().map(|row| row.iter().map(|&node| back.get(usize::from(node)).copied().unwrap_or(NO_NODE)).collect::<Vec<_>>()).collect()
+            rows.iter().map(|row| row.iter().map(|&node| back.get(usize::from(node)).copied()
+                .unwrap_or(NO_NODE)).collect::<Vec<_>>()).collect()
         };
         permuted.current = renumber(&input.current);
         prop_assert_eq!(place(&permuted).rows, renumber(&place(&input).rows));

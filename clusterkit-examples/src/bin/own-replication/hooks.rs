@@ -62,7 +62,8 @@ impl Subscriber for Service {
     }
 
     async fn on_partition_lost(&self, lost: Event<PartitionLost>) -> HookResult {
-        error!(partition = %lost.partition, "the last in-sync replica is lost: restore it from a backup");
+        error!(partition = %lost.partition, "the last in-sync replica is lost: restore it from a \
+            backup");
         Ok(())
     }
 

@@ -66,7 +66,8 @@ async fn run_node() -> anyhow::Result<()> {
     let password = password_check(variable("PASSWORD", "")?);
     ensure!(
         password.is_some() || !settings.is_secured(),
-        "the cluster is secured, but `resp` would serve its data without authentication: set PASSWORD"
+        "the cluster is secured, but `resp` would serve its data without authentication: set \
+         PASSWORD"
     );
 
     let host = variable("BIND", "127.0.0.1")?;

@@ -85,7 +85,8 @@ impl Session {
             ("unwatch", _) => self.expects_watch = false,
             ("auth", [_]) if self.password.is_none() => {
                 return Err(Reply::error(
-                    "AUTH <password> called without any password configured for the default user. Are you sure your configuration is correct?",
+                    "AUTH <password> called without any password configured for the default user. \
+                     Are you sure your configuration is correct?",
                 ));
             }
             ("auth", [password]) => self.authenticate(b"default", password)?,

@@ -92,7 +92,8 @@ impl Store {
         let needed = command.version();
         if needed > 0 && needed > self.cluster().application_version() {
             return Err(Reply::error(format!(
-                "the command needs version {needed} of `resp`: upgrade all nodes, without CLUSTERKIT_HOLD_VERSION"
+                "the command needs version {needed} of `resp`: upgrade all nodes, without \
+                 CLUSTERKIT_HOLD_VERSION"
             )));
         }
         Ok(())

@@ -114,7 +114,8 @@ pub(super) async fn serve(
                 session.receive(frame?)?;
             }
             () = &mut idle => {
-                if !std::mem::take(&mut has_heard) && !is_busy && session.replies.outbox.bytes() == 0 {
+                if !std::mem::take(&mut has_heard) && !is_busy
+                    && session.replies.outbox.bytes() == 0 {
                     session.close();
                 }
                 idle.as_mut().reset(clock::deadline(idle_timeout));

@@ -127,7 +127,8 @@ pub(super) async fn serve(
                     session.respond(id, outcome);
                 }
             }
-            frame = session.link.next(limit, |bytes| session.arriving.grow(bytes)) => session.receive(frame?)?,
+            frame = session.link.next(limit, |bytes| session.arriving.grow(bytes)) =>
+                session.receive(frame?)?,
             () = idle, if session.running.is_empty() => session.refuse(0),
         }
     }

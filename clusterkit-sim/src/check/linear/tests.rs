@@ -68,8 +68,8 @@ fn a_read_returns_a_value_of_the_time_between_call_and_answer() {
     assert_eq!(
         breaks(&stale, 5),
         "key `k`: no order explains the first 3 answers, the last of them c1 read [0.004000 to \
-         0.005000] -> 1; possible states before it: 2; 0 others, then: c1 write 1 [0.000000 to 0.001000] \
-         ok; c1 write 2 [0.002000 to 0.003000] ok"
+         0.005000] -> 1; possible states before it: 2; 0 others, then: c1 write 1 [0.000000 to \
+         0.001000] ok; c1 write 2 [0.002000 to 0.003000] ok"
     );
     // Two reads see two writes in different orders.
     let mut seen = vec![write(1, 0, 9), write(2, 0, 9)];

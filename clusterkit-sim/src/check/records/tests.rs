@@ -107,8 +107,8 @@ fn a_read_returns_only_written_values() {
     );
     assert_eq!(
         violation.unwrap_err().to_string(),
-        "value-from-nowhere at 0.003000 s: key `k` is 7, c1 read [0.002000 to 0.003000] -> 7: only \
-         c1 write 7 [0.000000 to 0.001000] failed wrote it"
+        "value-from-nowhere at 0.003000 s: key `k` is 7, c1 read [0.002000 to 0.003000] -> 7: \
+         only c1 write 7 [0.000000 to 0.001000] failed wrote it"
     );
 }
 

@@ -189,7 +189,8 @@ impl Options {
         // A member needs no token. If its cluster is not secured, its start says what to do.
         if self.is_secure && token.is_none() && !self.seeds.is_empty() && !self.is_member(directory)
         {
-            let limit = "set on a secured node with seeds: `Token::generate` makes one for all nodes, and the file `join-token` of a member has it";
+            let limit = "set on a secured node with seeds: `Token::generate` makes one for all \
+                         nodes, and the file `join-token` of a member has it";
             return Err(ConfigError::new("token", "", limit));
         }
         Ok(match (is_secured, self.is_guarded) {

@@ -260,8 +260,8 @@ pub(crate) fn check_peer_transport(
         }
         PeerTransport::Custom(_) if is_secured => (
             "custom",
-            "http or grpc on a secured node, because a custom transport does not authenticate members: implement \
-             `net::Network` to carry the cluster's TLS",
+            "http or grpc on a secured node, because a custom transport does not authenticate \
+             members: implement `net::Network` to carry the cluster's TLS",
         ),
         _ => return Ok(()),
     };

@@ -14,8 +14,9 @@ pub(super) fn check_store_is_declared(settings: &Settings) -> Result<(), StartEr
     if is_declared || !settings.hooks.handles(HookKind::PartitionChange) {
         return Ok(());
     }
-    let limit = "set for an application with the hook `on_partition_change`: call `Options::store` with its storage, or with \
-                 `Volatile` for data in memory, or call `Options::stateless` if the hook moves no data";
+    let limit = "set for an application with the hook `on_partition_change`: call \
+                 `Options::store` with its storage, or with `Volatile` for data in memory, or \
+                 call `Options::stateless` if the hook moves no data";
     Err(StartError::Config(ConfigError::new("store", "", limit)))
 }
 
@@ -28,7 +29,8 @@ pub(super) fn check_store_is_moved(
     if !is_durable || settings.hooks.handles(HookKind::PartitionChange) {
         return Ok(());
     }
-    let limit = "set with `on_partition_change` for an application with a store, or its partitions would move without their data";
+    let limit = "set with `on_partition_change` for an application with a store, or its \
+                 partitions would move without their data";
     Err(StartError::Config(ConfigError::new("hooks", "", limit)))
 }
 
@@ -40,8 +42,8 @@ pub(super) fn check_cluster_is_named(settings: &Settings) -> Result<(), StartErr
         return Ok(());
     };
     let limit = format_args!(
-        "set (CLUSTERKIT_CLUSTER_NAME) to a name that no other cluster on this {} has. A cluster that has begun without one is \
-         named `{}`",
+        "set (CLUSTERKIT_CLUSTER_NAME) to a name that no other cluster on this {} has. A cluster \
+         that has begun without one is named `{}`",
         engine.name(),
         settings.config.name
     );

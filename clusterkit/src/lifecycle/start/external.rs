@@ -142,8 +142,9 @@ impl<'a> Entering<'a> {
         let mut reason = format!("{} is no longer a member", spec.id);
         if let Some(obstacle) = takeover::forbids_return(state, me, moves_data) {
             reason = format!(
-                "{obstacle}. To continue from the old directories instead, stop all nodes, delete the cluster's keys \
-                 in the control plane, start the nodes on the old directories, and run `clusterkit recover`"
+                "{obstacle}. To continue from the old directories instead, stop all nodes, delete \
+                 the cluster's keys in the control plane, start the nodes on the old directories, \
+                 and run `clusterkit recover`"
             );
         } else if state.may_join_again(me) {
             return StartError::Join(JoinError::Dismissed { reason }).into();

@@ -31,7 +31,8 @@ pub(super) async fn reach_floor(inner: &Inner) -> Result<(), Aborted> {
     let mut phase = inner.local.phase.subscribe();
     tokio::select! {
         biased;
-        reverted = inner.discovery.until_reverted() => Err(reverted.map_or_else(Aborted::Failed, |()| Aborted::Retry)),
+        reverted = inner.discovery.until_reverted() =>
+            Err(reverted.map_or_else(Aborted::Failed, |()| Aborted::Retry)),
         // An order to recover can end the process.
         _ = phase.wait_for(|phase| *phase == Phase::Stopped) => {
             Err(control_error(inner.local.fatal.get().cloned().unwrap_or_default()).into())

@@ -22,7 +22,8 @@ impl From<StartError> for Aborted {
             StartError::Join(JoinError::Dismissed { reason }) => {
                 tracing::info!(
                     %reason,
-                    "the member of this data directory is no longer in the cluster: joining as a new node"
+                    "the member of this data directory is no longer in the cluster: joining as a \
+                     new node"
                 );
                 Self::JoinAsNew(Forget::Member)
             }

@@ -39,7 +39,8 @@ pub(super) async fn settle(inner: &Inner, steps: &mut Steps) -> Result<(), Abort
     };
     tokio::select! {
         biased;
-        reverted = inner.discovery.until_reverted() => Err(reverted.map_or_else(Aborted::Failed, |()| Aborted::Retry)),
+        reverted = inner.discovery.until_reverted() =>
+            Err(reverted.map_or_else(Aborted::Failed, |()| Aborted::Retry)),
         taken_part = taking_part => taken_part,
         () = inner.discovery.maintain_contact() => Ok(()),
     }

@@ -45,7 +45,8 @@ impl Credentials {
         let given = given.filter(|text| text.starts_with("ck1_") && !is_forwarded);
         let (result, token) = match (&head.caller().proof, given) {
             (Proof::Plain, Some(_)) => {
-                let advice = "this token has crossed the network without encryption: revoke it, and use https";
+                let advice = "this token has crossed the network without encryption: revoke it, \
+                              and use https";
                 return Access::Unauthenticated(String::from(advice));
             }
             (Proof::Plain, None) => return Access::Plain { may_read: false },
@@ -145,8 +146,8 @@ impl Authenticator for Credentials {
         let found = match self.authenticate(proof) {
             Ok(found) => found,
             Err(_) if !self.is_certified() => {
-                let text = "the node at this address does not know the token: it is a wrong address, another cluster, or a \
-                    man in the middle";
+                let text = "the node at this address does not know the token: it is a wrong \
+                            address, another cluster, or a man in the middle";
                 return Err(String::from(text));
             }
             Err(error) => return Err(error.to_string()),

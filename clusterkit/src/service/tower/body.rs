@@ -52,7 +52,8 @@ where
 {
     cfg_select! {
         feature = "axum" => {
-            std::any::TypeId::of::<BodyOf<S, B>>() == std::any::TypeId::of::<axum_core::body::Body>()
+            std::any::TypeId::of::<BodyOf<S,
+                B>>() == std::any::TypeId::of::<axum_core::body::Body>()
         }
         _ => false,
     }
@@ -69,7 +70,8 @@ pub(super) async fn buffer(response: Forwarded) -> Result<Forwarded, String> {
             );
             let failed = |cause: BodyError| {
                 format!(
-                    "the owner's response did not end within 16 MiB and 30 s, the limits without streaming: {cause}"
+                    "the owner's response did not end within 16 MiB and 30 s, the limits without \
+                     streaming: {cause}"
                 )
             };
             let whole = whole.await.map_err(|elapsed| failed(elapsed.into()))?;

@@ -127,7 +127,8 @@ impl OwnerLayer {
         }
         if request.body == BodyKind::NeedsLimit && body_bytes > BODY_MAX_BYTES as u64 {
             let message = format!(
-                "the body has {body_bytes} bytes, the limit of `ClusterKit::serve` is {BODY_MAX_BYTES}: `serve_streaming` has none"
+                "the body has {body_bytes} bytes, the limit of `ClusterKit::serve` is \
+                 {BODY_MAX_BYTES}: `serve_streaming` has none"
             );
             Some(self.refuse(false, ProblemCode::BodyTooLarge, &message))
         } else {

@@ -188,7 +188,8 @@ impl OwnerLayer {
                     sent = self.send(partition, owner, &mut request, is_relay) => sent,
                     () = async { sleep(self.handover_deadline()).await }, if is_repeated => {
                         attempt.end();
-                        return refuse(ProblemCode::OutcomeUnknown, &"a handover has ended this long poll");
+                        return refuse(ProblemCode::OutcomeUnknown, &"a handover has ended this \
+                            long poll");
                     }
                 };
                 match sent {

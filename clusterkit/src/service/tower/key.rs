@@ -90,7 +90,8 @@ impl<S: Sync> axum_core::extract::FromRequestParts<S> for OwnedKey {
         head: &mut http::request::Parts,
         _: &S,
     ) -> Result<Self, Self::Rejection> {
-        let missing = "this handler needs an `OwnedKey`: put its route behind an `OwnerLayer` that finds a key in the request\n";
+        let missing = "this handler needs an `OwnedKey`: put its route behind an `OwnerLayer` \
+                       that finds a key in the request\n";
         let found = head.extensions.get().copied();
         found.ok_or((http::StatusCode::INTERNAL_SERVER_ERROR, missing))
     }

@@ -18,7 +18,9 @@ use super::key::{self, Overdue};
 use super::{BODY_MAX_BYTES, OwnerLayer, body};
 use crate::rt::guards::Running;
 
-const STREAMS_OUTLIVE: &str = "responses of unknown length do not end with the ownership, because this build has `panic = \"abort\"`: use axum's body, or watch `OwnedKey::lost`";
+const STREAMS_OUTLIVE: &str = "responses of unknown length do not end with the ownership, because \
+                               this build has `panic = \"abort\"`: use axum's body, or watch \
+                               `OwnedKey::lost`";
 
 static GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
@@ -83,7 +85,8 @@ impl OwnerLayer {
                     return None;
                 }
                 // The request is a stream, which must not outlive the lease either.
-                () = async { Box::pin(key::superseded(&node.ownership, token)).await }, if request.body != BodyKind::Bounded => return None,
+                () = async { Box::pin(key::superseded(&node.ownership, token)).await },
+                    if request.body != BodyKind::Bounded => return None,
             };
             Some(
                 response.map(|response| self.inspect(request, response, token, tunnel, is_connect)),
@@ -168,7 +171,8 @@ impl OwnerLayer {
             (Some((head, body)), _) => (head, proxy::streamed(body)),
             (None, Some(head)) => (head, proxy::streamed(WholeBody::default())),
             (None, None) => {
-                let message = "this node lost the partition, or had to hand it over, while it handled the request";
+                let message = "this node lost the partition, or had to hand it over, while it \
+                               handled the request";
                 let refusal = self.refuse(request.is_grpc, ProblemCode::OutcomeUnknown, &message);
                 return Served::Wrapped(refusal.map(Either::Right));
             }

@@ -104,7 +104,8 @@ impl Pair<'_> {
     /// Sends a stalling `body`, and drops the call when the receiver has it.
     pub(super) async fn cancel(self, kind: RpcKind, body: &Bytes) -> Checked {
         tokio::select! {
-            result = self.send(kind, body.clone()) => Err(found(format_args!("a stalled `{kind}`"), &result)),
+            result = self.send(kind, body.clone()) => Err(found(format_args!("a stalled \
+                `{kind}`"), &result)),
             () = self.to.receiver.received(kind, body) => Ok(()),
         }
     }

@@ -202,7 +202,8 @@ fn only_peers() -> ! {
 impl Backend for Script {
     fn control(&self) -> Option<Arc<dyn ControlPlane>> { None }
     fn peer(&self) -> Arc<dyn PeerHandler> { Arc::new(self.clone()) }
-    fn identity(&self) -> PeerIdentity { PeerIdentity { cluster: Some(CLUSTER), raft_id: Some(self.member) } }
+    fn identity(&self) -> PeerIdentity { PeerIdentity { cluster: Some(CLUSTER),
+        raft_id: Some(self.member) } }
 
     fn info(&self) -> NodeInfo { only_peers() }
     fn unready_because(&self) -> Option<String> { only_peers() }
@@ -212,16 +213,25 @@ impl Backend for Script {
     fn status(&self, _: &View) -> StatusDocument { only_peers() }
     fn operations(&self) -> (Vec<Operation>, Option<bool>) { only_peers() }
     async fn join(&self, _: JoinDocument) -> Result<JoinReplyDocument, Problem> { only_peers() }
-    async fn drain(&self, _: &NodeId, _: bool, _: bool, _: Option<&str>) -> Result<Applied, Problem> { only_peers() }
-    async fn remove(&self, _: &NodeId, _: bool, _: Option<&str>) -> Result<Applied, Problem> { only_peers() }
-    async fn rebalance(&self, _: bool, _: Option<&str>) -> Result<RebalanceDocument, Problem> { only_peers() }
-    async fn apply_rebalance(&self, _: PreviewId, _: Option<&str>) -> Result<RebalanceDocument, Problem> { only_peers() }
+    async fn drain(&self, _: &NodeId, _: bool, _: bool, _: Option<&str>) -> Result<Applied,
+        Problem> { only_peers() }
+    async fn remove(&self, _: &NodeId, _: bool, _: Option<&str>) -> Result<Applied,
+        Problem> { only_peers() }
+    async fn rebalance(&self, _: bool, _: Option<&str>) -> Result<RebalanceDocument,
+        Problem> { only_peers() }
+    async fn apply_rebalance(&self, _: PreviewId, _: Option<&str>) -> Result<RebalanceDocument,
+        Problem> { only_peers() }
     async fn preview(&self, _: &Adjustment) -> Result<RebalanceDocument, Problem> { only_peers() }
-    async fn adjust(&self, _: &Adjustment, _: Option<&str>) -> Result<Applied, Problem> { only_peers() }
-    async fn write_data(&self, _: String, _: Option<Arc<[u8]>>, _: Expected, _: Option<&str>) -> Result<Applied, Problem> { only_peers() }
-    async fn recover(&self, _: &[NodeId], _: bool) -> Result<Vec<PartitionId>, Problem> { only_peers() }
+    async fn adjust(&self, _: &Adjustment, _: Option<&str>) -> Result<Applied,
+        Problem> { only_peers() }
+    async fn write_data(&self, _: String, _: Option<Arc<[u8]>>, _: Expected,
+        _: Option<&str>) -> Result<Applied, Problem> { only_peers() }
+    async fn recover(&self, _: &[NodeId], _: bool) -> Result<Vec<PartitionId>,
+        Problem> { only_peers() }
     async fn may_stop(&self, _: &[NodeId]) -> Result<MayStop, Problem> { only_peers() }
-    async fn explain(&self, _: Option<PartitionId>, _: Option<&NodeId>) -> Result<ExplainDocument, Problem> { only_peers() }
+    async fn explain(&self, _: Option<PartitionId>, _: Option<&NodeId>) -> Result<ExplainDocument,
+        Problem> { only_peers() }
     async fn plans(&self) -> Result<PlansDocument, Problem> { only_peers() }
-    async fn cancel(&self, _: &Operation, _: Option<&str>) -> Result<Applied, Problem> { only_peers() }
+    async fn cancel(&self, _: &Operation, _: Option<&str>) -> Result<Applied,
+        Problem> { only_peers() }
 }

@@ -50,8 +50,8 @@ fn a_program_needs_no_other_crate_of_ours_than_the_one_it_names() {
         fs::create_dir_all(package.join("src")).unwrap();
         let path = root.join(ours);
         let mut manifest = format!(
-            "[package]\nname = \"uses-{ours}\"\nedition = \"2024\"\n[dependencies]\n\
-             {ours} = {{ path = {path:?}, features = [{features}] }}{OTHERS}"
+            "[package]\nname = \"uses-{ours}\"\nedition = \"2024\"\n[dependencies]\n{ours} = {{ \
+             path = {path:?}, features = [{features}] }}{OTHERS}"
         );
         if programs
             .iter()

@@ -361,7 +361,8 @@ impl Kv {
             }
             if !matches!(answer, Ok(status) if status == right) {
                 let detail = format!(
-                    "{} at epoch {epoch} answers {answer:?} to a request with entity tag {tag}, expected {right}",
+                    "{} at epoch {epoch} answers {answer:?} to a request with entity tag {tag}, \
+                     expected {right}",
                     node.id
                 );
                 return Err(Violation::new("etag-lies", detail, client.true_time()));

@@ -192,7 +192,8 @@ impl Restores {
                         .any(|write| write.effect() == Some(value) && may_remain(write));
                 if !is_explained {
                     let detail = format!(
-                        "`{key}` is {value:?} on node {node}, which the backup of {backup:?} cannot have had"
+                        "`{key}` is {value:?} on node {node}, which the backup of {backup:?} \
+                         cannot have had"
                     );
                     return Err(Violation::new("not-restored", detail, now));
                 }

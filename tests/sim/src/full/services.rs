@@ -97,7 +97,8 @@ impl Services {
                 caller.subscribe(1, rng("second subscriber")),
                 caller.contend(rng("first holder")),
                 caller.contend(rng("second holder")),
-                OptionFuture::from(self.has_typed_calls.then(|| caller.send_commands(rng("commands")))),
+                OptionFuture::from(
+                    self.has_typed_calls.then(|| caller.send_commands(rng("commands")))),
             );
         };
         let closing = async {
@@ -199,7 +200,7 @@ impl Caller<'_> {
             let increment = Increment { key, answers };
             self.services.seen().increments.push(increment);
             if rng.chance(300) {
-                drop(tokio::join!(biased; self.increment(number), self.increment(number)))
+                tokio::join!(biased; self.increment(number), self.increment(number));
             } else {
                 self.increment(number).await
             }

@@ -13,8 +13,7 @@ pub(super) const TABLE: &[Row] = &[
     )
     .with_scene(
         3,
-        "0s default-bootstrap seedless=true\n\
-         5s wipe node=1 lasts=3s",
+        "0s default-bootstrap seedless=true\n5s wipe node=1 lasts=3s",
     ),
     full(
         "bootstraps-without-seed",
@@ -24,9 +23,8 @@ pub(super) const TABLE: &[Row] = &[
     )
     .with_scene(
         3,
-        "0s default-bootstrap seedless=false\n\
-         5s crash node=3 unsynced=kept operation=0 lasts=6s\n\
-         5s wrong-volume nodes=1,2 lasts=5s",
+        "0s default-bootstrap seedless=false\n5s crash node=3 unsynced=kept operation=0 \
+         lasts=6s\n5s wrong-volume nodes=1,2 lasts=5s",
     ),
     full(
         "gives-up-replica-unasked",
@@ -36,8 +34,7 @@ pub(super) const TABLE: &[Row] = &[
     )
     .with_scene(
         3,
-        "2s crash node=1 unsynced=lost operation=0 lasts=1.5s\n\
-         3s crash node=2 unsynced=lost operation=0 lasts=0.5s\n\
-         3s crash node=3 unsynced=lost operation=0 lasts=12s",
+        "2s crash node=1 unsynced=lost operation=0 lasts=1.5s\n3s crash node=2 unsynced=lost \
+         operation=0 lasts=0.5s\n3s crash node=3 unsynced=lost operation=0 lasts=12s",
     ),
 ];

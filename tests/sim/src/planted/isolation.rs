@@ -5,37 +5,29 @@ use clusterkit_sim::Checker;
 use super::row::{Row, core, full};
 
 const FULL_DISK_THROUGH_A_JOIN: &str = "\
-    2s full-disk node=3 lasts=3s\n\
-    4s join node=4\n\
-    4.002s stay\n";
+    2s full-disk node=3 lasts=3s\n4s join node=4\n4.002s stay\n";
 
 const PEER_STAYS_AWAY: &str = "\
-    0s memory-limit bytes=16384\n\
-    2s crash node=3 unsynced=kept operation=0 lasts=3s\n\
-    4s stay\n";
+    0s memory-limit bytes=16384\n2s crash node=3 unsynced=kept operation=0 lasts=3s\n4s stay\n";
 
 /// The policy limits moves to 1 MB/s, and the grace period is 20 s.
 const GRACE_PERIOD_UNDER_LOAD: &str = "\
-    0.8s policy quorum=false zones=true\n\
-    1.2s platform ephemeral=true\n\
-    1.2s bulk megabytes=24\n";
+    0.8s policy quorum=false zones=true\n1.2s platform ephemeral=true\n1.2s bulk megabytes=24\n";
 
 const FULL_BUFFER: &str = "1.2s bulk megabytes=12\n";
 
 /// With so little memory, the nodes compact their WALs while the clients write.
 const CRASHES_AFTER_COMPACTIONS: &str = "\
-    0s memory-limit bytes=16384\n\
-    1s slow-disk node=3 extra=0.02s lasts=6s\n\
-    3s crash node=3 unsynced=kept operation=0 lasts=0.1s\n\
-    5s crash node=3 unsynced=kept operation=0 lasts=0.1s\n\
-    7s crash node=3 unsynced=kept operation=0 lasts=0.1s\n";
+    0s memory-limit bytes=16384\n1s slow-disk node=3 extra=0.02s lasts=6s\n3s crash node=3 \
+                                         unsynced=kept operation=0 lasts=0.1s\n5s crash node=3 \
+                                         unsynced=kept operation=0 lasts=0.1s\n7s crash node=3 \
+                                         unsynced=kept operation=0 lasts=0.1s\n";
 
 /// The node returns about when the heartbeat timeout of its previous process expires.
 const RETURNS_AT_THE_TIMEOUT: &str = "\
-    0s default-profile\n\
-    3s crash node=3 unsynced=kept operation=0 lasts=0.9s\n\
-    7s crash node=3 unsynced=kept operation=0 lasts=0.95s\n\
-    11s crash node=3 unsynced=kept operation=0 lasts=1s\n";
+    0s default-profile\n3s crash node=3 unsynced=kept operation=0 lasts=0.9s\n7s crash node=3 \
+                                      unsynced=kept operation=0 lasts=0.95s\n11s crash node=3 \
+                                      unsynced=kept operation=0 lasts=1s\n";
 
 pub(super) const TABLE: &[Row] = &[
     core(

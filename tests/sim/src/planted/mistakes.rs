@@ -20,9 +20,8 @@ pub(super) const TABLE: &[Row] = &[
     )
     .with_scene(
         3,
-        "1s mistake number=3\n\
-         2s restart node=1 older=false lasts=0.1s\n\
-         3s restart node=2 older=false lasts=0.1s",
+        "1s mistake number=3\n2s restart node=1 older=false lasts=0.1s\n3s restart node=2 \
+         older=false lasts=0.1s",
     ),
     full(
         "failure-keeps-changes",

@@ -124,7 +124,8 @@ fn a_given_schedule_replaces_the_drawn_one() {
 #[test]
 fn a_starved_cluster_keeps_its_leader_and_marks_only_a_dead_node_down() {
     for seed in 1..=10 {
-        let faults = "8s starve node=0 late=150 lasts=60s\n30s crash node=5 unsynced=lost operation=0 lasts=40s";
+        let faults = "8s starve node=0 late=150 lasts=60s\n30s crash node=5 unsynced=lost \
+                      operation=0 lasts=40s";
         let options = RunOptions {
             nodes: Some(5),
             faults: Some(faults.parse().unwrap()),

@@ -65,12 +65,10 @@ fn nodes_that_start_together_at_new_addresses_settle_on_a_leader() {
 
 #[test]
 fn bookmarks_survive_when_the_node_that_stopped_last_stays_down() {
-    let faults = "1.886s restart node=2 older=false lasts=2.865s\n\
-         2.459s restart node=5 older=false lasts=2.292s\n\
-         3.032s restart node=3 older=false lasts=1.719s\n\
-         3.605s restart node=4 older=false lasts=1.146s\n\
-         4.178s restart node=1 older=false lasts=1.146s\n\
-         4.18s stay";
+    let faults = "1.886s restart node=2 older=false lasts=2.865s\n2.459s restart node=5 \
+                  older=false lasts=2.292s\n3.032s restart node=3 older=false \
+                  lasts=1.719s\n3.605s restart node=4 older=false lasts=1.146s\n4.178s restart \
+                  node=1 older=false lasts=1.146s\n4.18s stay";
     let options = RunOptions {
         faults: Some(faults.parse().unwrap()),
         ..RunOptions::default()

@@ -65,9 +65,9 @@ fn a_node_removed_before_it_was_active_joins_again() {
 /// The slow node must not flap between down and up until it has applied its announcement.
 #[test]
 fn a_node_that_catches_up_slowly_is_not_marked_up_and_down() {
-    let slow = "3.940273s lose-store node=3 all=true lasts=0.067719s\n\
-                4.24219s slow-disk node=1 extra=1.048576s lasts=1.609271s\n\
-                5.159071s lose-store node=3 all=true lasts=0.001756s";
+    let slow = "3.940273s lose-store node=3 all=true lasts=0.067719s\n4.24219s slow-disk node=1 \
+                extra=1.048576s lasts=1.609271s\n5.159071s lose-store node=3 all=true \
+                lasts=0.001756s";
     survives(2_004_978, 3, slow);
 }
 
@@ -83,8 +83,8 @@ fn a_node_recovers_after_its_disk_was_full() {
 #[test]
 fn rule_18_no_node_is_marked_down_when_a_cut_off_leader_returns() {
     for seed in seeds(3) {
-        let cut = "3s cut from=n1 to=n2 both=true lasts=3s\n\
-                   3s cut from=n1 to=n3 both=true lasts=3s\n";
+        let cut =
+            "3s cut from=n1 to=n2 both=true lasts=3s\n3s cut from=n1 to=n3 both=true lasts=3s\n";
         survives(seed, 3, cut);
     }
 }
@@ -95,9 +95,8 @@ fn no_node_is_marked_down_after_all_links_were_cut() {
     for seed in seeds(3) {
         for lasts in ["3s", "0.16s"] {
             let cut = format!(
-                "3s cut from=n1 to=n2 both=true lasts={lasts}\n\
-                 3s cut from=n1 to=n3 both=true lasts={lasts}\n\
-                 3s cut from=n2 to=n3 both=true lasts={lasts}\n"
+                "3s cut from=n1 to=n2 both=true lasts={lasts}\n3s cut from=n1 to=n3 both=true \
+                 lasts={lasts}\n3s cut from=n2 to=n3 both=true lasts={lasts}\n"
             );
             survives(seed, 3, &cut);
         }
@@ -116,8 +115,8 @@ fn no_node_is_marked_down_while_all_machines_are_overloaded() {
 /// appends entries, which would open the connections.
 #[test]
 fn a_distant_leader_is_confirmed_again_after_its_connections_were_reset() {
-    let faults = "2s latency extra=0.005s lasts=13s\n\
-                  2.5s reset nodes=1,2,3 waits=false lasts=0.03s";
+    let faults =
+        "2s latency extra=0.005s lasts=13s\n2.5s reset nodes=1,2,3 waits=false lasts=0.03s";
     survives(2, 3, faults);
 }
 
@@ -202,9 +201,8 @@ fn an_older_build_is_refused_and_comes_back_as_a_newer_one() {
 
 #[test]
 fn a_write_on_two_disks_survives_the_loss_of_one_while_the_other_is_down() {
-    let faults = "2s crash node=3 unsynced=lost operation=0 lasts=1.4s\n\
-                  2.5s crash node=2 unsynced=lost operation=0 lasts=4s\n\
-                  3.2s wipe node=4 lasts=0.4s";
+    let faults = "2s crash node=3 unsynced=lost operation=0 lasts=1.4s\n2.5s crash node=2 \
+                  unsynced=lost operation=0 lasts=4s\n3.2s wipe node=4 lasts=0.4s";
     survives(1, 5, faults);
 }
 
@@ -216,8 +214,8 @@ fn a_write_that_was_read_survives_the_loss_of_the_last_replica() {
 
 #[test]
 fn partitions_take_writes_again_while_two_of_five_nodes_stay_down() {
-    let faults = "2s crash node=2 unsynced=lost operation=0 lasts=13s\n\
-                  2s crash node=3 unsynced=lost operation=0 lasts=13s";
+    let faults = "2s crash node=2 unsynced=lost operation=0 lasts=13s\n2s crash node=3 \
+                  unsynced=lost operation=0 lasts=13s";
     survives(1, 5, faults);
 }
 
@@ -230,9 +228,8 @@ fn flipped_bits_are_not_served_and_the_replica_is_repaired() {
 /// Seed 36 restores a backup, and finds the planted bug `stranded-replica-stays` with these faults.
 #[test]
 fn a_restore_ends_although_connections_are_reset() {
-    let resets = "2.17s reset nodes=2,3 waits=true lasts=0.4s\n\
-                  4s reset nodes=2,3 waits=true lasts=0.4s\n\
-                  5.5s reset nodes=1,2,3 waits=true lasts=0.4s";
+    let resets = "2.17s reset nodes=2,3 waits=true lasts=0.4s\n4s reset nodes=2,3 waits=true \
+                  lasts=0.4s\n5.5s reset nodes=1,2,3 waits=true lasts=0.4s";
     survives(36, 3, resets);
 }
 
@@ -241,9 +238,9 @@ fn a_restore_ends_although_connections_are_reset() {
 fn a_wal_that_loses_its_end_costs_no_write() {
     for raft in [false, true] {
         let faults = format!(
-            "2s crash node=2 unsynced=kept operation=0 lasts=1.6s\n\
-             3.5s crash node=3 unsynced=kept operation=0 lasts=12.5s\n\
-             3.5s lose-wal-end node=1 raft={raft} age=1s lasts=0.1s"
+            "2s crash node=2 unsynced=kept operation=0 lasts=1.6s\n3.5s crash node=3 \
+             unsynced=kept operation=0 lasts=12.5s\n3.5s lose-wal-end node=1 raft={raft} age=1s \
+             lasts=0.1s"
         );
         survives(1, 3, &faults);
     }
@@ -252,10 +249,8 @@ fn a_wal_that_loses_its_end_costs_no_write() {
 #[test]
 fn a_node_with_another_profile_is_never_a_second_owner() {
     for seed in seeds(3) {
-        let faults = "2s mixed-profiles\n\
-             2s restart node=2 older=false lasts=0.1s\n\
-             4s cut from=n2 to=n1 both=true lasts=2s\n\
-             4s cut from=n2 to=n3 both=true lasts=2s";
+        let faults = "2s mixed-profiles\n2s restart node=2 older=false lasts=0.1s\n4s cut from=n2 \
+                      to=n1 both=true lasts=2s\n4s cut from=n2 to=n3 both=true lasts=2s";
         survives(seed, 3, faults);
     }
 }
@@ -263,10 +258,9 @@ fn a_node_with_another_profile_is_never_a_second_owner() {
 /// The crash replays the entries with which the time goes back.
 #[test]
 fn a_reset_of_the_time_after_a_jump_of_all_clocks_costs_no_write() {
-    let faults = "2s wrong-clock node=1 seconds=20 lasts=1s\n\
-         2s wrong-clock node=2 seconds=20 lasts=1s\n\
-         2s wrong-clock node=3 seconds=20 lasts=1s\n\
-         12s crash node=1 unsynced=lost operation=0 lasts=0.5s";
+    let faults = "2s wrong-clock node=1 seconds=20 lasts=1s\n2s wrong-clock node=2 seconds=20 \
+                  lasts=1s\n2s wrong-clock node=3 seconds=20 lasts=1s\n12s crash node=1 \
+                  unsynced=lost operation=0 lasts=0.5s";
     let options = RunOptions {
         nodes: Some(3),
         faults: Some(faults.parse().unwrap()),
@@ -312,9 +306,8 @@ fn two_builds_of_an_application_keep_every_write() {
 fn a_mistake_of_the_application_ends_in_no_wrong_data() {
     for number in 0..4 {
         let faults = format!(
-            "1s mistake number={number}\n\
-             2s restart node=1 older=false lasts=0.1s\n\
-             2.7s crash node=2 unsynced=kept operation=0 lasts=0.2s"
+            "1s mistake number={number}\n2s restart node=1 older=false lasts=0.1s\n2.7s crash \
+             node=2 unsynced=kept operation=0 lasts=0.2s"
         );
         for seed in seeds(1) {
             assert_passed(&run(seed, 3, &faults), &[]);
@@ -326,12 +319,9 @@ fn a_mistake_of_the_application_ends_in_no_wrong_data() {
 /// old build, and must store the same bytes as the others. The delay only keeps the rollout from ending before that.
 #[test]
 fn a_node_that_loses_its_disk_during_a_rollout_gets_equal_replicas() {
-    let faults = "2s mixed-builds\n\
-                  2s restart node=1 older=false lasts=0.1s\n\
-                  3s restart node=2 older=false lasts=0.1s\n\
-                  4s crash node=3 unsynced=kept operation=0 lasts=0.5s\n\
-                  5.5s wipe node=2 lasts=0.1s\n\
-                  5.5s delay extra=0.001s lasts=1s";
+    let faults = "2s mixed-builds\n2s restart node=1 older=false lasts=0.1s\n3s restart node=2 \
+                  older=false lasts=0.1s\n4s crash node=3 unsynced=kept operation=0 \
+                  lasts=0.5s\n5.5s wipe node=2 lasts=0.1s\n5.5s delay extra=0.001s lasts=1s";
     for seed in [2, 1].into_iter().take(seeds(2).count()) {
         survives(seed, 3, faults);
     }
@@ -352,11 +342,9 @@ fn serves_while_faults_stay(seed: u64, faults: &str) {
 /// In seed 2, the leaders have the profile `wan`.
 #[test]
 fn leaders_do_not_hand_over_to_a_dead_node() {
-    let faults = "0s mixed-profiles\n\
-         4s handover node=2 force=true lasts=3s\n\
-         4s handover node=3 force=true lasts=3s\n\
-         6s crash node=1 unsynced=lost operation=0 lasts=0.5s\n\
-         6.002s stay";
+    let faults = "0s mixed-profiles\n4s handover node=2 force=true lasts=3s\n4s handover node=3 \
+                  force=true lasts=3s\n6s crash node=1 unsynced=lost operation=0 \
+                  lasts=0.5s\n6.002s stay";
     serves_while_faults_stay(2, faults);
 }
 
@@ -367,20 +355,16 @@ fn every_node_takes_every_write_while_a_link_stays_broken() {
 
 #[test]
 fn two_of_three_nodes_serve_after_a_power_failure_amid_quorum_writes() {
-    let faults = "1s policy quorum=true zones=false\n\
-         2s crash node=1 unsynced=lost operation=0 lasts=0.5s\n\
-         2s crash node=2 unsynced=lost operation=0 lasts=0.5s\n\
-         2s crash node=3 unsynced=lost operation=0 lasts=1s\n\
-         2.002s stay";
+    let faults = "1s policy quorum=true zones=false\n2s crash node=1 unsynced=lost operation=0 \
+                  lasts=0.5s\n2s crash node=2 unsynced=lost operation=0 lasts=0.5s\n2s crash \
+                  node=3 unsynced=lost operation=0 lasts=1s\n2.002s stay";
     serves_while_faults_stay(1, faults);
 }
 
 #[test]
 fn writes_bypass_a_slow_leader_and_survive_a_further_crash() {
-    let faults = "0s default-profile\n\
-         1s slow-link node=1 extra=0.05s permille=0 lasts=12s\n\
-         12s crash node=2 unsynced=lost operation=0 lasts=2s\n\
-         12.002s stay";
+    let faults = "0s default-profile\n1s slow-link node=1 extra=0.05s permille=0 lasts=12s\n12s \
+                  crash node=2 unsynced=lost operation=0 lasts=2s\n12.002s stay";
     let outcome = run(2, 3, faults).outcome;
     assert_eq!(outcome.violation, None);
     for checker in [Checker::SlowNodeIsBypassed, Checker::QuorumServes] {

@@ -29,8 +29,8 @@ fn one_epoch_has_one_primary() {
     assert_eq!(
         violation.to_string(),
         "two-primaries at 0.050000 s: node 1 owns partition 3 under epoch 5 [0.000000 to \
-         0.010000], and under the same epoch node 2 owns partition 3 under epoch 5 [0.050000 \
-         to 0.060000]"
+         0.010000], and under the same epoch node 2 owns partition 3 under epoch 5 [0.050000 to \
+         0.060000]"
     );
 }
 

@@ -160,7 +160,8 @@ pub(super) async fn first_success(
         loop {
             tokio::select! {
                 _ = ticks.tick() => {
-                    let probe = |server| http.json::<Value>(server, request().timeout(PROBE_TIMEOUT));
+                    let probe = |server|
+                        http.json::<Value>(server, request().timeout(PROBE_TIMEOUT));
                     probes.extend(servers.next().map(String::as_str).map(probe));
                 }
                 Some(response) = probes.next() => match response {

@@ -87,7 +87,8 @@ pub(crate) fn run(args: &MemoryArgs) -> anyhow::Result<()> {
     args.command.run(|binary| {
         let phases = runtime::run(Box::pin(measure(binary, args)))?;
         let phases = Vec::from_iter(phases.iter().map(row));
-        let fields = "phase took_ms memory_bytes times_data wal_bytes wal_at_end_bytes small_write_p50_ms small_write_max_ms";
+        let fields = "phase took_ms memory_bytes times_data wal_bytes wal_at_end_bytes \
+                      small_write_p50_ms small_write_max_ms";
         print_table(fields, &phases);
         Ok(json!({"megabytes": args.megabytes, "phases": phases}))
     })

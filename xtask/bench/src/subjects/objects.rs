@@ -120,7 +120,8 @@ pub(crate) async fn handlers(programs: &Programs, turns: &mut Turns) -> Vec<Row>
             let requests = keys.iter().cycle().take(count).map(|key| {
                 let id = fastrand::u64(..);
                 format!(
-                    "POST /count/{key} HTTP/1.1\r\nhost: localhost\r\nidempotency-key: {id}\r\n\r\n"
+                    "POST /count/{key} HTTP/1.1\r\nhost: localhost\r\nidempotency-key: \
+                     {id}\r\n\r\n"
                 )
                 .into_bytes()
             });
@@ -201,9 +202,11 @@ async fn measure_idle(programs: &Programs) -> Outcome<Idle> {
     let value = "x".repeat(VALUE_BYTES);
     let requests = (0..IDLE_OBJECTS).map(|number| {
         format!(
-            "PUT /v1/state/k{number} HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer {token}\r\n\
-             x-clusterkit-alarm: +{DAY_MS}\r\ncontent-length: {VALUE_BYTES}\r\n\r\n{value}"
-        ).into_bytes()
+            "PUT /v1/state/k{number} HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer \
+             {token}\r\nx-clusterkit-alarm: +{DAY_MS}\r\ncontent-length: \
+             {VALUE_BYTES}\r\n\r\n{value}"
+        )
+        .into_bytes()
     });
     let load = Load::on(
         full.applications[0].api_address.clone(),

@@ -196,8 +196,10 @@ mod tests {
         for text in [
             "INFO clusterkit::lead: this node leads the cluster term=2",
             "WARN clusterkit::logging: a node is unreachable and was marked down node=node-2",
-            "WARN clusterkit::lead: no heartbeats reach this leader, but other members still reach the node: not marking it down nodes=node-2",
-            "WARN clusterkit::logging: a node is unhealthy node=node-2 reason=\"slow: it gets too little CPU\"",
+            "WARN clusterkit::lead: no heartbeats reach this leader, but other members still \
+             reach the node: not marking it down nodes=node-2",
+            "WARN clusterkit::logging: a node is unhealthy node=node-2 reason=\"slow: it gets too \
+             little CPU\"",
             "INFO started",
         ] {
             seen.take(&Line {

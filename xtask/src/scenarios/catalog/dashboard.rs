@@ -99,7 +99,8 @@ impl Test {
     /// Checks how much the page consists of, and how much it has drawn since the last check. Prints how long it did not
     /// answer: that depends on the machine.
     async fn check_load(&mut self, browser: &Browser, what: &'static str) -> anyhow::Result<()> {
-        let script = "const seen = [document.querySelectorAll('*').length, drawn, longestTask]; drawn = longestTask = 0; return seen";
+        let script = "const seen = [document.querySelectorAll('*').length, drawn, longestTask]; \
+                      drawn = longestTask = 0; return seen";
         let seen = browser.run(script, &[]).await?;
         let number = |at: usize| seen[at].as_u64().context("no number");
         let elements = number(0)?;
@@ -213,7 +214,8 @@ impl Test {
         browser.press(&format!("/{id}{enter}")).await?;
         self.shows(browser, "#details h2", id, "keyboard").await?;
         browser.press(&escape.to_string()).await?;
-        let script = "document.querySelector('#sum').focus(); return document.querySelector('#details').hidden";
+        let script = "document.querySelector('#sum').focus(); return \
+                      document.querySelector('#details').hidden";
         let is_closed = browser.run(script, &[]).await?;
         ensure!(is_closed == true, "Esc does not close the details");
         browser.press(&format!("{right}{enter}")).await?;

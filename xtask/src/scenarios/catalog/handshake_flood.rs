@@ -92,6 +92,7 @@ async fn hello() -> anyhow::Result<Vec<u8>> {
     };
     tokio::select! {
         heard = hears => heard.context("cannot record a handshake"),
-        response = http.send(&address, HttpRequest::get("/")) => bail!("unexpected response: {response:?}"),
+        response = http.send(&address, HttpRequest::get("/")) => bail!("unexpected response: \
+            {response:?}"),
     }
 }

@@ -52,7 +52,8 @@ impl Test {
                 let missed = held.difference(&told).count();
                 ensure!(
                     missed == 0,
-                    "no hook of {id} was called for {missed} of {} partitions of which it has a replica",
+                    "no hook of {id} was called for {missed} of {} partitions of which it has a \
+                     replica",
                     held.len()
                 );
             }

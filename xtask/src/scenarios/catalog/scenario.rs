@@ -115,7 +115,8 @@ impl Scenario {
             Self::RejoinOtherAddress => "kill -9 of a node, restart on its disk with new ports",
             Self::Drain => "a node is drained during writes and then leaves",
             Self::Balancing => {
-                "all hot keys begin on one node; the cluster spreads them, also after a kill, and no write fails"
+                "all hot keys begin on one node; the cluster spreads them, also after a kill, and \
+                 no write fails"
             }
             Self::DashboardLoad => "a browser shows a hot node, and how the cluster balances it",
             Self::ExactlyOnce => {
@@ -123,10 +124,12 @@ impl Scenario {
             }
             Self::KillTwo => "kill -9 of two of five nodes at once, restart of both",
             Self::KillAThird => {
-                "only when named: 100 nodes form a cluster, kill -9 of a third with the leader, for good"
+                "only when named: 100 nodes form a cluster, kill -9 of a third with the leader, \
+                 for good"
             }
             Self::LoseMajority => {
-                "kill -9 of three of five nodes for good: the survivors recover, and name the partitions that lose writes"
+                "kill -9 of three of five nodes for good: the survivors recover, and name the \
+                 partitions that lose writes"
             }
             Self::KillWhileMoving => {
                 "kill -9 of a node while partitions move to a new node, restart"
@@ -153,7 +156,8 @@ impl Scenario {
             }
             Self::KillPrimary => "kill -9 of a primary, often the leader, restart on its disk",
             Self::RestartFirstNode => {
-                "SIGTERM of the node that bootstrapped the cluster, restart with the same environment"
+                "SIGTERM of the node that bootstrapped the cluster, restart with the same \
+                 environment"
             }
             Self::StopInTurn => "SIGTERM of every node, one after another, then restart of all",
             Self::StopAllAtOnce => {
@@ -178,7 +182,8 @@ impl Scenario {
                 "kill -9 of two of three nodes: the third one reports that it is not ready"
             }
             Self::PartitionWithoutPrimary => {
-                "kill -9 of the only node with a replica of some partitions: the other nodes stay ready"
+                "kill -9 of the only node with a replica of some partitions: the other nodes stay \
+                 ready"
             }
             Self::SeedsOneName => "bootstrap, one DNS name for all nodes is the seed",
             Self::SeedsNameTheOthers => "bootstrap, the seeds of each node are the other nodes",
@@ -189,10 +194,12 @@ impl Scenario {
                 "bootstrap, the seeds of each node are the other nodes, then itself"
             }
             Self::SeedsInOrder => {
-                "bootstrap one after another with EXPECT=3, the seeds are the earlier nodes or all nodes"
+                "bootstrap one after another with EXPECT=3, the seeds are the earlier nodes or all \
+                 nodes"
             }
             Self::ServiceAsPort => {
-                "each node listens on `:port` and announces its service as `:port` or `0.0.0.0:port`"
+                "each node listens on `:port` and announces its service as `:port` or \
+                 `0.0.0.0:port`"
             }
             Self::WebServerFirst => {
                 "each application stops its web server first and its node second"
@@ -205,22 +212,28 @@ impl Scenario {
                 "a real Prometheus raises the right alerts, and no others, while nodes are killed"
             }
             Self::Containers => {
-                "the files of `deploy` run as containers: an update, a crash, a cut, two nodes added and removed"
+                "the files of `deploy` run as containers: an update, a crash, a cut, two nodes \
+                 added and removed"
             }
             Self::Dashboard => {
-                "a browser shows the dashboard and drains a node, another node is killed and restarted"
+                "a browser shows the dashboard and drains a node, another node is killed and \
+                 restarted"
             }
             Self::DashboardLarge => {
-                "a browser shows a synthetic cluster of 100 nodes and 16,384 partitions, and stays responsive"
+                "a browser shows a synthetic cluster of 100 nodes and 16,384 partitions, and stays \
+                 responsive"
             }
             Self::ReplaceAuthority => {
-                "a secured cluster rotates its CA under load, removes a node, and loses every copy of the CA key"
+                "a secured cluster rotates its CA under load, removes a node, and loses every copy \
+                 of the CA key"
             }
             Self::Rollout => {
-                "the Deployment of `deploy` is rolled out, shrinks to one pod and grows again: no request fails"
+                "the Deployment of `deploy` is rolled out, shrinks to one pod and grows again: no \
+                 request fails"
             }
             Self::ScaleIn => {
-                "the StatefulSet of `deploy` shrinks from seven pods to three, is updated and grows again: no request fails"
+                "the StatefulSet of `deploy` shrinks from seven pods to three, is updated and \
+                 grows again: no request fails"
             }
             Self::RollingRestart => {
                 "SIGTERM and restart of five nodes one after another, twice: no request fails"
@@ -229,14 +242,17 @@ impl Scenario {
                 "a real systemd runs a node with the unit of `deploy`: a crash, a stop and a start"
             }
             Self::Strangers => {
-                "a secured cluster rejects unauthenticated callers; members rejoin although their certificates have expired"
+                "a secured cluster rejects unauthenticated callers; members rejoin although their \
+                 certificates have expired"
             }
             Self::RollingUpgrade => {
-                "a secured kv goes from the previous release to this build, back, and forward, during writes"
+                "a secured kv goes from the previous release to this build, back, and forward, \
+                 during writes"
             }
             Self::RollingUpgradeDatabase => "as rolling-upgrade, with STORE=database",
             Self::UpgradeFromBelowFloor => {
-                "this build refuses a running cluster below the floor, and opens it after a stop while a member stays away"
+                "this build refuses a running cluster below the floor, and opens it after a stop \
+                 while a member stays away"
             }
             Self::MixedTransports => {
                 "every other node sends over gRPC: kill -9 of one node of each kind, restart"
@@ -248,22 +264,26 @@ impl Scenario {
                 "kill -9 of the leader and a follower at once: on etcd, the third node takes over"
             }
             Self::CutFromEtcd => {
-                "the leader is cut off from etcd, and marked down; then the next one from etcd and all nodes"
+                "the leader is cut off from etcd, and marked down; then the next one from etcd and \
+                 all nodes"
             }
             Self::EtcdLeaderKilled => {
                 "kill -9 of etcd's leader: writes continue, and no node is marked down"
             }
             Self::EtcdUnreachable => {
-                "SIGSTOP, then kill -9 of every etcd member: writes stop, and no node is marked down"
+                "SIGSTOP, then kill -9 of every etcd member: writes stop, and no node is marked \
+                 down"
             }
             Self::EtcdFull => {
-                "etcd exceeds its quota and a node is killed: the failover follows when space is freed"
+                "etcd exceeds its quota and a node is killed: the failover follows when space is \
+                 freed"
             }
             Self::EtcdRestored => {
                 "etcd is restored from an old backup: the cluster halts until it is recovered"
             }
             Self::EtcdWrongPassword => {
-                "a node starts with a wrong password for etcd; the password changes under running nodes"
+                "a node starts with a wrong password for etcd; the password changes under running \
+                 nodes"
             }
             Self::OtherControlPlane => {
                 "a data directory of etcd starts on Raft, and one of Raft on etcd: both are refused"

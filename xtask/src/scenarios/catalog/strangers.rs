@@ -125,7 +125,8 @@ impl Test {
         let now = self.leader().await?;
         ensure!(
             now == leader,
-            "the leader changed from {leader} to {now}: {greeted} unauthenticated handshakes in {lasted:?}"
+            "the leader changed from {leader} to {now}: {greeted} unauthenticated handshakes in \
+             {lasted:?}"
         );
         Ok(())
     }

@@ -95,7 +95,8 @@ impl World {
                 Checker::NoWriteIsLost,
                 || {
                     format!(
-                        "n{slot} acknowledged a write to {id}, but the in-sync copy on n{home} lacks it: {partition:?}"
+                        "n{slot} acknowledged a write to {id}, but the in-sync copy on n{home} \
+                         lacks it: {partition:?}"
                     )
                 },
             )?;

@@ -357,7 +357,8 @@ impl World {
                         Checker::VerdictsAreTrue,
                         || {
                             format!(
-                                "{node} is called behind since {since} in {id}, but lacks older writes {missing:b}, or has lost writes {beyond:b}"
+                                "{node} is called behind since {since} in {id}, but lacks older \
+                                 writes {missing:b}, or has lost writes {beyond:b}"
                             )
                         },
                     )?;
@@ -390,7 +391,8 @@ impl World {
                 Checker::NoWriteIsLost,
                 || {
                     format!(
-                        "{id}: {node} is synced, but lacks the writes {:b} or is down: {partition:?}",
+                        "{id}: {node} is synced, but lacks the writes {:b} or is down: \
+                         {partition:?}",
                         missing(node)
                     )
                 },
@@ -590,7 +592,8 @@ fn check_fence(step: &Step<'_>, id: PartitionId, old: &Partition, new: &Partitio
 /// Returns true if `node` announces a store that `step.before` does not know.
 fn has_new_store(step: &Step<'_>, node: RaftId) -> bool {
     let known = step.before.node(node).map(|node| node.store);
-    matches!(step.command, Command::Announce { node: from, spec, .. } if *from == node && known != Some(spec.store))
+    matches!(step.command, Command::Announce { node: from, spec, .. }
+        if *from == node && known != Some(spec.store))
 }
 
 /// Returns true if `command` reports that the copy of `id` on `node` is lost.

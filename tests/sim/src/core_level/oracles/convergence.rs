@@ -193,7 +193,8 @@ fn check_balanced(state: &ClusterState) -> Check {
             let moves = placement.moves;
             let changes = placement.primary_changes;
             format!(
-                "a new plan would need {moves} moves and {changes} primary changes, loads (node, partitions, primaries): {loads:?}"
+                "a new plan would need {moves} moves and {changes} primary changes, loads (node, \
+                 partitions, primaries): {loads:?}"
             )
         },
     )

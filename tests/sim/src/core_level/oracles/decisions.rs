@@ -196,7 +196,8 @@ impl World {
                 Checker::HeardIsNotMarkedDown,
                 || {
                     format!(
-                        "n{slot} marks {node} down at {decided_at:?}, although it reported at {heard:?}"
+                        "n{slot} marks {node} down at {decided_at:?}, although it reported at \
+                         {heard:?}"
                     )
                 },
             )?;

@@ -91,7 +91,8 @@ impl World {
             Checker::FoundersAreBacked,
             || {
                 format!(
-                    "n{slot} forms a cluster with only {backers} backers, {expected} nodes are expected"
+                    "n{slot} forms a cluster with only {backers} backers, {expected} nodes are \
+                     expected"
                 )
             },
         )

@@ -115,7 +115,8 @@ impl Log {
             let outcome = self.second.apply(index, &command);
             ensure(outcome == expected, Checker::ReplicasAgree, || {
                 format!(
-                    "entry {index} {command:?} gave {expected:?} on one replica and {outcome:?} on the other"
+                    "entry {index} {command:?} gave {expected:?} on one replica and {outcome:?} \
+                     on the other"
                 )
             })?;
         }

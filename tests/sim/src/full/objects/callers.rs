@@ -57,7 +57,8 @@ impl Callers<'_> {
         tokio::join!(
             biased;
             alarms.run(),
-            join_all(partitions.into_iter().map(|partition| self.own(partition, rng.split_at("owner", partition.0.into())))),
+            join_all(partitions.into_iter().map(|partition|
+                self.own(partition, rng.split_at("owner", partition.0.into())))),
             self.use_registers(rng.split("registers")),
             self.count(rng.split("counters")),
             self.set_alarms(rng.split("alarms")),

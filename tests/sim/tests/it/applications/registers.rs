@@ -168,7 +168,8 @@ impl Service {
             {
                 let id = process.id();
                 self.seen().too_old = Some(format!(
-                    "at {now:?}, {id} reads partition {partition} {fresh:?} and finds {last}, not {written}"
+                    "at {now:?}, {id} reads partition {partition} {fresh:?} and finds {last}, not \
+                     {written}"
                 ));
             }
         }
@@ -265,9 +266,11 @@ impl Service {
 }
 
 fn version(position: Position) -> WriteVersion {
-    let mut version = WriteVersion::default();
-    version.epoch = position.epoch.0;
-    version.number = position.seq;
+    let version = WriteVersion {
+        epoch: position.epoch.0,
+        number: position.seq,
+        ..WriteVersion::default()
+    };
     version
 }
 
@@ -423,7 +426,8 @@ fn writes_resume_within_two_seconds_after_the_link_between_two_nodes_is_cut() {
 fn writes_continue_while_a_link_is_cut_and_the_third_replica_is_dead() {
     for (only_quorum, dead) in [(false, 4), (true, 4), (true, 5)] {
         let faults = format!(
-            "4s cut from=n2 to=n3 both=true lasts=9s\n4.1s crash node={dead} unsynced=lost operation=0 lasts=8.9s"
+            "4s cut from=n2 to=n3 both=true lasts=9s\n4.1s crash node={dead} unsynced=lost \
+             operation=0 lasts=8.9s"
         );
         let simulation = Simulation::new(move |_| Service {
             only_quorum,
@@ -461,7 +465,8 @@ fn a_quorum_write_does_not_wait_for_a_replica_that_is_cut_off() {
 fn a_new_primary_adopts_what_only_a_quorum_had() {
     for slow in ["n1", "n3"] {
         let faults = format!(
-            "4s cut from=n2 to={slow} both=true lasts=1s\n4.3s crash node=2 unsynced=kept operation=0 lasts=5s"
+            "4s cut from=n2 to={slow} both=true lasts=1s\n4.3s crash node=2 unsynced=kept \
+             operation=0 lasts=5s"
         );
         let simulation = Simulation::new(|_| Service {
             only_quorum: true,
@@ -477,7 +482,8 @@ fn a_new_primary_adopts_what_only_a_quorum_had() {
 fn a_handover_loses_nothing_that_only_the_primary_has_acknowledged() {
     for node in [2, 3] {
         let faults = format!(
-            "4s cut from=n2 to=n3 both=true lasts=0.4s\n4.2s handover node={node} force=false lasts=2s"
+            "4s cut from=n2 to=n3 both=true lasts=0.4s\n4.2s handover node={node} force=false \
+             lasts=2s"
         );
         let simulation = Simulation::new(|_| Service {
             only_primary: true,
